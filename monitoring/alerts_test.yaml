@@ -363,7 +363,7 @@ tests:
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterdiscoveryfails'
   - interval: 1m
     input_series:
-      - series: 'quartermaster_dropped_sightings_total{instance="prov1", job="quartermaster", site="lab", lane="queue"}'
+      - series: 'quartermaster_dropped_sightings_total{instance="prov1", job="quartermaster", site="lab", stage="queue"}'
         values: '0+5x60'
     alert_rule_test:
       - eval_time: 30m

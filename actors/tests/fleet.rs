@@ -8,8 +8,8 @@ use actix::{Actor, Context, Handler};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, SeenHost, SeenSink};
 use quartermaster_actors::fleet::{
-    CANNOT_CONFIRM, Counts, FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, ForceHosts, Forgot,
-    HostQuery, HostState, RetriedHosts, RetryPolicy, RosterSettings, SharedRoster,
+    CANNOT_CONFIRM, Counts, FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, ForceHosts,
+    ForgetOutcome, HostQuery, HostState, RetriedHosts, RetryPolicy, RosterSettings, SharedRoster,
 };
 use quartermaster_actors::host::{HelperFailure, RetryRule};
 use quartermaster_actors::journal::AttemptResult;
@@ -391,8 +391,8 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         assert_eq!(history[0].ending, AttemptResult::Failed);
         assert_eq!(history[0].helper.as_ref().unwrap().stderr, ["a made-up line"]);
         assert!(history[0].steps[1].error.as_ref().unwrap().contains("exit 1"));
-        assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), Forgot::Forgotten);
-        assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), Forgot::Unknown);
+        assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), ForgetOutcome::Forgotten);
+        assert_eq!(site.fleet.forget(bad.clone()).await.unwrap(), ForgetOutcome::Unknown);
         assert!(site.settings.cycles.journal.history(&bad).is_empty());
     })
     .await;

@@ -15,7 +15,7 @@ use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkEvent, LinkH
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::provider::ProviderHandle;
 use quartermaster_actors::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
-use quartermaster_actors::vault::{Outside, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
 use tokio::sync::watch;
@@ -81,7 +81,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let control = ControlHandle::new(Arc::new(state), recorder.clone(), journal.clone());
     let metrics = MetricsHandle::new();
     let metrics_keeper = MetricsKeeper::owned(&metrics, &recorder);
-    let (vault, vault_keeper) = VaultKeeper::owned(settings::vault(config), Outside::real());
+    let (vault, vault_keeper) = VaultKeeper::owned(settings::vault(config), VaultEnvironment::system());
     let discovery_slot = Slot::new("discovery", MAX_ASKS);
     let link = build_link(config, options.network, &vault, &recorder, &discovery_slot);
 
@@ -254,7 +254,7 @@ pub(super) fn build_link(
         let slot = discovery.clone();
         settings.events.push(EventSubscription {
             subject,
-            lane: "events",
+            stage: "events",
             sink: Arc::new(move |payload| slot.try_send(EventArrived(payload)).map_err(|_| SinkFull)),
         });
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quartermaster_actors::link::{Inbox, LinkHandle, LinkParts, LinkState};
 use quartermaster_actors::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
-use quartermaster_actors::vault::{Outside, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 use quartermaster_proto::time::rounded;
 
 use super::{STOP_AT_ONCE_WITHIN, settings};
@@ -51,7 +51,7 @@ impl ControlClient {
             }
         };
         link.connect_timeout = link.connect_timeout.min(limit);
-        let vault = VaultKeeper::start_alone(vault, Outside::real());
+        let vault = VaultKeeper::start_alone(vault, VaultEnvironment::system());
         let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), Arc::new(|_| ()));
         let link = LinkHandle::new(link, parts);
         let child = link.child(RestartPolicy::standard());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quartermaster_actors::link::{ConnectHints, Hint, LinkHandle, LinkState};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::supervise::{Overseer, OverseerSettings, RestartPolicy, Slot, SupervisedChild};
-use quartermaster_actors::vault::{Outside, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 
 use super::build::build_link;
 use super::{NetworkTimeouts, STOP_WITHIN, hints, service, settings};
@@ -43,7 +43,7 @@ pub fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
             what: quartermaster_actors::text::chain(&error),
             help: String::new(),
         })?;
-        let vault = VaultKeeper::start_alone(settings::vault(config), Outside::real());
+        let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
         let discovery = Slot::new("discovery", 1);
         let link = build_link(config, NetworkTimeouts::default(), &vault, &recorder, &discovery);
         let mut children: Vec<Box<dyn SupervisedChild>> =

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkParts};
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
-use quartermaster_actors::vault::{Outside, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 
 use super::settings;
 use crate::config::Config;
@@ -71,7 +71,7 @@ pub(super) fn link(
     if !config.control.has_login() {
         return daemon.clone();
     }
-    let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), Outside::real());
+    let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
     let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), Arc::new(log));
     let link = LinkHandle::new(settings::control_link(config), parts);
     children.push(Box::new(keeper));

@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use quartermaster_actors::service::Lane;
+use quartermaster_actors::service::EndpointKind;
 use secrecy::SecretString;
 use serde_json::Value;
 
@@ -123,7 +123,7 @@ pub(super) fn connected(
 pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
     let VerbCommand { verb, fields, access } = command;
     let mut fields = fields.clone();
-    if verb.lane == Lane::Command && !fields.contains_key("who") {
+    if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
     }
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);

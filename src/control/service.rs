@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use quartermaster_actors::service::{Endpoint, EndpointReply, EndpointRequest, Lane, RequestHandler};
+use quartermaster_actors::service::{Endpoint, EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -51,9 +51,9 @@ impl From<&OperateError> for ErrorBody {
 pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
     let error_schema = TypeSchema::of::<ErrorReply>().published().to_string();
     let endpoint = |verb: &Verb| {
-        let kind = match verb.lane {
-            Lane::Command => "command",
-            Lane::Question => "question",
+        let kind = match verb.kind {
+            EndpointKind::Command => "command",
+            EndpointKind::Query => "question",
         };
         let metadata = [
             ("description", verb.about.to_owned()),
@@ -65,7 +65,7 @@ pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
             ("error_schema", error_schema.clone()),
         ];
         let metadata = metadata.map(|(key, value)| (key.to_owned(), value));
-        Endpoint { name: verb.name, lane: verb.lane, metadata: BTreeMap::from(metadata) }
+        Endpoint { name: verb.name, kind: verb.kind, metadata: BTreeMap::from(metadata) }
     };
     VERBS.iter().filter(|verb| verb.is_endpoint).map(endpoint).collect()
 }

@@ -108,10 +108,10 @@ fn status(StatusReply { status, overview }: &StatusReply) -> String {
             fleet.turned_away_total
         ));
     }
-    if counts.not_taken_back > 0 {
+    if counts.pending_undo > 0 {
         lines.push(format!(
             "provider steps of {} servers could not be undone; {} of these servers are waiting for `retry` or `forget`",
-            counts.not_taken_back, counts.undecided
+            counts.pending_undo, counts.undecided
         ));
     }
     lines.extend(overview.iter().flat_map(attention));

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quartermaster_actors::service::{EndpointReply, EndpointRequest, Lane};
+use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest};
 use quartermaster_actors::supervise::{Overseer, OverseerSettings};
 use serde_json::Value;
 
@@ -127,7 +127,7 @@ fn every_endpoint_is_published_with_schemas_that_are_complete_in_themselves() {
             }
         }
         let changes = !["ping", "status", "hosts", "host", "config"].contains(&name);
-        assert_eq!(endpoint.lane == Lane::Command, changes, "{name}");
+        assert_eq!(endpoint.kind == EndpointKind::Command, changes, "{name}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::future::ready;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quartermaster_actors::service::Lane;
+use quartermaster_actors::service::EndpointKind;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -33,14 +33,14 @@ pub struct Verb {
     /// What it does, without a full stop.
     pub about: &'static str,
     /// Whether it changes something. Changes need the admin token and are audited.
-    pub lane: Lane,
+    pub kind: EndpointKind,
     /// Whether it is an endpoint of the control service.
     pub is_endpoint: bool,
     /// Whether it is a command of `quartermaster`.
     pub is_command: bool,
     /// Exactly one of these options must be on the command line. `all` means all instances; the others are fields.
     pub one_of: &'static [&'static str],
-    /// HTTP routes below `/api/v1`, with fields of the request in braces. Questions use GET, changes POST.
+    /// HTTP routes below `/api/v1`, with fields of the request in braces. Queries use GET, changes POST.
     pub routes: &'static [&'static str],
     pub button: Option<Button>,
     pub fields: Vec<RequestField>,
@@ -109,7 +109,7 @@ fn encoded(response: &impl Serialize) -> Result<Bytes, OperateError> {
 
 impl Verb {
     /// A verb that changes nothing.
-    pub(super) fn question<Q, R, F>(
+    pub(super) fn query<Q, R, F>(
         name: &'static str,
         about: &'static str,
         routes: &'static [&'static str],
@@ -124,7 +124,7 @@ impl Verb {
             Box::pin(async move { encoded(&run(operator, typed(fields)?).await?) })
         };
         let schemas = [TypeSchema::of::<Q>(), TypeSchema::of::<R>()];
-        Self::new(name, about, Lane::Question, routes, schemas, Box::new(run))
+        Self::new(name, about, EndpointKind::Query, routes, schemas, Box::new(run))
     }
 
     /// A verb that changes something. Its request also has the fields of [`Reason`], and its response is a [`ChangeReport`].
@@ -155,13 +155,13 @@ impl Verb {
         };
         let request = TypeSchema::of::<Q>().and(TypeSchema::of::<Reason>());
         let schemas = [request, TypeSchema::of::<ChangeReport>()];
-        Self { button, ..Self::new(name, about, Lane::Command, routes, schemas, Box::new(run)) }
+        Self { button, ..Self::new(name, about, EndpointKind::Command, routes, schemas, Box::new(run)) }
     }
 
     fn new(
         name: &'static str,
         about: &'static str,
-        lane: Lane,
+        kind: EndpointKind,
         routes: &'static [&'static str],
         [request, response]: [TypeSchema; 2],
         run: Run,
@@ -169,7 +169,7 @@ impl Verb {
         Self {
             name,
             about,
-            lane,
+            kind,
             is_endpoint: true,
             is_command: true,
             one_of: &[],

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetOverview, Forgot, HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::AttemptRecord;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -23,11 +23,8 @@ const MAX_CAUSE: usize = 40;
 
 pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
     vec![
-        Verb {
-            is_command: false,
-            ..Verb::question("ping", "Show name and version of the instance", &[], ping)
-        },
-        Verb::question(
+        Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
+        Verb::query(
             "status",
             "Show run state, broker connection, hosts by state, failures and internal parts",
             &["/status"],
@@ -36,16 +33,16 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         Verb {
             is_command: false,
             is_endpoint: false,
-            ..Verb::question(
+            ..Verb::query(
                 "overview",
                 "Show the longest waiting host, the slowest step, and failures by cause",
                 &["/overview"],
                 overview,
             )
         },
-        Verb::question("hosts", "Show hosts, ordered by name", &["/hosts"], hosts),
-        Verb::question("host", "Show the state and history of one host", &["/hosts/{name}"], host),
-        Verb::question("config", "Show the active configuration, without secrets", &[], config),
+        Verb::query("hosts", "Show hosts, ordered by name", &["/hosts"], hosts),
+        Verb::query("host", "Show the state and history of one host", &["/hosts/{name}"], host),
+        Verb::query("config", "Show the active configuration, without secrets", &[], config),
         Verb::change(
             "pause",
             "Stop provisioning until `resume`; steps under way end at the next safe point",
@@ -326,8 +323,8 @@ async fn retry(operator: Operator, request: RetryRequest, _: Reason) -> Result<C
 
 async fn forget(operator: Operator, HostName { name }: HostName, _: Reason) -> Result<bool, OperateError> {
     match operator.parts().fleet.forget(identity(&name)?).await? {
-        Forgot::Forgotten => Ok(true),
-        Forgot::Unknown => Err(OperateError::UnknownHost { name }),
-        Forgot::Committed => Err(OperateError::Committed { name }),
+        ForgetOutcome::Forgotten => Ok(true),
+        ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
+        ForgetOutcome::Committed => Err(OperateError::Committed { name }),
     }
 }

@@ -2,7 +2,7 @@
 
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, Route, web};
-use quartermaster_actors::service::Lane;
+use quartermaster_actors::service::EndpointKind;
 use serde_json::Value;
 
 use super::openapi;
@@ -22,7 +22,7 @@ pub(super) struct ApiRoute {
 
 pub(super) fn routes() -> Vec<ApiRoute> {
     let served = |verb: &'static Verb, path: &str| ApiRoute {
-        method: if verb.lane == Lane::Command { Method::POST } else { Method::GET },
+        method: if verb.kind == EndpointKind::Command { Method::POST } else { Method::GET },
         path: format!("{BASE}{path}"),
         route: web::route().to(move |site: web::Data<WebSite>, request: HttpRequest, body: web::Bytes| {
             handle(verb, site, request, body)
@@ -40,9 +40,9 @@ async fn handle(
     request: HttpRequest,
     body: web::Bytes,
 ) -> HttpResponse {
-    let allowed = match verb.lane {
-        Lane::Command => site.access.api_admin(&request).await,
-        Lane::Question => site.access.reader(&request).await.map(drop),
+    let allowed = match verb.kind {
+        EndpointKind::Command => site.access.api_admin(&request).await,
+        EndpointKind::Query => site.access.reader(&request).await.map(drop),
     };
     if let Err(refusal) = allowed {
         return denied(&refusal);
@@ -60,12 +60,12 @@ async fn handle(
     }
 }
 
-/// The fields of a request: those in the path, and the others in the body of a change or in the query of a question.
+/// The fields of a request: those in the path, and the others in the body of a change or in the query string of a query.
 fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFields, OperateError> {
     let wrong = |at: &str, what: &str| OperateError::BadInput { at: at.to_owned(), what: what.to_owned() };
-    let (mut fields, query) = match verb.lane {
-        Lane::Command => (read_fields(body)?, Vec::new()),
-        Lane::Question => {
+    let (mut fields, query) = match verb.kind {
+        EndpointKind::Command => (read_fields(body)?, Vec::new()),
+        EndpointKind::Query => {
             let query = web::Query::<Vec<(String, String)>>::from_query(request.query_string());
             (RequestFields::new(), query.map_err(|_| wrong("", "invalid query"))?.into_inner())
         }

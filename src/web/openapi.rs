@@ -1,6 +1,6 @@
 //! The OpenAPI document of the API, generated from the verbs.
 
-use quartermaster_actors::service::Lane;
+use quartermaster_actors::service::EndpointKind;
 use serde_json::{Map, Value, json};
 
 use super::api::BASE;
@@ -40,7 +40,7 @@ pub(super) fn document() -> Value {
     let mut paths = Map::from_iter([(PATH.to_owned(), own)]);
     for verb in VERBS.iter() {
         for route in verb.routes {
-            let method = if verb.lane == Lane::Command { "post" } else { "get" };
+            let method = if verb.kind == EndpointKind::Command { "post" } else { "get" };
             paths.insert(format!("{BASE}{route}"), json!({method: operation(verb, route)}));
             schemas.extend(verb.request.definitions.clone());
             schemas.extend(verb.response.definitions.clone());
@@ -67,7 +67,7 @@ pub(super) fn document() -> Value {
 }
 
 fn operation(verb: &Verb, route: &str) -> Value {
-    let changes = verb.lane == Lane::Command;
+    let changes = verb.kind == EndpointKind::Command;
     let mut id = verb.name.to_owned();
     let mut body = verb.request.clone();
     let mut parameters = Vec::new();

@@ -35,7 +35,7 @@ async fn fifty_bounces_of_the_broker_leave_one_connection_and_the_same_subscript
         settings.backoff_scale = 0.001;
         settings.events.push(EventSubscription {
             subject: "choria.lifecycle.event.startup.>".to_owned(),
-            lane: "events",
+            stage: "events",
             sink: Arc::new(move |_| {
                 seen.fetch_add(1, Ordering::SeqCst);
                 Ok(())

@@ -37,7 +37,7 @@ async fn undecided() -> Option<(Steps, Instance, quartermaster_lab::emulate::Fle
     .await;
     let status = verb(&["status", "--server", &url, "--json"]).await;
     assert!(
-        status.out.contains("\"not_taken_back\": 1") || status.out.contains("\"not_taken_back\":1"),
+        status.out.contains("\"pending_undo\": 1") || status.out.contains("\"pending_undo\":1"),
         "{status:?}"
     );
     let status = verb(&["status", "--server", &url]).await;

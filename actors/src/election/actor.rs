@@ -172,8 +172,8 @@ impl Elector {
         }
         let ElectorSettings { key, value, link, .. } = self.settings.clone();
         let offer = serde_json::to_vec(&Offer { by: value, seq }).unwrap_or_default();
-        let told =
-            async move { link.tell_now(offer_subject(&key), offer, OFFER_WITHIN).await }.into_actor(self);
+        let told = async move { link.publish_and_flush(offer_subject(&key), offer, OFFER_WITHIN).await }
+            .into_actor(self);
         ctx.spawn(told.map(move |told, _, _| answer(waiting, told)));
     }
 

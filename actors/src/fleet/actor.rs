@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use super::messages::FleetSnapshot;
 use super::roster::{Clocks, Roster};
-use super::terms::{Noticed, RosterEvent, RosterSettings, Sighting};
 use super::thread::HostThread;
+use super::types::{RosterEvent, RosterSettings, Sighting, SightingOutcome};
 use crate::discovery::SeenHost;
 use crate::host::{
     CommitPort, CycleContext, CycleError, CycleEvent, CycleOutcome, CycleProgress, CycleReport,
@@ -274,11 +274,13 @@ impl FleetKeeper {
             }
         };
         let random = rand::rng().random();
-        let noticed = self.settings.roster.lock().notice(&identity, sighting, now, random);
-        match noticed {
-            Noticed::Queued if sighting == Sighting::Answered => recorder.host_discovered(identity.as_str()),
-            Noticed::Queued => recorder.host_announced(identity.as_str()),
-            Noticed::QueueFull => {
+        let outcome = self.settings.roster.lock().notice(&identity, sighting, now, random);
+        match outcome {
+            SightingOutcome::Queued if sighting == Sighting::Answered => {
+                recorder.host_discovered(identity.as_str())
+            }
+            SightingOutcome::Queued => recorder.host_announced(identity.as_str()),
+            SightingOutcome::QueueFull => {
                 // Don't notify the subscribers: a flood causes thousands of these per second.
                 self.settings.publish.send_if_modified(|numbers| {
                     numbers.turned_away += 1;
@@ -286,8 +288,8 @@ impl FleetKeeper {
                 });
                 return recorder.sighting_dropped("queue");
             }
-            Noticed::Known | Noticed::Replayed => return,
-            Noticed::CameBack { attempt, retry_in } => {
+            SightingOutcome::Known | SightingOutcome::Replayed => return,
+            SightingOutcome::CameBack { attempt, retry_in } => {
                 self.save_server(&identity);
                 self.settings.publish.send_modify(|numbers| numbers.failed += 1);
                 let failed = CycleOutcome::Failed(CycleError::CameBack);

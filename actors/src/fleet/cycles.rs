@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::actor::{FleetKeeper, RunningCycle};
 use super::roster::AbandonedSteps;
-use super::terms::{Admission, AfterCycle};
 use super::thread::{HostThread, MISSED_PINGS};
+use super::types::{Admission, AfterCycle};
 use crate::host::{CycleError, CycleOutcome, CycleProgress, CycleStart, HostProvisioner};
 use crate::journal::{AttemptRecord, CycleStarted};
 use crate::supervise::{ChildId, ExitCause, ExitNotice, Ping};

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::roster::QueuePosition;
-use super::terms::Sighting;
+use super::types::Sighting;
 use crate::host::{CycleError, Resume};
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
 use crate::steps::StepLog;
@@ -140,7 +140,7 @@ pub struct RosterEntry {
     pub(super) resume: Option<Resume>,
     /// The log of provider steps, until they are finished or undone.
     pub(super) steps: Option<StepLog>,
-    /// True if `Counts::not_taken_back` includes this server.
+    /// True if `Counts::pending_undo` includes this server.
     pub(super) counted: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::actor::FleetKeeper;
 use super::messages::{CallKeeper, FleetSnapshot};
-use super::view::{FleetOverview, Forgot, HostPage, HostQuery, HostView, RetriedHosts};
+use super::view::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView, RetriedHosts};
 use crate::discovery::SeenHost;
 use crate::journal::AttemptRecord;
 use crate::supervise::{AskError, SendRefused, Slot};
@@ -102,7 +102,7 @@ impl FleetHandle {
     }
 
     /// Removes a server and its history, unless its cycle is between `configure` and the restart.
-    pub async fn forget(&self, identity: Identity) -> Result<Forgot, AskError> {
+    pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| keeper.forget(&identity, ctx)).await
     }
 }

@@ -3,7 +3,7 @@
 use actix::{Context, Handler, Message, MessageResult};
 
 use super::actor::FleetKeeper;
-use super::terms::Counts;
+use super::types::Counts;
 
 /// The fleet's counters, as last published.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

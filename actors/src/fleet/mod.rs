@@ -16,10 +16,10 @@ mod queries;
 mod restore_tests;
 mod retry;
 mod roster;
-mod terms;
 #[cfg(test)]
 mod tests;
 mod thread;
+mod types;
 mod view;
 
 pub use actor::{FleetKeeper, FleetSettings, HOST_PING_EVERY, SharedRoster};
@@ -30,8 +30,8 @@ pub use messages::FleetSnapshot;
 pub use messages::ForceHosts;
 pub use retry::{RetryError, RetryPolicy};
 pub use roster::{Clocks, Roster};
-pub use terms::{Admission, AfterCycle, Counts, Noticed, RosterEvent, RosterSettings, Sighting};
+pub use types::{Admission, AfterCycle, Counts, RosterEvent, RosterSettings, Sighting, SightingOutcome};
 pub use view::{
-    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, Forgot, HostPage, HostQuery, HostView,
+    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
     MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
 };

@@ -7,9 +7,9 @@ use quartermaster_proto::choria::identity::Identity;
 use super::entry::HostState;
 use super::retry::RetryPolicy;
 use super::roster::Roster;
-use super::terms::{AfterCycle, RosterSettings, Sighting};
 use super::tests::{MINUTE, configure, failed, id, settings};
-use super::view::{Forgot, HostQuery};
+use super::types::{AfterCycle, RosterSettings, Sighting};
+use super::view::{ForgetOutcome, HostQuery};
 use crate::host::{CycleError, CycleOutcome, Step};
 
 /// A roster in which these servers wait, and its start time.
@@ -147,11 +147,11 @@ fn a_retry_of_a_stranger_says_so() {
 fn a_forgotten_host_is_gone_and_its_cycle_is_nobodys() {
     let (mut roster, start) = waiting(&["a"]);
     let cycle = roster.admit(start).unwrap().cycle;
-    assert_eq!(roster.forget(&id("a")), (Forgot::Forgotten, Some(cycle)));
+    assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Forgotten, Some(cycle)));
     assert!(!roster.commit(cycle, configure()));
     assert_eq!(roster.finish(cycle, failed(), start, 0.5), AfterCycle::Unknown);
     assert_eq!(roster.counts().provisioning, 0);
-    assert_eq!(roster.forget(&id("a")), (Forgot::Unknown, None));
+    assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Unknown, None));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_host_between_configure_and_restart_is_not_forgotten() {
     let (mut roster, start) = waiting(&["a"]);
     let cycle = roster.admit(start).unwrap().cycle;
     roster.commit(cycle, configure());
-    assert_eq!(roster.forget(&id("a")), (Forgot::Committed, None));
+    assert_eq!(roster.forget(&id("a")), (ForgetOutcome::Committed, None));
     assert_eq!(
         roster.finish(cycle, CycleOutcome::Provisioned, start, 0.5),
         AfterCycle::Done { serves: false }

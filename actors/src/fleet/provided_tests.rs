@@ -10,9 +10,9 @@ use zeroize::Zeroizing;
 use super::entry::HostState;
 use super::retry::RetryPolicy;
 use super::roster::{Clocks, Roster};
-use super::terms::{AfterCycle, Noticed, RosterSettings, Sighting};
 use super::tests::{MINUTE, configure, settings};
-use super::view::Forgot;
+use super::types::{AfterCycle, RosterSettings, Sighting, SightingOutcome};
+use super::view::ForgetOutcome;
 use crate::host::{CycleError, CycleOutcome, Resume, Step};
 use crate::journal::{
     CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState, ServerHistory,
@@ -210,7 +210,7 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
     roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
     roster.notice(&id(), Sighting::Started { event: 8, stamp: 0, now: 0 }, now + MINUTE / 2, 0.5);
     let back = roster.notice(&id(), Sighting::Answered, now + MINUTE / 2, 0.5);
-    assert!(matches!(back, Noticed::CameBack { .. }));
+    assert!(matches!(back, SightingOutcome::CameBack { .. }));
     let later = now + 3 * MINUTE;
     roster.notice(&id(), Sighting::Answered, later, 0.5);
     roster.handle_timeouts(later, 10);
@@ -232,7 +232,7 @@ fn after_a_failed_cycle_an_event_alone_does_not_end_what_is_to_be_taken_back() {
     for lost in [false, true] {
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         let later = now + MINUTE;
-        assert_eq!(roster.notice(&id(), Sighting::Answered, later, 0.5), Noticed::Queued);
+        assert_eq!(roster.notice(&id(), Sighting::Answered, later, 0.5), SightingOutcome::Queued);
         assert_eq!(roster.admit(later).unwrap().resume, Some(Resume::Undo), "it does not serve");
 
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
@@ -287,7 +287,7 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     assert_eq!(roster.admit(much_later).unwrap().resume, Some(Resume::Undo));
 
     let (mut roster, _) = unknown();
-    assert_eq!(roster.forget(&id()).0, Forgot::Forgotten);
+    assert_eq!(roster.forget(&id()).0, ForgetOutcome::Forgotten);
     let behind = roster.take_abandoned_steps();
     assert_eq!(behind[0].left.iter().map(|left| left.step.as_str()).collect::<Vec<_>>(), ["b", "a"]);
     assert_eq!(roster.take_finished_steps(), [id()]);
@@ -325,7 +325,7 @@ fn a_host_of_which_nothing_else_is_remembered_is_taken_back_too() {
 
 #[test]
 fn those_of_whom_something_is_left_are_counted_until_it_is_over() {
-    let counted = |roster: &Roster| (roster.counts().not_taken_back, roster.counts().undecided);
+    let counted = |roster: &Roster| (roster.counts().pending_undo, roster.counts().undecided);
     let not_undone = |asks_operator| {
         CycleOutcome::Failed(CycleError::NotUndone { first: None, left: "a".into(), asks_operator })
     };
@@ -357,7 +357,7 @@ fn given_up_unanswered() -> (Roster, Instant) {
     roster.finish(cycle, failed(Step::Configure), now, 0.5);
     assert_eq!(roster.get(&id()).unwrap().state.name(), HostState::Failed);
     assert_eq!(
-        (roster.counts().not_taken_back, roster.take_finished_steps()),
+        (roster.counts().pending_undo, roster.take_finished_steps()),
         (0, vec![]),
         "it may be configured"
     );

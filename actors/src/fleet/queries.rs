@@ -10,7 +10,7 @@ use super::actor::FleetKeeper;
 use super::entry::{RosterEntry, ServerState};
 use super::roster::{Clocks, Roster};
 use super::view::{
-    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, Forgot, HostPage, HostQuery, HostView,
+    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
     MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
 };
 use crate::host::StopCycle;
@@ -199,16 +199,16 @@ impl FleetKeeper {
     }
 
     /// Removes a server and its history, unless its cycle is between `configure` and the restart.
-    pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> Forgot {
-        let (mut forgot, ended) = self.settings.roster.lock().forget(identity);
+    pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
+        let (mut outcome, ended) = self.settings.roster.lock().forget(identity);
         if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
             running.addr.do_send(StopCycle);
         }
-        if forgot != Forgot::Committed && self.settings.cycles.journal.forget(identity) {
-            forgot = Forgot::Forgotten;
+        if outcome != ForgetOutcome::Committed && self.settings.cycles.journal.forget(identity) {
+            outcome = ForgetOutcome::Forgotten;
         }
         self.roster_changed(ctx);
-        forgot
+        outcome
     }
 }
 

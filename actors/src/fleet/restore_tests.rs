@@ -6,8 +6,8 @@ use quartermaster_proto::choria::identity::Identity;
 use zeroize::Zeroizing;
 
 use super::roster::{Clocks, Roster};
-use super::terms::{Admission, AfterCycle, Noticed, RosterEvent, Sighting};
 use super::tests::{MINUTE, configure, settings};
+use super::types::{Admission, AfterCycle, RosterEvent, Sighting, SightingOutcome};
 use crate::host::{CycleError, CycleOutcome, Resume, Step};
 use crate::journal::{
     AttemptFailure, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState, ServerHistory,
@@ -68,7 +68,7 @@ impl Bench {
         self.roster.admit(self.at(seconds))
     }
 
-    fn seen(&mut self, seconds: u64) -> Noticed {
+    fn seen(&mut self, seconds: u64) -> SightingOutcome {
         self.roster.notice(&id(), Sighting::Answered, self.at(seconds), 0.5)
     }
 
@@ -150,7 +150,7 @@ fn a_wait_that_is_over_lets_discovery_look_first() {
 #[test]
 fn a_host_that_was_given_up_stays_so_while_it_is_there() {
     let mut b = Bench::restored(saved(SavedState::Failed { since_ms: 990_000 }, 9, None), None);
-    assert_eq!(b.seen(1), Noticed::Known);
+    assert_eq!(b.seen(1), SightingOutcome::Known);
     assert_eq!((b.state(), b.roster.counts().failed), ("failed", 1));
     // It is removed when it has not been seen for the maximum retry delay.
     b.pass(15 * 60);
@@ -165,7 +165,7 @@ fn the_wait_for_a_restarting_server_goes_on() {
     let restarting =
         |since: i64| SavedState::Restarting { command, since_ms: since * 1000, began_ms: 980_000 };
     let mut b = Bench::restored(saved(restarting(RESTART - 5), 0, None), None);
-    assert_eq!(b.seen(1), Noticed::Known, "it is about to restart");
+    assert_eq!(b.seen(1), SightingOutcome::Known, "it is about to restart");
     b.pass(114);
     assert_eq!(b.state(), "restarting");
     b.pass(115);
@@ -182,7 +182,7 @@ fn a_host_that_updates_itself_is_left_alone_for_a_while() {
     );
     assert_eq!(b.state(), "restarting");
     assert!(b.admit(0).is_none());
-    assert_eq!(b.seen(9), Noticed::Queued);
+    assert_eq!(b.seen(9), SightingOutcome::Queued);
 }
 
 #[test]
@@ -276,8 +276,8 @@ fn a_host_that_never_heard_its_restart_is_told_again_and_nothing_else() {
     let (mut b, cycle) = committed(Resume::Restart { sent: true });
     b.roster.note_end(cycle, true, None);
     b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(1), 0.5);
-    assert_eq!(b.seen(10), Noticed::Known, "it may be about to restart");
-    assert_eq!(b.seen(30), Noticed::Queued);
+    assert_eq!(b.seen(10), SightingOutcome::Known, "it may be about to restart");
+    assert_eq!(b.seen(30), SightingOutcome::Queued);
     assert_eq!(b.admit(31).unwrap().resume, Some(Resume::Restart { sent: true }));
 }
 
@@ -311,10 +311,10 @@ fn a_host_that_may_be_configured_is_not_forgotten_while_it_cannot_be_seen() {
     };
     let mut b = gone(configure());
     assert_eq!(b.state(), "unconfirmed");
-    assert_eq!(b.seen(700), Noticed::Queued);
+    assert_eq!(b.seen(700), SightingOutcome::Queued);
     assert_eq!(b.admit(701).unwrap().resume, Some(configure()));
     let mut b = gone(Resume::Restart { sent: true });
-    assert_eq!(b.seen(2000), Noticed::Queued);
+    assert_eq!(b.seen(2000), SightingOutcome::Queued);
     assert_eq!(b.admit(2001).unwrap().resume, None, "that is too long ago");
 }
 

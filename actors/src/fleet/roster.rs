@@ -21,7 +21,7 @@ pub use self::queue::QueuePosition;
 use self::queue::{Priority, Queue};
 pub use self::restore::Clocks;
 use super::entry::{ContactPhase, HostState, RosterEntry, ServerState};
-use super::terms::{Admission, Counts, RosterEvent, RosterSettings};
+use super::types::{Admission, Counts, RosterEvent, RosterSettings};
 use crate::host::Resume;
 
 /// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some
@@ -313,7 +313,7 @@ impl Roster {
             && matches!(entry.state, ServerState::Retrying { .. } | ServerState::Failed { .. })
         {
             entry.counted = true;
-            self.counts.not_taken_back += 1;
+            self.counts.pending_undo += 1;
             self.counts.undecided += usize::from(matches!(entry.state, ServerState::Failed { .. }));
         }
         *self.counts.of_mut(entry.state.name()) += 1;

@@ -7,7 +7,7 @@ use zeroize::Zeroizing;
 
 use super::retry::RetryPolicy;
 use super::roster::Roster;
-use super::terms::{AfterCycle, Noticed, RosterEvent, RosterSettings, Sighting};
+use super::types::{AfterCycle, RosterEvent, RosterSettings, Sighting, SightingOutcome};
 use super::view::HostQuery;
 use crate::host::{CycleError, CycleOutcome, Material, Resume, RetryRule, Step};
 use crate::supervise::ExitCause;
@@ -52,13 +52,13 @@ impl Bench {
         self.start + Duration::from_secs(seconds)
     }
 
-    fn answered(&mut self, host: &str, seconds: u64) -> Noticed {
+    fn answered(&mut self, host: &str, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         self.roster.notice(&id(host), Sighting::Answered, now, 0.5)
     }
 
     /// Reports a startup event with this id, sent at `stamp` and received at `seconds`.
-    fn started(&mut self, host: &str, event: u64, stamp: i64, seconds: u64) -> Noticed {
+    fn started(&mut self, host: &str, event: u64, stamp: i64, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         let sighting = Sighting::Started { event, stamp, now: i64::try_from(seconds).unwrap() };
         self.roster.notice(&id(host), sighting, now, 0.5)
@@ -99,9 +99,9 @@ fn bench() -> Bench {
 #[test]
 fn a_host_seen_many_times_is_queued_once() {
     let mut b = bench();
-    assert_eq!(b.answered("a", 0), Noticed::Queued);
-    assert_eq!(b.answered("a", 1), Noticed::Known);
-    assert_eq!(b.started("a", 7, 1, 1), Noticed::Known);
+    assert_eq!(b.answered("a", 0), SightingOutcome::Queued);
+    assert_eq!(b.answered("a", 1), SightingOutcome::Known);
+    assert_eq!(b.started("a", 7, 1, 1), SightingOutcome::Known);
     assert_eq!(b.roster.counts().waiting, 1);
     assert!(b.admit(2).is_some());
     assert_eq!(b.admit(2), None);
@@ -124,10 +124,10 @@ fn no_more_than_in_flight_are_admitted_and_a_finished_one_makes_room() {
 fn a_server_that_a_full_queue_turned_away_leaves_nothing_and_is_taken_at_its_next_sighting() {
     let mut b = Bench::new(RosterSettings { queue: 1, ..settings() });
     b.answered("a", 0);
-    assert_eq!(b.answered("b", 0), Noticed::QueueFull);
+    assert_eq!(b.answered("b", 0), SightingOutcome::QueueFull);
     assert_eq!(b.state("b"), "gone");
     b.admit(0);
-    assert_eq!(b.answered("b", 60), Noticed::Queued);
+    assert_eq!(b.answered("b", 60), SightingOutcome::Queued);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn made_up_startup_events_take_no_place_from_a_server_that_answers() {
         b.started(&format!("forged{n}"), n, 0, 0);
     }
     assert_eq!(b.roster.page(&HostQuery::default()).1, 100);
-    assert_eq!(b.answered("web1", 1), Noticed::Queued);
+    assert_eq!(b.answered("web1", 1), SightingOutcome::Queued);
     let (first, web1) = b.admit(1).unwrap();
     assert_eq!(first, "web1");
     assert!(b.admit(1).is_some() && b.admit(1).is_none());
@@ -201,7 +201,7 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
 fn a_host_in_its_restart_delay_is_not_taken_twice() {
     let mut b = bench();
     assert!(matches!(b.run("a", CycleOutcome::Provisioned, 0), AfterCycle::Done { .. }));
-    assert_eq!(b.answered("a", 2), Noticed::Known);
+    assert_eq!(b.answered("a", 2), SightingOutcome::Known);
     assert_eq!(b.state("a"), "restarting");
 }
 
@@ -213,13 +213,13 @@ fn replayed_startup_events_cause_no_second_provisioning() {
     b.finish(cycle, CycleOutcome::Provisioned, 1);
     for seconds in [2, 30, 61, 100] {
         b.pass(seconds);
-        assert_eq!(b.started("a", 7, 0, seconds), Noticed::Replayed, "after {seconds} s");
+        assert_eq!(b.started("a", 7, 0, seconds), SightingOutcome::Replayed, "after {seconds} s");
     }
     // The event is too old, even after the roster has removed the host.
     b.pass(100_000);
     b.pass(200_000);
     assert_eq!(b.state("a"), "gone");
-    assert_eq!(b.started("a", 7, 0, 200_000), Noticed::Replayed);
+    assert_eq!(b.started("a", 7, 0, 200_000), SightingOutcome::Replayed);
     assert_eq!(b.roster.counts().waiting, 0);
 }
 
@@ -230,9 +230,9 @@ fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_i
     let (_, cycle) = b.admit(0).unwrap();
     b.finish(cycle, CycleOutcome::Provisioned, 1);
     // Anyone can send this event, so it only counts once the host answers.
-    assert_eq!(b.started("a", 8, 4, 4), Noticed::Known);
+    assert_eq!(b.started("a", 8, 4, 4), SightingOutcome::Known);
     assert_eq!(b.state("a"), "restarting");
-    let came_back = Noticed::CameBack { attempt: 1, retry_in: Some(MINUTE) };
+    let came_back = SightingOutcome::CameBack { attempt: 1, retry_in: Some(MINUTE) };
     assert_eq!(b.answered("a", 5), came_back);
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failure.as_ref().unwrap().cause, "came_back");
     assert_eq!(b.state("a"), "retrying");
@@ -243,12 +243,12 @@ fn a_server_that_takes_its_time_to_restart_has_not_come_back() {
     let mut b = bench();
     b.run("a", CycleOutcome::Provisioned, 0);
     for seconds in [5, 20, 60, 110] {
-        assert_eq!(b.answered("a", seconds), Noticed::Known, "after {seconds} s");
+        assert_eq!(b.answered("a", seconds), SightingOutcome::Known, "after {seconds} s");
     }
     let now = b.at(115);
     assert!(b.roster.confirm(&id("a"), now).is_some());
     // A delayed reply from before the restart.
-    assert_eq!(b.answered("a", 116), Noticed::Known);
+    assert_eq!(b.answered("a", 116), SightingOutcome::Known);
     assert_eq!((b.state("a"), b.roster.get(&id("a")).unwrap().history.failures), ("serving", 0));
 }
 
@@ -257,7 +257,7 @@ fn a_server_that_still_answers_long_after_its_restart_has_not_restarted() {
     let mut b = bench();
     b.run("a", CycleOutcome::Provisioned, 0);
     b.pass(120);
-    assert!(matches!(b.answered("a", 130), Noticed::CameBack { .. }));
+    assert!(matches!(b.answered("a", 130), SightingOutcome::CameBack { .. }));
 }
 
 #[test]
@@ -266,8 +266,8 @@ fn a_serving_server_that_is_called_back_is_provisioned_anew_and_has_not_failed()
     b.run("a", CycleOutcome::Provisioned, 0);
     let now = b.at(3);
     b.roster.confirm(&id("a"), now);
-    assert_eq!(b.started("a", 8, 10, 10), Noticed::Known);
-    assert_eq!(b.answered("a", 11), Noticed::Queued);
+    assert_eq!(b.started("a", 8, 10, 10), SightingOutcome::Known);
+    assert_eq!(b.answered("a", 11), SightingOutcome::Queued);
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
 }
 
@@ -318,7 +318,7 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
             panic!("no retry")
         };
         assert_eq!(wait.as_secs(), expected);
-        assert_eq!(b.answered("a", now + 1), Noticed::Known, "retrying");
+        assert_eq!(b.answered("a", now + 1), SightingOutcome::Known, "retrying");
         now += expected;
     }
     b.answered("a", now);
@@ -333,9 +333,9 @@ fn given_up_a_host_is_left_alone_until_it_starts_anew() {
     let retry = RetryPolicy::new(MINUTE, MINUTE, Some(Duration::ZERO)).unwrap();
     let mut b = Bench::new(RosterSettings { retry, ..settings() });
     assert_eq!(b.run("a", failed(), 0), AfterCycle::Retry { retry_in: None });
-    assert_eq!(b.answered("a", 300), Noticed::Known);
+    assert_eq!(b.answered("a", 300), SightingOutcome::Known);
     assert_eq!(b.roster.counts().failed, 1);
-    assert_eq!(b.started("a", 9, 400, 400), Noticed::Queued);
+    assert_eq!(b.started("a", 9, 400, 400), SightingOutcome::Queued);
 }
 
 #[test]
@@ -432,8 +432,8 @@ fn a_configured_host_whose_actor_ended_is_left_time_to_restart() {
 fn an_updating_host_is_taken_as_soon_as_it_starts_again() {
     let mut b = bench();
     b.run("a", CycleOutcome::Updating, 0);
-    assert_eq!(b.answered("a", 1), Noticed::Known);
-    assert_eq!(b.started("a", 9, 3, 3), Noticed::Queued);
+    assert_eq!(b.answered("a", 1), SightingOutcome::Known);
+    assert_eq!(b.started("a", 9, 3, 3), SightingOutcome::Queued);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::entry::HostState;
-use super::terms::Counts;
+use super::types::Counts;
 use crate::journal::HelperRecord;
 
 /// Maximum number of servers per page.
@@ -168,7 +168,7 @@ pub struct RetriedHosts {
 /// Result of forgetting a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Forgot {
+pub enum ForgetOutcome {
     /// The host and its history were removed.
     Forgotten,
     /// The host is unknown.

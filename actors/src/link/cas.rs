@@ -175,11 +175,11 @@ impl LinkHandle {
 
     /// Publishes directly, without the link's queue, and waits until the message has been sent. Returns false on an
     /// error or timeout.
-    pub async fn tell_now(&self, subject: String, payload: Vec<u8>, limit: Duration) -> bool {
+    pub async fn publish_and_flush(&self, subject: String, payload: Vec<u8>, limit: Duration) -> bool {
         let Some(client) = self.client() else { return false };
-        let told =
+        let sent =
             async { client.publish(subject, payload.into()).await.is_ok() && client.flush().await.is_ok() };
-        tokio::time::timeout(limit, told).await.unwrap_or(false)
+        tokio::time::timeout(limit, sent).await.unwrap_or(false)
     }
 
     async fn ask_broker<T: DeserializeOwned>(

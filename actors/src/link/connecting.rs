@@ -277,7 +277,7 @@ impl LinkInstance {
     }
 
     fn event(&self, index: usize, message: RawMessage) {
-        let Some(EventSubscription { lane, sink, .. }) = self.settings.events.get(index) else { return };
+        let Some(EventSubscription { stage, sink, .. }) = self.settings.events.get(index) else { return };
         if message.payload.len() > MAX_EVENT_BYTES {
             let error = format!("an event of {} bytes exceeds the limit", message.payload.len());
             self.parts.report(LinkEvent::EventRejected { error });
@@ -285,7 +285,7 @@ impl LinkInstance {
         }
         if sink(message.payload).is_err() {
             self.count(|now| now.dropped += 1);
-            self.parts.report(LinkEvent::SightingDropped { lane });
+            self.parts.report(LinkEvent::SightingDropped { stage });
         }
     }
 

@@ -327,7 +327,7 @@ impl LinkInstance {
         {
             run.dropped += 1;
             self.count(|now| now.dropped += 1);
-            self.parts.report(LinkEvent::SightingDropped { lane: "discovery" });
+            self.parts.report(LinkEvent::SightingDropped { stage: "discovery" });
         }
     }
 

@@ -195,7 +195,7 @@ pub enum LinkEvent {
     /// A lifecycle event was too large.
     EventRejected { error: String },
     /// An event or a discovered host was dropped because this queue was full.
-    SightingDropped { lane: &'static str },
+    SightingDropped { stage: &'static str },
 }
 
 /// Receives the events of a link. Must not block.

@@ -30,7 +30,7 @@ pub struct EventSubscription {
     /// May contain wildcards.
     pub subject: String,
     /// Name of the queue in [`LinkEvent::SightingDropped`](super::LinkEvent::SightingDropped).
-    pub lane: &'static str,
+    pub stage: &'static str,
     pub sink: EventSink,
 }
 
@@ -38,7 +38,7 @@ impl fmt::Debug for EventSubscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EventSubscription")
             .field("subject", &self.subject)
-            .field("lane", &self.lane)
+            .field("stage", &self.stage)
             .finish_non_exhaustive()
     }
 }

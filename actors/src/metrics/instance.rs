@@ -38,7 +38,7 @@ metric_group! {
         discovery_errors: IntCounter = counter("choria_provisioner_discovery_errors"),
         /// Discovered hosts dropped because a queue was full. The next discovery finds them again
         dropped_sightings: IntCounterVec =
-            counters("quartermaster_dropped_sightings_total", ["lane"], [["discovery"], ["events"], ["queue"]]),
+            counters("quartermaster_dropped_sightings_total", ["stage"], [["discovery"], ["events"], ["queue"]]),
         /// Invalid lifecycle events, from unknown senders, broken servers or wrong clocks
         rejected_events: IntCounter = counter("quartermaster_rejected_events_total"),
         /// Replies with a wrong hash, sender, agent or format
@@ -94,9 +94,9 @@ impl Recorder {
 
     /// A discovered server was dropped, because this queue was full: `discovery`, `events` or `queue`. The next
     /// discovery finds it again.
-    pub fn sighting_dropped(&self, lane: &'static str) {
-        self.metrics.instance.dropped_sightings.with_label_values(&[lane]).inc();
-        log_event!(self, warn, "hosts"; "Dropped a discovered host: the {lane} queue is full");
+    pub fn sighting_dropped(&self, stage: &'static str) {
+        self.metrics.instance.dropped_sightings.with_label_values(&[stage]).inc();
+        log_event!(self, warn, "hosts"; "Dropped a discovered host: the {stage} queue is full");
     }
 
     /// An event of the broker connection.
@@ -121,7 +121,7 @@ impl Recorder {
                 log_event!(self, error, host; "Received two different replies from {host} to {agent}#{action}");
             }
             LinkEvent::EventRejected { error } => self.event_rejected(error),
-            LinkEvent::SightingDropped { lane } => self.sighting_dropped(lane),
+            LinkEvent::SightingDropped { stage } => self.sighting_dropped(stage),
         }
     }
 

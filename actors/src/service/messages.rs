@@ -8,20 +8,20 @@ use futures::future::BoxFuture;
 
 use crate::link::LinkHandle;
 
-/// The queue for the requests of an endpoint. Each lane has its own limit, so that neither blocks the other.
+/// Whether an endpoint changes something. Each kind has its own queue, so that neither blocks the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lane {
+pub enum EndpointKind {
     /// For requests that change something.
     Command,
-    /// For queries.
-    Question,
+    /// For requests that only read.
+    Query,
 }
 
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     /// The name, which is also the last token of its subject.
     pub name: &'static str,
-    pub lane: Lane,
+    pub kind: EndpointKind,
     /// Published metadata of the endpoint.
     pub metadata: BTreeMap<String, String>,
 }

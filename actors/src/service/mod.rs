@@ -13,6 +13,6 @@ mod tests;
 
 pub use handle::ServiceHandle;
 pub use messages::{
-    Endpoint, EndpointReply, EndpointRequest, Lane, OPEN_TO_ALL, RequestHandler, ServiceSettings,
+    Endpoint, EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, RequestHandler, ServiceSettings,
     ServiceSnapshot,
 };

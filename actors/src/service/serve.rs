@@ -11,14 +11,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::handle::ServiceShared;
-use super::messages::{EndpointReply, EndpointRequest, Lane, OPEN_TO_ALL, ServiceSettings};
+use super::messages::{EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, ServiceSettings};
 use super::micro::{ERROR, ERROR_CODE, ServiceVerb};
 use crate::link::{PublishFault, RawMessage, Session};
 
 /// Maximum number of concurrent commands. Further ones are rejected and can be retried.
 const COMMANDS: usize = 32;
 /// Maximum number of concurrent queries.
-const QUESTIONS: usize = 64;
+const QUERIES: usize = 64;
 const SUBSCRIBE_LIMIT: Duration = Duration::from_secs(10);
 /// Wait before subscribing again after an error.
 const SUBSCRIBE_AGAIN: Duration = Duration::from_secs(1);
@@ -35,17 +35,17 @@ enum Target {
 
 type Requests = SelectAll<BoxStream<'static, (Target, RawMessage)>>;
 
-/// The subscriptions of one connection, by [`Lane`].
+/// The subscriptions of one connection, by [`EndpointKind`].
 #[derive(Default)]
 struct Subscriptions {
     commands: Requests,
-    questions: Requests,
+    queries: Requests,
 }
 
 struct Server {
     service: Arc<ServiceShared>,
     commands: Arc<Semaphore>,
-    questions: Arc<Semaphore>,
+    queries: Arc<Semaphore>,
 }
 
 /// Answers requests on every new connection. Returns only if the link has shut down.
@@ -53,7 +53,7 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
     let server = Server {
         service,
         commands: Arc::new(Semaphore::new(COMMANDS)),
-        questions: Arc::new(Semaphore::new(QUESTIONS)),
+        queries: Arc::new(Semaphore::new(QUERIES)),
     };
     let mut sessions = server.service.settings.link.watch_client();
     while let Some(session) = sessions.session().await {
@@ -85,9 +85,9 @@ impl Server {
             for subject in [format!("{everybody}.{instance}"), everybody] {
                 let requests = session.subscribe(subject).await?;
                 let requests = requests.map(move |request| (Target::Endpoint(number), request)).boxed();
-                match endpoint.lane {
-                    Lane::Command => subscriptions.commands.push(requests),
-                    Lane::Question => subscriptions.questions.push(requests),
+                match endpoint.kind {
+                    EndpointKind::Command => subscriptions.commands.push(requests),
+                    EndpointKind::Query => subscriptions.queries.push(requests),
                 }
             }
         }
@@ -96,7 +96,7 @@ impl Server {
             for subject in verb.subjects(name, &id) {
                 let requests = session.subscribe(subject).await?;
                 subscriptions
-                    .questions
+                    .queries
                     .push(requests.map(move |request| (Target::Protocol(verb), request)).boxed());
             }
         }
@@ -104,12 +104,12 @@ impl Server {
         Ok(subscriptions)
     }
 
-    /// Answers requests until the connection changes. The lanes are independent, so that neither blocks the other. Never returns:
+    /// Answers requests until the connection changes. The queues are independent, so that neither blocks the other. Never returns:
     /// the caller watches the connection.
     async fn answer(&self, subscriptions: Subscriptions, session: &Arc<dyn Session>) {
         futures::join!(
-            self.answer_lane(subscriptions.commands, session),
-            self.answer_lane(subscriptions.questions, session),
+            self.answer_queue(subscriptions.commands, session),
+            self.answer_queue(subscriptions.queries, session),
             self.check_permissions(),
         );
         std::future::pending::<()>().await;
@@ -118,7 +118,9 @@ impl Server {
     /// Warns if clients without a login may send commands.
     async fn check_permissions(&self) {
         let ServiceSettings { prefix, instance, endpoints, link, .. } = &self.service.settings;
-        let Some(command) = endpoints.iter().find(|endpoint| endpoint.lane == Lane::Command) else { return };
+        let Some(command) = endpoints.iter().find(|endpoint| endpoint.kind == EndpointKind::Command) else {
+            return;
+        };
         let open = link.is_open_to_all(format!("{prefix}.{}.{instance}", command.name)).await;
         self.service.state.send_modify(|state| state.open_to_all = open);
         if open {
@@ -126,7 +128,7 @@ impl Server {
         }
     }
 
-    async fn answer_lane(&self, mut requests: Requests, session: &Arc<dyn Session>) {
+    async fn answer_queue(&self, mut requests: Requests, session: &Arc<dyn Session>) {
         while let Some((target, request)) = requests.next().await {
             // The sender may not be permitted to publish to the reply subject, but we are.
             if let Some(reply) = request.reply.as_deref().filter(|reply| !is_inbox(reply)) {
@@ -151,11 +153,11 @@ impl Server {
     async fn start_request(&self, number: usize, request: RawMessage, session: &Arc<dyn Session>) {
         let ServiceSettings { endpoints, handler, busy, .. } = &self.service.settings;
         let Some(endpoint) = endpoints.get(number) else { return };
-        let limit = match endpoint.lane {
-            Lane::Command => &self.commands,
+        let limit = match endpoint.kind {
+            EndpointKind::Command => &self.commands,
             // Nobody would receive the response.
-            Lane::Question if request.reply.is_none() => return,
-            Lane::Question => &self.questions,
+            EndpointKind::Query if request.reply.is_none() => return,
+            EndpointKind::Query => &self.queries,
         };
         let Ok(permit) = Arc::clone(limit).try_acquire_owned() else {
             self.service.record().note(number, Duration::ZERO, Some("too many open requests".to_owned()));

@@ -79,9 +79,9 @@ impl Rig {
                 answer(&request)
             })
         });
-        let endpoint = |name, lane| Endpoint {
+        let endpoint = |name, kind| Endpoint {
             name,
-            lane,
+            kind,
             metadata: BTreeMap::from([("for".to_owned(), name.to_owned())]),
         };
         let service = ServiceHandle::new(ServiceSettings {
@@ -93,12 +93,12 @@ impl Rig {
             instance: "prov1.example.net".to_owned(),
             started: "2026-01-01T00:00:00Z".to_owned(),
             endpoints: vec![
-                endpoint("echo", Lane::Question),
-                endpoint("slow", Lane::Question),
-                endpoint("fail", Lane::Question),
-                endpoint("panic", Lane::Question),
-                endpoint("change", Lane::Command),
-                endpoint("hold", Lane::Command),
+                endpoint("echo", EndpointKind::Query),
+                endpoint("slow", EndpointKind::Query),
+                endpoint("fail", EndpointKind::Query),
+                endpoint("panic", EndpointKind::Query),
+                endpoint("change", EndpointKind::Command),
+                endpoint("hold", EndpointKind::Command),
             ],
             handler,
             busy: EndpointReply::Fault {

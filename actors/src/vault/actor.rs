@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::store::Store;
-use super::{Outside, VaultError, VaultHandle, VaultSettings};
+use super::{VaultEnvironment, VaultError, VaultHandle, VaultSettings};
 use crate::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 
 /// If requests wait and none finishes for this long, the threads count as stuck, for example because of a failing disk.
@@ -30,10 +30,10 @@ pub struct VaultKeeper {
 
 impl VaultKeeper {
     /// Creates the actor and its threads. `notice` tells its supervisor when it ends.
-    pub fn new(settings: VaultSettings, outside: Outside, notice: Option<ExitNotice>) -> Self {
+    pub fn new(settings: VaultSettings, environment: VaultEnvironment, notice: Option<ExitNotice>) -> Self {
         let threads = settings.threads.get();
         let queue = settings.queue.get();
-        let store = Arc::new(Store::new(settings, outside));
+        let store = Arc::new(Store::new(settings, environment));
         let builder = || std::thread::Builder::new().name("vault".to_owned());
         let workers =
             SyncArbiter::start_with_thread_builder(threads, builder, move || Worker(Arc::clone(&store)));
@@ -43,20 +43,20 @@ impl VaultKeeper {
     }
 
     /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
-    pub fn owned(settings: VaultSettings, outside: Outside) -> (VaultHandle, ChildSpec<Self>) {
+    pub fn owned(settings: VaultSettings, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<Self>) {
         let slot = Slot::new(settings.position, settings.queue.get());
         let handle = VaultHandle::new(slot.clone(), settings.unsigned());
         let owned = ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
-            Self::new(settings.clone(), outside.clone(), Some(notice))
+            Self::new(settings.clone(), environment.clone(), Some(notice))
         });
         (handle, owned)
     }
 
     /// Starts a vault without a supervisor on the current arbiter.
-    pub fn start_alone(settings: VaultSettings, outside: Outside) -> VaultHandle {
+    pub fn start_alone(settings: VaultSettings, environment: VaultEnvironment) -> VaultHandle {
         let slot = Slot::new(settings.position, settings.queue.get());
         let unsigned = settings.unsigned();
-        slot.set(Self::new(settings, outside, None).start());
+        slot.set(Self::new(settings, environment, None).start());
         VaultHandle::new(slot, unsigned)
     }
 

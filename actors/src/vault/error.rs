@@ -9,7 +9,7 @@ use quartermaster_proto::choria::pem::PemError;
 use quartermaster_proto::choria::sign::SignError;
 use quartermaster_proto::choria::token::TokenError;
 
-use super::outside::NoRandomness;
+use super::environment::NoRandomness;
 use crate::supervise::AskError;
 
 #[derive(Debug, thiserror::Error)]

@@ -8,12 +8,12 @@
 //!
 //! Nothing here reveals a secret: no `Debug` output and no error contains key material, tokens or passwords.
 mod actor;
+mod environment;
 mod error;
 mod examine;
 mod files;
 mod handle;
 mod nats;
-mod outside;
 mod settings;
 mod signed;
 mod store;
@@ -23,9 +23,9 @@ mod tls;
 mod tests;
 
 pub use actor::VaultKeeper;
+pub use environment::{NoRandomness, VaultEnvironment};
 pub use error::VaultError;
 pub use examine::{VaultFault, VaultSeverity, examine};
 pub use handle::{Login, SealedKey, VaultHandle};
-pub use outside::{NoRandomness, Outside};
 pub use settings::{ClientTls, PROVISIONER_USER, Security, TlsMode, VaultSettings};
 pub use tls::Unverified;

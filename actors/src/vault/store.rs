@@ -16,7 +16,7 @@ use super::handle::{Login, SealedKey};
 use super::nats::NatsCredentials;
 use super::settings::PROVISIONER_USER;
 use super::signed::Signed;
-use super::{Outside, Security, TlsMode, VaultError, VaultSettings, tls};
+use super::{Security, TlsMode, VaultEnvironment, VaultError, VaultSettings, tls};
 
 /// A client token and its parsed claims.
 pub(super) struct Token {
@@ -34,7 +34,7 @@ enum Signer {
 /// All keys and tokens. Each is read on first use and again when its file changes.
 pub(super) struct Store {
     settings: VaultSettings,
-    outside: Outside,
+    environment: VaultEnvironment,
     signer: Signer,
     nats: Option<WatchedFile<NatsCredentials>>,
     verify: Option<Verify>,
@@ -49,7 +49,7 @@ enum Verify {
 }
 
 impl Store {
-    pub(super) fn new(settings: VaultSettings, outside: Outside) -> Self {
+    pub(super) fn new(settings: VaultSettings, environment: VaultEnvironment) -> Self {
         let signer = match &settings.security {
             Security::Insecure => Signer::Insecure,
             Security::File { certificate, key, .. } => Signer::File {
@@ -73,7 +73,7 @@ impl Store {
             settings.nats_credentials.as_deref().map(|path| WatchedFile::new("NATS credentials", path));
         Self {
             settings,
-            outside,
+            environment,
             signer,
             nats,
             verify,
@@ -84,7 +84,7 @@ impl Store {
     }
 
     pub(super) fn sign_request(&self, body: &[u8]) -> Result<Proof, VaultError> {
-        let now = self.outside.now();
+        let now = self.environment.now();
         match &self.signer {
             Signer::Insecure => Ok(Proof::Insecure),
             Signer::File { certificate, key } => {
@@ -120,7 +120,7 @@ impl Store {
             login.signature = nonce.map(|nonce| seed.sign(nonce)).transpose().map_err(VaultError::Sign)?;
         }
         if let Some(file) = &self.nats {
-            let credentials = file.get(self.outside.now(), NatsCredentials::parse)?;
+            let credentials = file.get(self.environment.now(), NatsCredentials::parse)?;
             login.jwt = Some(credentials.jwt.clone());
             login.signature = nonce.map(|nonce| credentials.sign(nonce)).transpose()?;
         }
@@ -131,7 +131,7 @@ impl Store {
         match &self.signer {
             Signer::Insecure | Signer::File { .. } => Ok(format!("choria={}", self.settings.certname)),
             Signer::Choria { token, .. } => {
-                let token = token.get(self.outside.now(), parse_token("client token"))?;
+                let token = token.get(self.environment.now(), parse_token("client token"))?;
                 Ok(token.claims.callerid.clone())
             }
         }
@@ -150,7 +150,7 @@ impl Store {
     }
 
     pub(super) fn verify_provisioning(&self, jwt: &str) -> Result<ProvisioningClaims, VaultError> {
-        let now = self.outside.now();
+        let now = self.environment.now();
         let key = match &self.verify {
             None => return Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
             Some(Verify::Given(key)) => Arc::clone(key),
@@ -161,7 +161,7 @@ impl Store {
     }
 
     pub(super) fn issue_server_token(&self, order: &ServerTokenOrder) -> Result<SecretString, VaultError> {
-        let now = self.outside.now();
+        let now = self.environment.now();
         let key_file =
             self.signing_key.as_ref().ok_or(VaultError::NotConfigured { what: "jwt_signing_key" })?;
         let key = key_file.get(now, parse_key("jwt_signing_key"))?;
@@ -172,7 +172,7 @@ impl Store {
         let issuer =
             TokenIssuer::new(key, token.as_ref().map(|token| &token.claims)).map_err(VaultError::Chain)?;
         let validity = i64::try_from(self.settings.server_jwt_validity.as_secs()).unwrap_or(i64::MAX);
-        let random = self.outside.random()?;
+        let random = self.environment.random()?;
         let token = issue_server_token(order, &issuer, validity, now, *random).map_err(VaultError::Issue)?;
         if let Some(warning) = token.warning {
             tracing::warn!(target: "quartermaster::vault", host = %order.identity, "{warning}");
@@ -185,9 +185,9 @@ impl Store {
         pem: &SecretString,
         node_public: &str,
     ) -> Result<SealedKey, VaultError> {
-        let ours = KeyPair::generate(*self.outside.random()?);
+        let ours = KeyPair::generate(*self.environment.random()?);
         let shared = ours.shared_secret(node_public).map_err(VaultError::Exchange)?;
-        let iv = self.outside.random()?;
+        let iv = self.environment.random()?;
         let pem = encrypt_private_key(pem.expose_secret(), &shared, *iv).map_err(VaultError::Encrypt)?;
         Ok(SealedKey { pem, ecdh_public: ours.public_hex() })
     }
@@ -197,7 +197,7 @@ impl Store {
         let Signer::Choria { token, seed } = &self.signer else {
             return Err(VaultError::NotConfigured { what: "plugin.security.choria.token_file" });
         };
-        let now = self.outside.now();
+        let now = self.environment.now();
         let seed_value = seed.get(now, parse_key("seed"))?;
         let token_value = token.get(now, parse_token("client token"))?;
         if !belongs(&seed_value, &token_value.claims) {

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::handle::{Login, SealedKey};
 use super::store::{Store, parse_key, parse_token};
-use super::{ClientTls, Outside, Security, TlsMode, VaultSettings, files, tls};
+use super::{ClientTls, Security, TlsMode, VaultEnvironment, VaultSettings, files, tls};
 
 /// 64 hexadecimal digits, so that it is a valid seed and easy to find.
 const CANARY: &str = "c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00";
@@ -83,7 +83,7 @@ fn errors_of_every_file_and_request_show_no_secret() {
         settings.jwt_verify_cert = Some(almost.clone());
         settings.jwt_signing_key = Some(path.clone());
         settings.jwt_signing_token = Some(path.clone());
-        let store = Store::new(settings, Outside::real());
+        let store = Store::new(settings, VaultEnvironment::system());
         no_canary_in_error(&store.sign_request(CANARY.as_bytes()).unwrap_err());
         no_canary_in_error(&store.login(Some(CANARY.as_bytes())).unwrap_err());
         no_canary_in_error(&store.caller().unwrap_err());

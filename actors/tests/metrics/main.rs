@@ -346,8 +346,8 @@ async fn a_login_counts_and_sets_the_link_state() {
 }
 
 #[actix::test]
-async fn a_dropped_sighting_counts_by_lane() {
-    let series = "quartermaster_dropped_sightings_total{lane=\"events\"}";
+async fn a_dropped_sighting_counts_by_stage() {
+    let series = "quartermaster_dropped_sightings_total{stage=\"events\"}";
     check_counts(|recorder| recorder.sighting_dropped("events"), &[series]).await;
 }
 

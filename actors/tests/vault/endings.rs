@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use quartermaster_actors::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use quartermaster_actors::vault::{
-    NoRandomness, Outside, VaultError, VaultHandle, VaultKeeper, VaultSettings,
+    NoRandomness, VaultEnvironment, VaultError, VaultHandle, VaultKeeper, VaultSettings,
 };
 use quartermaster_proto::choria::ecdh::KeyPair;
 use secrecy::SecretString;
 
-use crate::site::{RSA, Site, chain, outside};
+use crate::site::{RSA, Site, chain, environment};
 
 async fn seal(vault: &VaultHandle) -> Result<(), VaultError> {
     let host = KeyPair::generate([9; 32]).public_hex();
@@ -31,7 +31,7 @@ async fn a_full_vault_rejects_requests_until_there_is_room() {
     let (entered, arrivals) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let released = std::sync::Mutex::new(released);
-    let blocking = outside().with_random(move |_| {
+    let blocking = environment().with_random(move |_| {
         let _ = entered.send(());
         // Ends when the test drops the other end.
         let _ = released.lock().unwrap().recv();
@@ -60,7 +60,7 @@ async fn a_full_vault_rejects_requests_until_there_is_room() {
 async fn a_panic_only_affects_its_request_and_keeps_the_thread() {
     let healed = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&healed);
-    let faulty = outside().with_random(move |bytes| {
+    let faulty = environment().with_random(move |bytes| {
         assert!(seen.load(Ordering::Relaxed), "a fault in the vault");
         bytes.fill(4);
         Ok(())
@@ -75,20 +75,20 @@ async fn a_panic_only_affects_its_request_and_keeps_the_thread() {
 
 #[actix::test]
 async fn without_randomness_nothing_is_sealed() {
-    let vault = VaultKeeper::start_alone(narrow(1, 8), outside().with_random(|_| Err(NoRandomness)));
+    let vault = VaultKeeper::start_alone(narrow(1, 8), environment().with_random(|_| Err(NoRandomness)));
     assert!(matches!(seal(&vault).await, Err(VaultError::Randomness(NoRandomness))));
 }
 
 #[actix::test]
 async fn requests_fail_at_once_without_a_vault() {
-    let (handle, _owned) = VaultKeeper::owned(narrow(1, 8), Outside::real());
+    let (handle, _owned) = VaultKeeper::owned(narrow(1, 8), VaultEnvironment::system());
     let error = handle.caller().await.unwrap_err();
     assert_eq!(chain(&error), "the part that manages keys did not respond: vault is not running");
 }
 
 #[actix::test]
 async fn the_vault_is_restarted_after_every_kind_of_end() {
-    let (handle, owned) = VaultKeeper::owned(narrow(2, 8), outside());
+    let (handle, owned) = VaultKeeper::owned(narrow(2, 8), environment());
     let settings = OverseerSettings {
         ping_every: Duration::from_millis(20),
         stuck_after: Duration::from_secs(3),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use quartermaster_actors::vault::{
-    ClientTls, Outside, Security, TlsMode, VaultHandle, VaultKeeper, VaultSettings,
+    ClientTls, Security, TlsMode, VaultEnvironment, VaultHandle, VaultKeeper, VaultSettings,
 };
 use quartermaster_proto::choria::chain::{issuer_signature, organisation_claim, sign_claims};
 use quartermaster_proto::choria::ksuid::Ksuid;
@@ -155,13 +155,13 @@ impl Site {
 }
 
 /// A clock that stands still, and real random numbers.
-pub fn outside() -> Outside {
-    Outside::real().with_clock(|| NOW)
+pub fn environment() -> VaultEnvironment {
+    VaultEnvironment::system().with_clock(|| NOW)
 }
 
 /// A vault without supervisor.
 pub fn vault(settings: VaultSettings) -> VaultHandle {
-    VaultKeeper::start_alone(settings, outside())
+    VaultKeeper::start_alone(settings, environment())
 }
 
 /// An error with its sources in one line.

@@ -13,7 +13,7 @@ use quartermaster_actors::fleet::{
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
-use quartermaster_actors::service::Lane;
+use quartermaster_actors::service::EndpointKind;
 use quartermaster_actors::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
 use secrecy::SecretString;
 use serde_json::Value;
@@ -96,7 +96,7 @@ impl FakeDesk {
                     .unwrap())
             }
             "host" => host(fields["name"].as_str().unwrap()),
-            _ if verb.lane == Lane::Command => self.change(operator, verb, fields.clone()),
+            _ if verb.kind == EndpointKind::Command => self.change(operator, verb, fields.clone()),
             _ => Ok(Value::Null),
         });
         match sample {

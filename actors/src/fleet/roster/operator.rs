@@ -6,7 +6,7 @@ use std::time::Instant;
 use quartermaster_proto::choria::identity::Identity;
 
 use super::super::entry::{RosterEntry, ServerState};
-use super::super::view::{Forgot, HostQuery, MAX_PAGE};
+use super::super::view::{ForgetOutcome, HostQuery, MAX_PAGE};
 use super::Roster;
 use super::queue::Priority;
 use crate::journal::AttemptFailure;
@@ -102,19 +102,19 @@ impl Roster {
 
     /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns the number
     /// of the cycle, which no longer belongs to the roster.
-    pub fn forget(&mut self, identity: &Identity) -> (Forgot, Option<u64>) {
-        let Some(entry) = self.hosts.get(identity) else { return (Forgot::Unknown, None) };
+    pub fn forget(&mut self, identity: &Identity) -> (ForgetOutcome, Option<u64>) {
+        let Some(entry) = self.hosts.get(identity) else { return (ForgetOutcome::Unknown, None) };
         let mut ended = None;
         if let ServerState::Provisioning { cycle, committed, .. } = entry.state {
             if committed {
-                return (Forgot::Committed, None);
+                return (ForgetOutcome::Committed, None);
             }
             self.cycles.remove(&cycle);
             ended = Some(cycle);
         }
         self.abandon_steps(identity);
         self.remove(identity);
-        (Forgot::Forgotten, ended)
+        (ForgetOutcome::Forgotten, ended)
     }
 }
 

@@ -8,7 +8,7 @@ use quartermaster_proto::helper::HelperReply;
 
 use super::super::entry::{ContactPhase, ServerState};
 use super::super::retry::spread;
-use super::super::terms::AfterCycle;
+use super::super::types::AfterCycle;
 use super::queue::Priority;
 use super::{CONFIRM_WITHIN, RESTART_GRACE, Roster};
 use crate::host::{CycleError, CycleOutcome, Resume, RetryRule};

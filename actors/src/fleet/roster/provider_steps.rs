@@ -6,7 +6,7 @@ use std::time::Instant;
 use quartermaster_proto::choria::identity::Identity;
 
 use super::super::entry::{RosterEntry, ServerState};
-use super::super::terms::Counts;
+use super::super::types::Counts;
 use super::Roster;
 use super::queue::Priority;
 use crate::host::{CycleOutcome, Resume};
@@ -60,7 +60,7 @@ impl RosterEntry {
     /// Removes the server from the counters of servers with steps to undo.
     pub(super) fn uncount(&mut self, counts: &mut Counts) {
         if std::mem::take(&mut self.counted) {
-            counts.not_taken_back -= 1;
+            counts.pending_undo -= 1;
             counts.undecided -= usize::from(matches!(self.state, ServerState::Failed { .. }));
         }
     }

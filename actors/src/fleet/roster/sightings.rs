@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 
 use super::super::entry::{RosterEntry, ServerState};
-use super::super::terms::{Noticed, RosterEvent, Sighting};
+use super::super::types::{RosterEvent, Sighting, SightingOutcome};
 use super::queue::Priority;
 use super::{
     COMES_BACK_WITHIN, RESTART_GRACE, Roster, SETTLED_FOR, SETTLED_MOST, UNFINISHED_GRACE, UPDATE_GRACE,
@@ -19,9 +19,15 @@ use crate::journal::{AttemptFailure, LastCommand};
 
 impl Roster {
     /// Handles a sighting of a server in provisioning mode.
-    pub fn notice(&mut self, identity: &Identity, sighting: Sighting, now: Instant, random: f64) -> Noticed {
+    pub fn notice(
+        &mut self,
+        identity: &Identity,
+        sighting: Sighting,
+        now: Instant,
+        random: f64,
+    ) -> SightingOutcome {
         if self.is_stale(sighting) {
-            return Noticed::Replayed;
+            return SightingOutcome::Replayed;
         }
         let answered = sighting == Sighting::Answered;
         if answered {
@@ -34,30 +40,30 @@ impl Roster {
         let priority = if answered { Priority::Answered } else { Priority::Announced };
         let Some(entry) = self.hosts.get(identity) else {
             if !self.make_room(answered) {
-                return Noticed::QueueFull;
+                return SightingOutcome::QueueFull;
             }
             let mut entry = RosterEntry::new(now);
             entry.note_sighting(sighting);
             self.insert(identity, entry);
             self.enqueue(identity, now, priority);
-            return Noticed::Queued;
+            return SightingOutcome::Queued;
         };
         if let Sighting::Started { event, stamp, .. } = sighting
             && entry.has_seen(event, stamp)
         {
-            return Noticed::Replayed;
+            return SightingOutcome::Replayed;
         }
         let unseen_for = now.saturating_duration_since(entry.history.last_seen);
         self.change(identity, |entry| {
             entry.history.last_seen = now;
             entry.note_sighting(sighting);
         });
-        let noticed = if answered {
+        let outcome = if answered {
             self.notice_answer(identity, unseen_for, now, random)
         } else {
             self.notice_start(identity, now)
         };
-        noticed.unwrap_or(Noticed::Known)
+        outcome.unwrap_or(SightingOutcome::Known)
     }
 
     /// Handles the discovery reply of a known server.
@@ -67,7 +73,7 @@ impl Roster {
         unseen_for: Duration,
         now: Instant,
         random: f64,
-    ) -> Option<Noticed> {
+    ) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
         let state_for = now.saturating_duration_since(entry.state.since());
         let announced_return = std::mem::take(&mut entry.announced_return);
@@ -113,11 +119,11 @@ impl Roster {
             | ServerState::Failed { .. } => return None,
         };
         self.enqueue(identity, now, priority);
-        Some(Noticed::Queued)
+        Some(SightingOutcome::Queued)
     }
 
     /// Handles a startup event of a known server.
-    fn notice_start(&mut self, identity: &Identity, now: Instant) -> Option<Noticed> {
+    fn notice_start(&mut self, identity: &Identity, now: Instant) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
         let state_for = now.saturating_duration_since(entry.state.since());
         let again = match entry.state {
@@ -138,7 +144,7 @@ impl Roster {
         // The server has started again in provisioning mode, so what an earlier cycle sent has no effect.
         entry.drop_resume();
         self.enqueue(identity, now, Priority::Retry);
-        Some(Noticed::Queued)
+        Some(SightingOutcome::Queued)
     }
 
     /// Handles a server that has left provisioning mode. Returns the time since the start of its cycle, if this is new.
@@ -206,12 +212,12 @@ impl Roster {
         age > limit
     }
 
-    fn came_back(&mut self, identity: &Identity, now: Instant, random: f64) -> Noticed {
-        let Some(entry) = self.hosts.get_mut(identity) else { return Noticed::Known };
+    fn came_back(&mut self, identity: &Identity, now: Instant, random: f64) -> SightingOutcome {
+        let Some(entry) = self.hosts.get_mut(identity) else { return SightingOutcome::Known };
         let began = entry.state.since();
         entry.drop_resume();
         let attempt = entry.attempt();
         let retry_in = self.fail(identity, began, AttemptFailure::of(&CycleError::CameBack, now), random);
-        Noticed::CameBack { attempt, retry_in }
+        SightingOutcome::CameBack { attempt, retry_in }
     }
 }

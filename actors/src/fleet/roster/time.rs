@@ -5,7 +5,7 @@ use std::time::Instant;
 use quartermaster_proto::choria::identity::Identity;
 
 use super::super::entry::ServerState;
-use super::super::terms::RosterEvent;
+use super::super::types::RosterEvent;
 use super::queue::Priority;
 use super::{Roster, SETTLED_FOR, UNFINISHED_GRACE};
 use crate::journal::LastCommand;

@@ -93,7 +93,7 @@ async fn event_subscriptions_survive_reconnects() {
     let rig = Rig::start(|settings| {
         settings.events.push(EventSubscription {
             subject: "choria.lifecycle.event.startup.>".to_owned(),
-            lane: "events",
+            stage: "events",
             sink: Arc::new(move |_| {
                 let mut seen = sink.lock().unwrap();
                 *seen += 1;

@@ -71,15 +71,15 @@ impl UnsyncedFile {
 /// Syncs the files in parallel and returns the results in the same order. Parallel syncs are faster, because journaling file
 /// systems combine them into one commit.
 pub fn sync_all(files: Vec<UnsyncedFile>) -> Vec<Result<StagedFile, FileFailure>> {
-    let flush = |lane: &[UnsyncedFile]| -> Vec<_> { lane.iter().map(UnsyncedFile::flush).collect() };
-    let mut lanes = files.chunks(files.len().div_ceil(SYNCED_AT_ONCE).max(1));
-    let own = lanes.next().unwrap_or_default();
+    let flush = |batch: &[UnsyncedFile]| -> Vec<_> { batch.iter().map(UnsyncedFile::flush).collect() };
+    let mut batches = files.chunks(files.len().div_ceil(SYNCED_AT_ONCE).max(1));
+    let own = batches.next().unwrap_or_default();
     let synced: Vec<Result<(), Errno>> = std::thread::scope(|scope| {
-        let others: Vec<_> = lanes
-            .map(|lane| {
+        let others: Vec<_> = batches
+            .map(|batch| {
                 let thread = std::thread::Builder::new().name("sync".to_owned());
                 // If no thread can be started, sync in this one.
-                (lane.len(), thread.spawn_scoped(scope, move || flush(lane)).map_err(|_| flush(lane)))
+                (batch.len(), thread.spawn_scoped(scope, move || flush(batch)).map_err(|_| flush(batch)))
             })
             .collect();
         let mut synced = flush(own);

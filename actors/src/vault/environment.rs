@@ -15,12 +15,12 @@ pub struct NoRandomness;
 
 /// The clock and the random numbers that the vault uses.
 #[derive(Clone)]
-pub struct Outside {
+pub struct VaultEnvironment {
     clock: Clock,
     random: Random,
 }
 
-impl Outside {
+impl VaultEnvironment {
     /// Uses the system clock and random numbers.
     pub fn real() -> Self {
         Self {

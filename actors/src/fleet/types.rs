@@ -46,7 +46,7 @@ pub enum Sighting {
 
 /// The result of a sighting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Noticed {
+pub enum SightingOutcome {
     /// The server is now in the queue.
     Queued,
     /// The queue is full. If the server exists, it will answer the next discovery.
@@ -136,8 +136,8 @@ pub struct Counts {
     /// Hosts that failed and are not retried until an operator requests it or they send a new startup event.
     pub failed: usize,
     /// Hosts whose provider steps still have to be undone after a failed or deferred attempt.
-    pub not_taken_back: usize,
-    /// Hosts included in `not_taken_back` that need an operator's decision.
+    pub pending_undo: usize,
+    /// Hosts included in `pending_undo` that need an operator's decision.
     pub undecided: usize,
 }
 
