@@ -115,7 +115,7 @@ pub fn open_reply(bytes: &[u8]) {
     let again = sent.as_deref().map(envelope::open_reply);
     let Ok(Ok(again)) = again else { unreachable!("a rebuilt reply opens") };
     let sender = open.reply.sender.clone();
-    assert_eq!(again, OpenReply { transport_sender: sender, ..open });
+    assert_eq!(again, OpenReply { transport_sender: sender, token: None, ..open });
 }
 
 /// Decodes a payload as a request and as a reply, with all input and output types.

@@ -161,7 +161,7 @@ proptest! {
         };
         let sent = seal_reply(generation, &reply, None).unwrap();
         let transport_sender = reply.sender.clone();
-        prop_assert_eq!(open_reply(&sent).unwrap(), OpenReply { generation, reply, transport_sender });
+        prop_assert_eq!(open_reply(&sent).unwrap(), OpenReply { generation, reply, transport_sender, token: None });
     }
 
     #[test]

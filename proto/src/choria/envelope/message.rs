@@ -9,6 +9,7 @@ use super::{
     error::{Layer, WireError},
     transport, v1, v2,
 };
+use crate::choria::sign::SigningKey;
 use crate::{choria::filter::Filter, time::WallClock};
 
 /// The generation of the Choria protocol. It depends on the network's security provider, and a process uses exactly one.
@@ -134,6 +135,8 @@ pub struct OpenReply {
     pub reply: Reply,
     /// The sender named by the transport layer; empty if missing.
     pub transport_sender: String,
+    /// The server token whose key has signed the reply. The token's own signature is not verified.
+    pub token: Option<String>,
 }
 
 /// Encodes a request as the text that is signed.
@@ -204,22 +207,27 @@ pub fn seal_reply(
 ) -> Result<Vec<u8>, WireError> {
     let secure = match generation {
         Generation::V1 => v1::secure_reply(reply)?,
-        Generation::V2 => v2::secure_reply(reply),
+        Generation::V2 => v2::secure_reply(reply, None),
     };
     Ok(transport::seal(generation, &secure, "", &reply.sender, hop))
 }
 
-/// Opens a reply and verifies its hash. A signature is ignored, like in the Choria Provisioner.
+/// Encodes and signs a reply in protocol 2, like running servers in issuer networks.
+pub fn seal_signed_reply(reply: &Reply, key: &SigningKey, token: &str, hop: Option<[&str; 3]>) -> Vec<u8> {
+    transport::seal(Generation::V2, &v2::secure_reply(reply, Some((key, token))), "", &reply.sender, hop)
+}
+
+/// Opens a reply and verifies its hash. A reply with an invalid signature counts as unsigned.
 ///
 /// # Errors
 /// The first problem found.
 pub fn open_reply(bytes: &[u8]) -> Result<OpenReply, WireError> {
     let transport = transport::open(bytes)?;
-    let reply = match transport.generation {
-        Generation::V1 => v1::open_reply(&transport.secure)?,
+    let (reply, token) = match transport.generation {
+        Generation::V1 => (v1::open_reply(&transport.secure)?, None),
         Generation::V2 => v2::open_reply(&transport.secure)?,
     };
-    Ok(OpenReply { generation: transport.generation, reply, transport_sender: transport.sender })
+    Ok(OpenReply { generation: transport.generation, reply, transport_sender: transport.sender, token })
 }
 
 /// A request id for protocol 1: a version 4 UUID from these random bytes, without dashes (32 characters).

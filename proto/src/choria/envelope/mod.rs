@@ -13,5 +13,5 @@ mod v2;
 pub use error::{Layer, WireError};
 pub use message::{
     Generation, OpenReply, OpenRequest, Proof, Reply, Request, open_reply, open_request, request_body,
-    seal_reply, seal_request, v1_id,
+    seal_reply, seal_request, seal_signed_reply, v1_id,
 };

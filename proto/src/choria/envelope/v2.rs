@@ -13,7 +13,11 @@ use super::{
     transport::{decode, encode},
 };
 use crate::{
-    choria::filter::Filter,
+    choria::{
+        filter::Filter,
+        sign::{SigningKey, bytes_from_hex, ed25519_verifies},
+        token::parse_server,
+    },
     json::{self, Object},
     time::WallClock,
 };
@@ -43,6 +47,11 @@ struct SecureReply<'a> {
     reply: Cow<'a, str>,
     #[serde(borrow)]
     hash: Cow<'a, str>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    signature: Option<String>,
+    /// The server's token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sender: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -153,7 +162,7 @@ pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     })
 }
 
-pub(super) fn secure_reply(reply: &Reply) -> Zeroizing<Vec<u8>> {
+pub(super) fn secure_reply(reply: &Reply, signer: Option<(&SigningKey, &str)>) -> Zeroizing<Vec<u8>> {
     let payload = encode(&reply.payload);
     let message = json::to_secret_bytes(&ReplyMessage {
         protocol: REPLY.into(),
@@ -168,10 +177,13 @@ pub(super) fn secure_reply(reply: &Reply) -> Zeroizing<Vec<u8>> {
         protocol: SECURE_REPLY.into(),
         reply: body.as_str().into(),
         hash: STANDARD.encode(Sha256::digest(&*message)).into(),
+        signature: signer.and_then(|(key, _)| key.sign(&message).ok()).map(|bytes| STANDARD.encode(bytes)),
+        sender: signer.map(|(_, token)| token.to_owned()),
     })
 }
 
-pub(super) fn open_reply(bytes: &[u8]) -> Result<Reply, WireError> {
+/// Also returns the token whose key has signed the reply.
+pub(super) fn open_reply(bytes: &[u8]) -> Result<(Reply, Option<String>), WireError> {
     let secure: SecureReply<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REPLY)?;
     let body = decode(Layer::Secure, "reply", &secure.reply)?;
@@ -181,11 +193,19 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<Reply, WireError> {
     let message: ReplyMessage<'_> = Layer::Message.read(&body)?;
     Layer::Message.check_protocol(&message.protocol, REPLY)?;
     let mut payload = decode(Layer::Message, "message", &message.message)?;
-    Ok(Reply {
+    let reply = Reply {
         payload: std::mem::take(&mut *payload),
         request: message.request.into_owned(),
         sender: message.sender.into_owned(),
         agent: message.agent.into_owned(),
         time: WallClock::from_nanos(message.time),
-    })
+    };
+    Ok((reply, signing_token(secure, &body)))
+}
+
+fn signing_token(secure: SecureReply<'_>, body: &[u8]) -> Option<String> {
+    let token = secure.sender?.trim().to_owned();
+    let signature = STANDARD.decode(secure.signature?).ok()?;
+    let key = bytes_from_hex("public_key", &parse_server(&token).ok()?.standard.public_key?).ok()?;
+    ed25519_verifies(&key, body, &signature).then_some(token)
 }
