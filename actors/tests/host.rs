@@ -11,15 +11,14 @@ use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::{
     Boxed, CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart, Features,
-    HostProvisioner, LinkPort, Resume, SiteSteps, StopCycle, VaultPort,
+    HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
-use quartermaster_actors::link::{AgentCall, LinkError, ReservedNames};
+use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::supervise::{ChildExited, ChildId, Ending, ExitCause, ExitNotice, Force};
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_actors::vault::SealedKey;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
-use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use secrecy::SecretString;
@@ -108,11 +107,7 @@ impl Bench {
         context.settings = Arc::new(CycleSettings {
             features,
             token: SecretString::from("s3cret"),
-            csr: CsrPolicy::default(),
-            reserved_names: ReservedNames::default(),
-            upgrades_repository: None,
-            upgrades_optional: false,
-            steps: SiteSteps::default(),
+            ..CycleSettings::default()
         });
         let (is_mine, told) = (Arc::clone(&mine), Arc::clone(&commits));
         let start = CycleStart {

@@ -28,8 +28,6 @@ impl Program for Command {
     const NAME: &'static str = "quartermaster-lab";
     const ABOUT: &'static str = "Test fleets, demos and measurements for Quartermaster";
     const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line.";
-    const HEADINGS: &'static [(&'static str, &'static [&'static str])] =
-        &[("Provisioner", &["demo", "emulate", "bench"]), ("Mesh", &["demo-node", "bench-node"])];
     const EXAMPLES: &'static str = include_str!("examples.txt");
 
     fn run(&self, log: &LogArgs) -> Exit {

@@ -83,7 +83,7 @@ fn module(path: &str, more: &str) -> String {
     )
 }
 
-/// Creates the buckets, streams and 13 signed registry entries. Running it again changes nothing.
+/// Creates the buckets, streams and the signed registry entries. Running it again changes nothing.
 #[tokio::test]
 async fn a_mesh_is_made_once() {
     let Some(mesh) = Mesh::start().await else { return };
@@ -99,7 +99,7 @@ async fn a_mesh_is_made_once() {
     assert!(again.iter().all(|made| !made.is_new && made.differs.is_none()), "{again:?}");
 
     let key = mesh.signer.public();
-    assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap().len(), 13);
+    assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap().len(), Kind::ALL.len());
     let registered = |box_key, anew| register(&mesh.controller, &mesh.signer, box_key, anew);
     assert_eq!(registered(None, false).await.unwrap(), Kind::ALL);
     assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap(), []);
@@ -109,7 +109,7 @@ async fn a_mesh_is_made_once() {
     // An entry signed by somebody else isn't accepted, so it is written again.
     let other = SigningNkey::from_seed([8; 32]);
     register(&mesh.controller, &other, None, true).await.unwrap();
-    assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap().len(), 13);
+    assert_eq!(registry_faults(&mesh.controller, &key).await.unwrap().len(), Kind::ALL.len());
     assert_eq!(registered(None, false).await.unwrap(), Kind::ALL);
 }
 

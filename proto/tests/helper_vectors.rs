@@ -5,7 +5,6 @@ mod support;
 
 use quartermaster_proto::{
     choria::{
-        Identity,
         agents::{CsrReply, Gen25519Reply, InventoryReply, JwtReply, decode_output},
         rpc::{RpcReply, decode_reply},
     },
@@ -33,14 +32,15 @@ fn claims(jwt: &str) -> Box<RawValue> {
 fn built(name: &str) -> String {
     let jwt: JwtReply = decode_output(&answer(name, "jwt").unwrap()).unwrap();
     let inventory: InventoryReply = decode_output(&answer(name, "inventory").unwrap()).unwrap();
-    let input = HelperInput {
-        identity: Identity::parse("web1.example.net").unwrap(),
+    let mut input = HelperInput {
+        identity: "web1.example.net".to_owned(),
         csr: answer(name, "gencsr").map(|answer| decode_output::<CsrReply>(&answer).unwrap()),
         ed25519_pubkey: answer(name, "gen25519")
             .map(|answer| decode_output::<Gen25519Reply>(&answer).unwrap()),
         inventory: json::sorted(inventory.raw.get()).unwrap(),
-        jwt: Some(claims(&jwt.jwt)),
+        ..HelperInput::default()
     };
+    input.jwt = Some(claims(&jwt.jwt));
     String::from_utf8(input.to_json()).unwrap()
 }
 
@@ -73,13 +73,8 @@ fn the_order_of_keys_is_the_recorded_one() {
 
 #[test]
 fn what_was_not_fetched_is_null() {
-    let input = HelperInput {
-        identity: Identity::parse("n1").unwrap(),
-        csr: None,
-        ed25519_pubkey: None,
-        inventory: "{}".to_owned(),
-        jwt: None,
-    };
+    let input =
+        HelperInput { identity: "n1".to_owned(), inventory: "{}".to_owned(), ..HelperInput::default() };
     assert_eq!(
         String::from_utf8(input.to_json()).unwrap(),
         r#"{"identity":"n1","csr":null,"ed25519_pubkey":null,"inventory":"{}","jwt":null}"#
@@ -90,11 +85,9 @@ fn what_was_not_fetched_is_null() {
 #[test]
 fn large_numbers_of_facts_reach_the_helper_digit_for_digit() {
     let input = HelperInput {
-        identity: Identity::parse("n1").unwrap(),
-        csr: None,
-        ed25519_pubkey: None,
+        identity: "n1".to_owned(),
         inventory: json::sorted(r#"{"facts":{"mem":18446744073709551617,"f":1.50}}"#).unwrap(),
-        jwt: None,
+        ..HelperInput::default()
     };
     let text = String::from_utf8(input.to_json()).unwrap();
     assert!(text.contains(r#"{\"facts\":{\"f\":1.50,\"mem\":18446744073709551617}}"#), "{text}");

@@ -94,18 +94,6 @@ pub fn helper_provider(config: &Config) -> ProviderSettings {
     settings
 }
 
-/// The attributes that the helper gets for every server.
-pub fn helper_always(config: &Config) -> Vec<&'static str> {
-    let features = config.features;
-    let is_sent = |name: &&str| match *name {
-        "csr" => features.pki,
-        "ed25519_pubkey" => features.ed25519,
-        "jwt" => features.jwt,
-        _ => true,
-    };
-    quartermaster_proto::helper::ATTRS.into_iter().filter(is_sent).collect()
-}
-
 /// The provisioning connection without its event subscriptions.
 pub fn link(config: &Config) -> LinkSettings {
     let broker = &config.broker;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use quartermaster_actors::provider::{CallError, ProviderSettings};
 use quartermaster_actors::steps::{PartialValue, Scope, StepTemplate};
-use quartermaster_proto::helper::schema_problems;
+use quartermaster_proto::helper::{HelperInput, schema_problems};
 use quartermaster_proto::provider::{
-    ActionSchema, AttrSchema, Declared as _, Field, Members, Path, Schema, Type, ValidationError, Value,
-    validate,
+    ActionSchema, AttrSchema, Declared as _, Field, Limits, Members, Path, Schema, Type, ValidationError,
+    Value, validate,
 };
 
 use crate::app::{providers, settings};
@@ -119,7 +119,7 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
             for warning in warnings {
                 faults.warning(KEY, format!("warning in its schema: {warning}"), "");
             }
-            for problem in schema_problems(&schema, &settings::helper_always(config)) {
+            for problem in schema_problems(&schema, config.features) {
                 let help = "see docs/helpers.md for the schema of a helper that is a provider";
                 faults.error(KEY, format!("it cannot be used as a provider: {problem}"), help);
             }
@@ -169,21 +169,9 @@ fn provider_config(provider: &ProviderConfig, schema: &Schema, faults: &mut Faul
 
 /// The types of the values that steps can refer to, which depend on the enabled features.
 fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
-    let mut server = BTreeMap::from([
-        ("identity", Type::String),
-        ("version", Type::String),
-        ("facts", Type::Any),
-        ("inventory", Type::Any),
-    ]);
-    if config.features.pki {
-        server.insert("csr", Type::Any);
-    }
-    if config.features.ed25519 {
-        server.insert("ed25519_pubkey", Type::Any);
-    }
-    if config.features.jwt || config.features.ed25519 {
-        server.insert("jwt", Type::Any);
-    }
+    let input = HelperInput::example(config.features).members(&Limits::PROVIDER);
+    let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
+    server.extend([("identity", Type::String), ("version", Type::String), ("facts", Type::Any)]);
     let texts = || Type::Map(Box::new(Type::String));
     let helper = BTreeMap::from([
         ("defer", Type::Bool),

@@ -78,12 +78,6 @@ impl Program for Command {
     const ABOUT: &'static str = "Provisions Choria servers as the site's helper decides";
     const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `run` cannot start with this configuration.\n\
 Started under the name choria-provisioner, it takes the command line of the Choria Provisioner.";
-    const HEADINGS: &'static [(&'static str, &'static [&'static str])] = &[
-        ("Provisioner", &["run", "check"]),
-        ("Running instances", &["status", "watch", "config", "pause", "resume", "flip", "drain", "discover"]),
-        ("Servers", &["hosts", "host", "retry", "forget"]),
-        ("Helpers and providers", &["helper", "provider", "steps"]),
-    ];
     const EXAMPLES: &'static str = include_str!("examples.txt");
 
     fn run(&self, log: &LogArgs) -> Exit {

@@ -22,9 +22,8 @@ pub trait Program: Subcommand {
     const ABOUT: &'static str;
     /// The text after the options in the help.
     const NOTES: &'static str;
-    /// Headings in the help, each with the names of its commands. All other commands are listed last.
-    const HEADINGS: &'static [(&'static str, &'static [&'static str])];
-    /// Example command lines, one per line. The help of a command shows those that start with its name.
+    /// Example command lines, one per line. The help of a command shows those that start with its name. A line `# Heading`
+    /// groups the commands below it in the help of the program. Commands without an example are in the last group.
     const EXAMPLES: &'static str;
 
     fn run(&self, log: &LogArgs) -> Exit;
@@ -139,9 +138,10 @@ pub fn log_to_stderr(log: &LogArgs) {
 
 pub fn definition<P: Program>() -> clap::Command {
     let command = CommandLine::<P>::command().name(P::NAME).about(P::ABOUT);
+    let examples = P::EXAMPLES.lines().filter(|line| !line.starts_with("# "));
     // Examples of commands that this build lacks would otherwise appear in the help of the program itself.
-    let command = with_examples(command, P::NAME, P::EXAMPLES.lines().collect()).after_help(P::NOTES);
-    let commands = grouped(&command, P::HEADINGS);
+    let command = with_examples(command, P::NAME, examples.collect()).after_help(P::NOTES);
+    let commands = grouped(&command, P::EXAMPLES);
     command.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}{{options}}{{after-help}}"
     ))
@@ -167,14 +167,19 @@ fn with_examples(command: clap::Command, name: &str, mut examples: Vec<&str>) ->
 
 /// Returns the commands under their headings, followed by the heading of the options. clap itself supports only one
 /// heading for all commands.
-fn grouped(command: &clap::Command, headings: &[(&str, &[&str])]) -> String {
+fn grouped(command: &clap::Command, examples: &str) -> String {
     let header = command.get_styles().get_header();
     let help = clap::Command::new("help").about("Explain a command");
     let mut left: Vec<clap::Command> = command.get_subcommands().cloned().chain([help]).collect();
     let mut text = String::new();
-    for (heading, names) in headings.iter().chain([&("Other", &[][..])]) {
+    let mut sections = examples.trim_start_matches("# ").split("\n# ").peekable();
+    while let Some(section) = sections.next() {
+        let mut lines = section.lines();
+        let heading = lines.next().unwrap_or_default();
+        let names: Vec<&str> = lines.filter_map(|line| line.split(' ').nth(1)).collect();
+        let is_last = sections.peek().is_none();
         let (group, rest): (Vec<_>, Vec<_>) =
-            left.into_iter().partition(|sub| names.is_empty() || names.contains(&sub.get_name()));
+            left.into_iter().partition(|sub| is_last || names.contains(&sub.get_name()));
         left = rest;
         if group.is_empty() {
             continue;

@@ -112,7 +112,7 @@ async fn before_it_is_open_a_responder_is_busy() {
 #[test]
 fn every_endpoint_is_published_with_schemas_that_are_complete_in_themselves() {
     let endpoints = endpoints("qm", "prov1.example.net");
-    assert_eq!(endpoints.len(), 12);
+    assert_eq!(endpoints.len(), crate::operate::VERBS.iter().filter(|verb| verb.is_endpoint).count());
     for endpoint in endpoints {
         let name = endpoint.name;
         assert_eq!(endpoint.metadata["instance_subject"], format!("qm.{name}.prov1.example.net"));

@@ -57,7 +57,7 @@ async fn provision(
 ) -> Result<HelperReply, String> {
     report.answered(None);
     let schema = provider.start().await.map_err(|error| format!("the provider did not start: {error}"))?;
-    let problems = schema_problems(&schema, &settings::helper_always(config));
+    let problems = schema_problems(&schema, config.features);
     if !problems.is_empty() {
         return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
     }

@@ -39,13 +39,13 @@ pub fn input(
     token: &str,
     now: i64,
 ) -> Result<HelperInput, SampleError> {
-    Ok(HelperInput {
-        identity: identity.clone(),
-        csr: features.pki.then(|| request(identity)).transpose()?,
-        ed25519_pubkey: features.ed25519.then(public_key).transpose()?,
-        inventory: inventory(features)?,
-        jwt: features.jwt.then(|| claims(features, token, now)).transpose()?,
-    })
+    let mut input = HelperInput::example(features);
+    input.identity = identity.to_string();
+    input.csr = features.pki.then(|| request(identity)).transpose()?;
+    input.ed25519_pubkey = features.ed25519.then(public_key).transpose()?;
+    input.inventory = inventory(features)?;
+    input.jwt = features.jwt.then(|| claims(features, token, now)).transpose()?;
+    Ok(input)
 }
 
 /// Creates a CSR like Choria servers do: a 2048-bit RSA key, and a PKCS#1 public key with the PEM label `PUBLIC KEY`.

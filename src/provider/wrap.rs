@@ -81,11 +81,15 @@ fn inherited() -> Vec<(OsString, OsString)> {
 }
 
 fn schema(at_once: NonZeroU32) -> String {
+    let attrs = ATTRS.map(|name| match name {
+        "identity" => format!(r#""{name}":{{"type":"string","required":true}}"#),
+        "inventory" => format!(r#""{name}":{{"type":"string"}}"#),
+        _ => format!(r#""{name}":{{"type":"any"}}"#),
+    });
+    let attrs = attrs.join(",");
     format!(
         "{{\"name\":\"wrapped-helper\",\"version\":\"{}\",\"protocol\":\"1\",\"config\":{{}},\"actions\":{{\"{PROVISION}\":{{\
-         \"description\":\"run the helper once for a server\",\"attrs\":{{\
-         \"identity\":{{\"type\":\"string\",\"required\":true}},\"csr\":{{\"type\":\"any\"}},\"ed25519_pubkey\":{{\"type\":\"any\"}},\
-         \"inventory\":{{\"type\":\"string\"}},\"jwt\":{{\"type\":\"any\"}}}},\"outputs\":{{\"type\":\"any\"}}}}}},\
+         \"description\":\"run the helper once for a server\",\"attrs\":{{{attrs}}},\"outputs\":{{\"type\":\"any\"}}}}}},\
          \"x_extensions\":{{\"max_in_flight\":{at_once},\"cancel\":true}}}}\n",
         env!("CARGO_PKG_VERSION")
     )

@@ -4,7 +4,7 @@ use quartermaster::cli::{Program, definition};
 
 fn check<P: Program>() {
     definition::<P>().debug_assert();
-    for line in P::EXAMPLES.lines() {
+    for line in P::EXAMPLES.lines().filter(|line| !line.starts_with("# ")) {
         let command = line.split(['<', '>']).next().unwrap();
         let words = shell_words::split(command).unwrap();
         if let Err(error) = definition::<P>().try_get_matches_from(words) {

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use quartermaster::config::{Config, load};
 use quartermaster_actors::helper::RunHelper;
-use quartermaster_actors::host::{CycleSettings, Features};
-use quartermaster_actors::link::{AgentCall, AgentReply, ConflictFlag, Login, ReservedNames};
+use quartermaster_actors::host::CycleSettings;
+use quartermaster_actors::link::{AgentCall, AgentReply, ConflictFlag, Login};
 use quartermaster_actors::vault::VaultSettings;
 use quartermaster_lab::emulate::{Network, PrepareSettings, prepare};
 use quartermaster_proto::choria::agents::{ConfigureInput, Gen25519Input, JwtInput, JwtReply};
-use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::rpc;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::helper;
@@ -85,15 +84,7 @@ fn a_call_and_its_answer_show_no_secret() {
     unseen("ConfigureInput", &configure);
     let payload = rpc::encode_request(agent, action, &configure.to_json()).unwrap();
     unseen("RpcRequest", &rpc::decode_request(&payload).unwrap());
-    let plan = CycleSettings {
-        steps: quartermaster_actors::host::SiteSteps::default(),
-        features: Features::default(),
-        token: secret(),
-        csr: CsrPolicy::default(),
-        reserved_names: ReservedNames::default(),
-        upgrades_repository: None,
-        upgrades_optional: false,
-    };
+    let plan = CycleSettings { token: secret(), ..CycleSettings::default() };
     unseen("CycleSettings", &plan);
 }
 

@@ -106,7 +106,7 @@ fn a_mesh_begins_with_an_empty_folder() {
     assert_eq!(made["pin"], first["pin"]);
     assert_eq!(
         (made["made"].as_array().unwrap().len(), made["registered"].as_array().unwrap().len()),
-        (8, 13)
+        (8, quartermaster_proto::mesh::Kind::ALL.len())
     );
     operator.servers = None;
     let again = operator.json("init");

@@ -7,7 +7,6 @@ use quartermaster_proto::provider::{Limits, Mask, Members, Value};
 use quartermaster_proto::text::escape_bounded;
 use rand::RngExt as _;
 use secrecy::ExposeSecret as _;
-use serde::Serialize;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
@@ -38,7 +37,7 @@ impl Cycle {
         let specs = if place == Step::Before { &steps.before } else { &steps.after };
         let specs = Arc::clone(specs);
         // A cycle that continues an earlier one uses the values that were saved then.
-        let known = self.server.inventory.is_some().then(|| self.roots());
+        let known = self.server.inventory.is_some().then(|| self.roots()).transpose()?;
         let known = known.or_else(|| self.steps.look(|ledger| ledger.scope().cloned())).unwrap_or_default();
         let Some(context) = self.step_context(true, mask(&known)) else { return Ok(()) };
         // Once per cycle, before any request to a provider: save the values that the steps after `configure` need.
@@ -157,31 +156,20 @@ impl Cycle {
     }
 
     /// The values that steps can refer to.
-    fn roots(&self) -> Members {
-        [("server".to_owned(), self.server_root()), ("helper".to_owned(), self.helper_root())].into()
+    fn roots(&self) -> Result<Members, CycleError> {
+        Ok([("server".to_owned(), self.server_root()?), ("helper".to_owned(), self.helper_root())].into())
     }
 
-    fn server_root(&self) -> Value {
+    fn server_root(&self) -> Result<Value, CycleError> {
         let inventory = self.server.inventory.as_ref();
         let raw = inventory.and_then(|inventory| Value::from_json(inventory.raw.get(), &LIMITS).ok());
         let facts = raw.as_ref().and_then(Value::as_object).and_then(|raw| raw.get("facts")).cloned();
-        let claims = self.server.claims.as_ref().and_then(|claims| claims.helper_json().ok());
-        let mut server = Members::new();
+        let mut server = self.server_input(String::new())?.members(&LIMITS);
         let mut put = |name: &str, value: Value| server.insert(name.to_owned(), value);
-        put("identity", self.identity.as_str().into());
         put("version", inventory.map_or("", |inventory| inventory.version.as_str()).into());
         put("facts", facts.unwrap_or_else(Value::empty));
         put("inventory", raw.unwrap_or_else(Value::empty));
-        if let Some(csr) = &self.server.csr {
-            put("csr", read(csr));
-        }
-        if let Some(key) = &self.server.key {
-            put("ed25519_pubkey", read(&key.reply));
-        }
-        if let Some(claims) = claims {
-            put("jwt", Value::from_json(claims.get(), &LIMITS).unwrap_or_default());
-        }
-        Value::Object(server)
+        Ok(Value::Object(server))
     }
 
     fn helper_root(&self) -> Value {
@@ -205,9 +193,4 @@ impl Cycle {
         .into_iter()
         .collect()
     }
-}
-
-fn read(from: &impl Serialize) -> Value {
-    let text = zeroize::Zeroizing::new(serde_json::to_string(from).unwrap_or_default());
-    Value::from_json(&text, &LIMITS).unwrap_or_default()
 }

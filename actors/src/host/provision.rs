@@ -240,15 +240,19 @@ impl Cycle {
         let inventory = inventory
             .transpose()
             .map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })?;
+        Ok(self.server_input(inventory.unwrap_or_default())?.to_json())
+    }
+
+    /// What the helper and the provider steps learn about the server.
+    pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, CycleError> {
         let claims = self.server.claims.as_ref().map(|claims| claims.helper_json());
-        let input = HelperInput {
-            identity: self.identity.clone(),
+        Ok(HelperInput {
+            identity: self.identity.to_string(),
             csr: self.server.csr.clone(),
             ed25519_pubkey: self.server.key.as_ref().map(|key| key.reply.clone()),
-            inventory: inventory.unwrap_or_default(),
+            inventory,
             jwt: claims.transpose().map_err(|error| CycleError::Token(error.to_string()))?,
-        };
-        Ok(input.to_json())
+        })
     }
 
     /// Shuts the server down at the helper's request.

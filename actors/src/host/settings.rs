@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quartermaster_proto::choria::csr::CsrPolicy;
+pub use quartermaster_proto::helper::Features;
 use secrecy::SecretString;
 
 use super::ports::{ClaimPort, HelperPort, LinkPort, VaultPort};
@@ -30,7 +31,7 @@ pub struct CycleContext {
     pub wall_ms: fn() -> i64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CycleSettings {
     /// Which optional steps are enabled.
     pub features: Features,
@@ -45,21 +46,6 @@ pub struct CycleSettings {
     /// Continue the cycle if an update fails.
     pub upgrades_optional: bool,
     pub steps: SiteSteps,
-}
-
-/// Which optional steps a site uses (`features` in the configuration).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Features {
-    /// Fetch and check a certificate request.
-    pub pki: bool,
-    /// Fetch and verify the server's provisioning token.
-    pub jwt: bool,
-    /// Make the server create an Ed25519 key, and issue a server token for it.
-    pub ed25519: bool,
-    /// Update the server's software at the helper's request.
-    pub upgrades: bool,
-    /// Run provider steps before and after `configure`.
-    pub steps: bool,
 }
 
 /// The provider steps of a cycle, in order.

@@ -82,15 +82,9 @@ impl Providers {
             let run = key.split('/').next().unwrap_or_default().to_owned();
             let context = CallContext { run, step, attempt, key, deadline_ms: None, traceparent: None };
             let request = ProviderRequest::Execute(Action { action, attrs, undo, context: Some(context) });
-            match handle
-                .call_until(ProviderCall { request, timeout, about: None }, progress, cancelled)
-                .await?
-            {
-                ProviderReply::Executed(executed) => Ok(executed),
-                ProviderReply::Found(_) | ProviderReply::Diagnosed(_) => {
-                    Err(unexpected_reply(CallOutcome::Unknown))
-                }
-            }
+            let call = ProviderCall { request, timeout, about: None };
+            let reply = handle.call_until(call, progress, cancelled).await?;
+            reply.executed().ok_or_else(|| unexpected_reply(CallOutcome::Unknown))
         })
     }
 }
@@ -105,9 +99,7 @@ impl StepPort for Providers {
         Box::pin(async move {
             match handle?.call(ProviderCall::new(ProviderRequest::Lookup(key)), None).await? {
                 ProviderReply::Found(found) => Ok(found),
-                ProviderReply::Executed(_) | ProviderReply::Diagnosed(_) => {
-                    Err(unexpected_reply(CallOutcome::NotSent))
-                }
+                _ => Err(unexpected_reply(CallOutcome::NotSent)),
             }
         })
     }

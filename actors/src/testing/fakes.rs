@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quartermaster_proto::choria::chain::ServerTokenOrder;
-use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::decode_reply;
@@ -16,11 +15,11 @@ use secrecy::SecretString;
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
 use crate::host::{
-    Boxed, CycleContext, CycleSettings, Features, HelperAnswer, HelperFailure, HelperPort, LinkPort,
-    RetryRule, SiteSteps, VaultPort,
+    Boxed, CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, RetryRule,
+    VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
-use crate::link::{AgentCall, LinkError, ReservedNames};
+use crate::link::{AgentCall, LinkError};
 use crate::metrics::Recorder;
 use crate::vault::SealedKey;
 
@@ -220,15 +219,7 @@ impl FakeFleet {
         run_state: RunStateReceiver,
         recorder: Recorder,
     ) -> CycleContext {
-        let settings = CycleSettings {
-            features: Features::default(),
-            token: SecretString::from("s3cret"),
-            csr: CsrPolicy::default(),
-            reserved_names: ReservedNames::default(),
-            upgrades_repository: None,
-            upgrades_optional: false,
-            steps: SiteSteps::default(),
-        };
+        let settings = CycleSettings { token: SecretString::from("s3cret"), ..CycleSettings::default() };
         CycleContext {
             settings: Arc::new(settings),
             link: Arc::new(self.clone()),

@@ -260,7 +260,8 @@ async fn the_series_of_an_election_are_there_for_those_who_take_part() {
 
 #[test]
 fn the_page_for_operators_explains_why_cycles_end() {
-    for cause in CycleOutcome::labels() {
+    // The generated reference lists the names of steps.
+    for cause in CycleOutcome::labels().filter(|cause| !Step::ALL.map(Step::name).contains(cause)) {
         assert!(PAGE.contains(&format!("`{cause}`")), "{cause}");
     }
 }

@@ -73,12 +73,6 @@ impl Program for MeshCommand {
     const ABOUT: &'static str =
         "Keeps configuration files of machines up to date with values and secrets from NATS";
     const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `node`, `engine` or `vault` cannot start with this configuration.";
-    const HEADINGS: &'static [(&'static str, &'static [&'static str])] = &[
-        ("Services", &["node", "engine", "vault"]),
-        ("Mesh", &["init", "machine", "accounts"]),
-        ("Modules", &["check", "publish", "assign", "unassign", "config", "bind"]),
-        ("Status", &["show", "report", "needs"]),
-    ];
     const EXAMPLES: &'static str = include_str!("examples.txt");
 
     fn run(&self, log: &LogArgs) -> Exit {

@@ -1,24 +1,38 @@
 //! The input of a helper: a JSON object with keys in the same order as from the Choria Provisioner. A helper that is a
 //! provider gets its members as attributes of the action `provision`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::{
-    choria::{
-        agents::{CsrReply, Gen25519Reply},
-        identity::Identity,
-    },
+    choria::agents::{CsrReply, Gen25519Reply},
     json,
-    provider::{ActionSchema, Schema, Value, validate},
+    provider::{ActionSchema, Limits, Members, Schema, Value, validate},
 };
+
+/// Which optional steps a site uses (`features` in the configuration).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Features {
+    /// Fetch and check a certificate request.
+    pub pki: bool,
+    /// Fetch and verify the server's provisioning token.
+    pub jwt: bool,
+    /// Make the server create an Ed25519 key, and issue a server token for it.
+    pub ed25519: bool,
+    /// Update the server's software at the helper's request.
+    pub upgrades: bool,
+    /// Run provider steps before and after `configure`.
+    pub steps: bool,
+}
 
 /// Everything that a helper receives about a host. It contains the claims of the host's token, but none of our own tokens, keys
 /// and paths.
-#[derive(Clone, Serialize)]
+#[derive(Clone, Default, Serialize)]
 pub struct HelperInput {
     /// The identity with which the host was discovered.
-    pub identity: Identity,
+    pub identity: String,
     /// Set if x509 enrolment is enabled.
     pub csr: Option<CsrReply>,
     /// Set if issuer enrolment is enabled.
@@ -37,6 +51,32 @@ impl std::fmt::Debug for HelperInput {
 }
 
 impl HelperInput {
+    /// An input with the members that every host has with these features. The checks of schemas and steps, and
+    /// `helper test` take names and types from it.
+    pub fn example(features: Features) -> Self {
+        let text = || "x".to_owned();
+        let claims = RawValue::from_string(r#"{"exp":1,"chpd":true,"extensions":{}}"#.to_owned());
+        Self {
+            identity: text(),
+            csr: features.pki.then(|| CsrReply { csr: text(), public_key: text(), ssldir: text() }),
+            ed25519_pubkey: features.ed25519.then(|| Gen25519Reply {
+                public_key: text(),
+                directory: text(),
+                signature: text(),
+            }),
+            inventory: text(),
+            jwt: claims.ok().filter(|_| features.jwt || features.ed25519),
+        }
+    }
+
+    /// The members that are set. One that exceeds the limits becomes null.
+    pub fn members(&self, limits: &Limits) -> Members {
+        let bytes = json::to_secret_bytes(self);
+        let texts: BTreeMap<String, &RawValue> = serde_json::from_slice(&bytes).unwrap_or_default();
+        let set = texts.into_iter().filter(|(_, text)| text.get() != "null");
+        set.map(|(name, text)| (name, Value::from_json(text.get(), limits).unwrap_or_default())).collect()
+    }
+
     /// The bytes for the helper's stdin: compact JSON without a final newline, like from the Choria Provisioner.
     pub fn to_json(&self) -> Vec<u8> {
         std::mem::take(&mut *json::to_secret_bytes(self))
@@ -49,19 +89,18 @@ pub const PROVISION: &str = "provision";
 /// The attributes of this action: the members of the helper's input. Attributes that are null or not declared are not sent.
 pub const ATTRS: [&str; 5] = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt"];
 
-/// Why a provider with this schema can't be used as a helper. Empty if it can.
-///
-/// `always` contains the [`ATTRS`] that are available for every host with the enabled features.
-pub fn schema_problems(schema: &Schema, always: &[&str]) -> Vec<String> {
+/// Why a provider with this schema can't be used as a helper with these features. Empty if it can.
+pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
     let Some(action) = schema.actions.get(PROVISION) else {
         let known: Vec<&str> = schema.actions.keys().map(String::as_str).take(20).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
         return vec![format!("it does not declare the action `{PROVISION}`; declared actions: {known}")];
     };
-    let mut problems = missing(action, always);
+    let mut problems = missing(action, &HelperInput::example(features).members(&Limits::PROVIDER));
+    let examples = examples();
     for name in ATTRS {
-        let Some(attr) = action.attrs.get(name) else { continue };
-        if let Err(complaints) = validate(&attr.ty, &sample(name)) {
+        let Some((attr, example)) = action.attrs.get(name).zip(examples.get(name)) else { continue };
+        if let Err(complaints) = validate(&attr.ty, example) {
             let why: Vec<String> = complaints.iter().map(ToString::to_string).collect();
             problems.push(format!("attribute `{name}` has the wrong type {}: {}", attr.ty, why.join("; ")));
         }
@@ -69,7 +108,7 @@ pub fn schema_problems(schema: &Schema, always: &[&str]) -> Vec<String> {
     problems
 }
 
-fn missing(action: &ActionSchema, always: &[&str]) -> Vec<String> {
+fn missing(action: &ActionSchema, always: &Members) -> Vec<String> {
     let required = action.attrs.iter().filter(|(_, attr)| attr.required && attr.default.is_none());
     let each = required.filter_map(|(name, _)| {
         if !ATTRS.contains(&name.as_str()) {
@@ -78,22 +117,27 @@ fn missing(action: &ActionSchema, always: &[&str]) -> Vec<String> {
                 "it requires the attribute `{name}`, which helpers do not get; available: {known}"
             ));
         }
-        (!always.contains(&name.as_str())).then(|| {
+        (!always.contains_key(name)).then(|| {
             format!("it requires the attribute `{name}`, which is not available with the enabled `features`")
         })
     });
     each.collect()
 }
 
-/// An example value, for checking the declared type.
-fn sample(name: &str) -> Value {
-    let object = |names: &[&str]| names.iter().map(|name| (*name, Value::from("x"))).collect();
-    match name {
-        "csr" => object(&["csr", "public_key", "ssldir"]),
-        "ed25519_pubkey" => object(&["directory", "public_key", "signature"]),
-        "jwt" => [("exp", Value::from(1i64)), ("chpd", Value::from(true)), ("extensions", Value::empty())]
-            .into_iter()
-            .collect(),
-        _ => Value::from("x"),
+/// An example of each attribute.
+fn examples() -> Members {
+    let all = Features { pki: true, jwt: true, ed25519: true, upgrades: true, steps: true };
+    HelperInput::example(all).members(&Limits::PROVIDER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_member_is_an_attribute() {
+        let mut names = ATTRS;
+        names.sort_unstable();
+        assert_eq!(examples().keys().collect::<Vec<_>>(), names);
     }
 }

@@ -6,6 +6,6 @@ mod reply;
 mod value;
 
 pub use claims::ServerClaimsOrder;
-pub use input::{ATTRS, HelperInput, PROVISION, schema_problems};
+pub use input::{ATTRS, Features, HelperInput, PROVISION, schema_problems};
 pub use reply::{HelperReply, decode_reply, reply_of_outputs};
 pub use value::HelperReplyError;

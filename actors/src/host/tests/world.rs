@@ -7,7 +7,6 @@ use std::time::Duration;
 use actix::{Actor as _, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
-use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};
 use quartermaster_proto::helper::{HelperReply, decode_reply};
@@ -250,10 +249,10 @@ impl Stage {
             steps: SiteSteps { before: specs(&world.steps[0]), after: specs(&world.steps[1]) },
             features: world.features,
             token: SecretString::from("s3cret"),
-            csr: CsrPolicy::default(),
             reserved_names: world.reserved_names.clone(),
             upgrades_repository: world.repository.take(),
             upgrades_optional: world.optional,
+            ..CycleSettings::default()
         };
         let steps = if world.steps_open { earlier_step() } else { StepLog::default() };
         let claimed_elsewhere = world.claimed_elsewhere;

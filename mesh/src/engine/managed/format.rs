@@ -1,5 +1,13 @@
 //! Merges, removes and lists content in any format. A new format is added to each `match` here.
 
+mod block;
+mod ini;
+mod json;
+mod lines;
+mod toml;
+mod yaml;
+mod yaml_settings;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -7,7 +15,6 @@ use quartermaster_proto::mesh::plan::{Format, Managed, MarkerPlace};
 use zeroize::Zeroizing;
 
 use super::settings::{self, SettingsReader, check_merged};
-use super::{block, ini, json, toml, yaml, yaml_settings};
 
 /// Some editors write it at the start of a file. It is preserved and hidden from the format parsers.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

@@ -4,16 +4,9 @@
 //! The functions are pure and work on bytes. The caller stores the engine's [`Keys`] and passes them to the next merge, so that
 //! keys that are no longer in the fragment are removed from the file. Invalid input is rejected.
 //!
-//! Each format has its own module. `format.rs` calls them.
-mod block;
+//! Each format has its own module below `format.rs`, which calls them.
 mod format;
-mod ini;
-mod json;
-mod lines;
 mod settings;
-mod toml;
-mod yaml;
-mod yaml_settings;
 
 #[cfg(test)]
 mod tests;

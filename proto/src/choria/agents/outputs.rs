@@ -96,15 +96,19 @@ impl<'a> OutputFields<'a> {
     /// # Errors
     /// [`RpcError::Output`] if it is not a string.
     pub fn string_or_empty(&self, key: &'static str) -> Result<String, RpcError> {
-        if self.values.contains_key(key) { self.string(key) } else { Ok(String::new()) }
+        self.or_default(key, "string")
     }
 
-    /// The boolean `key`; false if missing.
+    /// The value `key`, whose JSON type is `expected`; the default if missing.
     ///
     /// # Errors
-    /// [`RpcError::Output`] if it is not a boolean.
-    pub fn bool_or_false(&self, key: &'static str) -> Result<bool, RpcError> {
-        if self.values.contains_key(key) { self.value(key, "bool") } else { Ok(false) }
+    /// [`RpcError::Output`] if it has another type.
+    pub fn or_default<T: Deserialize<'a> + Default>(
+        &self,
+        key: &'static str,
+        expected: &'static str,
+    ) -> Result<T, RpcError> {
+        if self.values.contains_key(key) { self.value(key, expected) } else { Ok(T::default()) }
     }
 
     fn value<T: Deserialize<'a>>(&self, key: &'static str, expected: &'static str) -> Result<T, RpcError> {
@@ -157,7 +161,7 @@ impl ActionOutput for InventoryReply {
     fn from_fields(fields: &OutputFields<'_>) -> Result<Self, RpcError> {
         Ok(Self {
             version: fields.string("version")?,
-            upgradable: fields.bool_or_false("upgradable")?,
+            upgradable: fields.or_default("upgradable", "bool")?,
             raw: fields.raw.to_owned(),
         })
     }

@@ -6,10 +6,9 @@ use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
-use super::format::{MergeInput, StaleKeys};
 use super::lines::Buffer;
 use super::settings::SettingsReader;
-use super::{Keys, ManagedError};
+use super::{Keys, ManagedError, MergeInput, StaleKeys};
 
 const FORMAT: &str = "a JSON object";
 const MAX_DEPTH: usize = 64;

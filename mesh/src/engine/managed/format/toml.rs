@@ -4,10 +4,9 @@
 use toml_edit::{DocumentMut, Item, Table, TableLike, Value};
 use zeroize::Zeroizing;
 
-use super::format::{MergeInput, StaleKeys};
 use super::lines::{Buffer, bare, ending, lines, push_lines};
 use super::settings::SettingsReader;
-use super::{Keys, ManagedError};
+use super::{Keys, ManagedError, MergeInput, StaleKeys};
 
 const FORMAT: &str = "TOML";
 

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use zeroize::{Zeroize as _, Zeroizing};
 
-use super::format::MergeInput;
 use super::lines::{bare, ending, is_blank_line, lines};
 use super::settings::{LINE_ENDS, SettingsReader};
-use super::{Keys, ManagedError};
+use super::{Keys, ManagedError, MergeInput};
 
 enum IniLine<'a> {
     Section(&'a str),

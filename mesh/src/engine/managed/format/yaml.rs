@@ -5,9 +5,8 @@ use std::ops::Range;
 
 use zeroize::Zeroizing;
 
-use super::format::MergeInput;
 use super::lines::{Buffer, bare, close_last_line, ending, is_blank_line, lines, push_lines};
-use super::{Keys, ManagedError};
+use super::{Keys, ManagedError, MergeInput};
 
 const FORMAT: &str = "a YAML block mapping";
 
