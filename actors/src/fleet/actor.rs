@@ -277,7 +277,7 @@ impl FleetKeeper {
         let outcome = self.settings.roster.lock().notice(&identity, sighting, now, random);
         match outcome {
             SightingOutcome::Queued if sighting == Sighting::Answered => {
-                recorder.host_discovered(identity.as_str())
+                recorder.host_discovered(identity.as_str());
             }
             SightingOutcome::Queued => recorder.host_announced(identity.as_str()),
             SightingOutcome::QueueFull => {

@@ -22,7 +22,7 @@ pub struct VaultEnvironment {
 
 impl VaultEnvironment {
     /// Uses the system clock and random numbers.
-    pub fn real() -> Self {
+    pub fn system() -> Self {
         Self {
             clock: Arc::new(now),
             random: Arc::new(|bytes| aws_lc_rs::rand::fill(bytes).map_err(|_| NoRandomness)),
