@@ -21,6 +21,8 @@ const HOSTS: usize = 50_000;
 fn settings() -> RosterSettings {
     let minute = Duration::from_mins(1);
     RosterSettings {
+        confirm_within: Duration::from_mins(2),
+        sees_restarts: false,
         queue: HOSTS,
         in_flight: 128,
         silent: 4096,

@@ -201,3 +201,48 @@ groups:
           summary: '{{ $labels.instance }} has {{ $value | humanizePercentage }} of its open files in use'
           description: 'At the limit, no helpers can be started and no connections opened.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterfilesrunout'
+      - alert: QuartermasterPausedAutomatically
+        expr: 'quartermaster_provisioning_paused{cause="staging"} == 1'
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} has paused because servers do not come up'
+          description: 'No server is configured until somebody corrects the cause and resumes. `quartermaster status` names the servers.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedautomatically'
+      - alert: QuartermasterRenewalIsLate
+        expr: 'quartermaster_credentials_overdue > 0'
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Servers of {{ $labels.instance }} should have been renewed by now'
+          description: 'Renewal is disabled, too slow or not possible for them. They are refused once their credentials expire.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalislate'
+      - alert: QuartermasterIssuerExpires
+        expr: 'quartermaster_issuer_expires_seconds < 30 * 86400'
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The {{ $labels.what }} of {{ $labels.instance }} expires within 30 days'
+          description: 'Everything that it has signed expires with it. Replace it early enough to renew the whole fleet.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterissuerexpires'
+      - alert: QuartermasterServersStranded
+        expr: 'quartermaster_hosts_stranded > 0'
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Servers of {{ $labels.instance }} are stranded'
+          description: 'Their credentials have expired, or they did not return when they were called back.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
+      - alert: QuartermasterUnexpectedReturns
+        expr: 'increase(quartermaster_unexpected_returns_total[30m]) > 3'
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Servers return to {{ $labels.instance }} without being called back'
+          description: 'They were reinstalled, or somebody else calls `reprovision` or uses their names.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterunexpectedreturns'

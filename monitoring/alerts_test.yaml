@@ -581,3 +581,105 @@ tests:
       - eval_time: 100m
         alertname: QuartermasterStepsLeft
         exp_alerts: []
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_provisioning_paused{cause="staging", instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterPausedAutomatically
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterPausedAutomatically
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              cause: staging
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 has paused because servers do not come up'
+              description: 'No server is configured until somebody corrects the cause and resumes. `quartermaster status` names the servers.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedautomatically'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_credentials_overdue{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 3x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterRenewalIsLate
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterRenewalIsLate
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'Servers of prov1 should have been renewed by now'
+              description: 'Renewal is disabled, too slow or not possible for them. They are refused once their credentials expire.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalislate'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_issuer_expires_seconds{what="signer", instance="prov1", job="quartermaster", site="lab"}'
+        values: '9000000x10 2000000x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterIssuerExpires
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterIssuerExpires
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              what: signer
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'The signer of prov1 expires within 30 days'
+              description: 'Everything that it has signed expires with it. Replace it early enough to renew the whole fleet.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterissuerexpires'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_hosts_stranded{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 2x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterServersStranded
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterServersStranded
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'Servers of prov1 are stranded'
+              description: 'Their credentials have expired, or they did not return when they were called back.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_unexpected_returns_total{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x70 9x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterUnexpectedReturns
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterUnexpectedReturns
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'Servers return to prov1 without being called back'
+              description: 'They were reinstalled, or somebody else calls `reprovision` or uses their names.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterunexpectedreturns'

@@ -7,6 +7,7 @@ mod connect;
 mod hints;
 mod options;
 pub(crate) mod providers;
+mod rollout;
 mod service;
 pub(crate) mod settings;
 mod shutdown;
@@ -275,6 +276,7 @@ fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Ope
         control: parts.control.clone(),
         fleet: parts.fleet.clone(),
         journal: parts.journal.clone(),
+        rollout: Arc::clone(&parts.rollout),
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
         link: Arc::new(move || link.snapshot()),
         cluster: Arc::new(move || cluster.view()),

@@ -4,7 +4,7 @@
 //! ```text
 //! App ─┬─ JournalKeeper
 //!      ├─ BrokerLink
-//!      ├─ Elector, ClaimKeeper, the task `service`
+//!      ├─ Elector, ClaimKeeper, the tasks `service` and `rollout`
 //!      ├─ MetricsKeeper, VaultKeeper
 //!      ├─ HelperRunner ── child process
 //!      ├─ ProviderRunner ── child processes
@@ -36,6 +36,7 @@ pub mod provider;
 pub mod discovery;
 pub mod fleet;
 pub mod host;
+pub mod rollout;
 
 #[cfg(feature = "testing")]
 pub mod testing;

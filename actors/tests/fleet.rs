@@ -48,6 +48,8 @@ struct Site {
 
 fn roster() -> RosterSettings {
     RosterSettings {
+        confirm_within: Duration::from_mins(2),
+        sees_restarts: false,
         queue: 50_000,
         in_flight: 16,
         silent: 4096,

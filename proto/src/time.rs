@@ -7,13 +7,14 @@ pub fn whole_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Formats a duration for people, rounded: `340 ms`, `2.4 s`, `22 s`, `5 min`, `2 h`.
+/// Formats a duration for people, rounded: `340 ms`, `2.4 s`, `22 s`, `5 min`, `2 h`, `30 d`.
 pub fn rounded(duration: Duration) -> String {
     let ms = whole_ms(duration);
     let seconds = ms.saturating_add(500) / 1000;
     match ms {
         0..1000 => format!("{ms} ms"),
         1000..10_000 if ms % 1000 >= 100 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
+        _ if seconds > 72 * 3600 => format!("{} d", seconds / 86_400),
         _ if seconds.is_multiple_of(3600) => format!("{} h", seconds / 3600),
         _ if seconds.is_multiple_of(60) || seconds > 600 => format!("{} min", seconds / 60),
         _ => format!("{seconds} s"),

@@ -14,6 +14,7 @@ use quartermaster_actors::journal::{
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkEvent, LinkHandle, LinkParts, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::provider::ProviderHandle;
+use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
 use quartermaster_actors::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
@@ -24,7 +25,7 @@ use super::cluster::{self, ClusterActors};
 use super::providers::ProviderFactory;
 use super::service::ControlService;
 use super::steps::{site, step_providers};
-use super::{AppError, NetworkTimeouts, RunOptions, settings};
+use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
 use crate::clock::unix_ms;
 use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
 use crate::helper_test::redact;
@@ -42,6 +43,7 @@ pub(super) struct AppParts {
     pub control: ControlHandle,
     pub fleet: FleetHandle,
     pub journal: JournalHandle,
+    pub rollout: Arc<Rollout>,
     pub link: LinkHandle,
     pub metrics: MetricsHandle,
     pub cluster: ClusterActors,
@@ -67,6 +69,7 @@ pub struct ActorSlots {
 }
 
 /// Creates the handles and child specs of all actors without starting them.
+#[expect(clippy::too_many_lines, reason = "it shows how all parts are connected")]
 pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, AppError> {
     let elected = config.cluster.mode == ClusterMode::Election;
     let recorder = recorder(config, elected)?;
@@ -103,6 +106,32 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         claims: cluster::claims(config, claims_link, &control, &fleet, recorder.clone()),
     };
 
+    let mut fleet_login = Vec::new();
+    let links =
+        rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
+    let (members, identity, keeper) = (cluster.clone(), config.identity.clone(), fleet.clone());
+    let rollout = Rollout::new(RolloutSettings {
+        staging: config.staging,
+        renewal: config.renewal,
+        token_validity: config.features.ed25519.then_some(config.server_jwt_validity),
+        signer_expires: rollout::signer_expiry(vault.clone()),
+        digest: rollout::digest(config),
+        shared: config
+            .staging
+            .shared
+            .then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link))),
+        servers: config
+            .fleet
+            .is_some()
+            .then(|| Arc::new(FleetLogin { links, vault: vault.clone(), token: config.token.clone() }) as _),
+        renews: Box::new(move || members.is_first(&identity)),
+        fleet: Arc::new(move |seen| keeper.noticed(seen)),
+        control: control.clone(),
+        journal: journal.clone(),
+        recorder: recorder.clone(),
+        clock: Arc::new(crate::clock::now),
+    });
+
     let cycles = CycleContext {
         settings: Arc::new(settings::plan(config, site(config)?, link.reserved_names())),
         link: Arc::new(link.clone()),
@@ -110,6 +139,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         vault: Arc::new(vault.clone()),
         journal: journal.clone(),
         claims: cluster.claim_port(),
+        rollout: Some(Arc::clone(&rollout)),
         steps: Some(Arc::new(step_providers)),
         run_state: control.subscribe(),
         recorder: recorder.clone(),
@@ -144,7 +174,9 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         Box::new(fleet_keeper),
         Box::new(discoverer),
         Box::new(helper_runner),
+        Box::new(rollout.child()),
     ];
+    children.extend(fleet_login);
     children.extend(provider_runners);
     children.extend(cluster.children());
     children.extend(service.children());
@@ -153,6 +185,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         control,
         fleet,
         journal,
+        rollout,
         link,
         metrics,
         cluster,
@@ -243,22 +276,28 @@ pub(super) fn build_link(
 ) -> LinkHandle {
     let mut settings = settings::link(config);
     timeouts.apply_to(&mut settings);
-    // If a server's startup event was missed, its next alive event reveals it.
-    let mut events = vec![
-        subject::event(EventKind::Startup, &config.lifecycle_component),
-        subject::event(EventKind::Startup, SERVER),
-        subject::event(EventKind::Alive, SERVER),
-    ];
+    let mut events = vec![subject::event(EventKind::Startup, &config.lifecycle_component)];
+    events.extend(server_events());
     events.dedup();
-    for subject in events {
-        let slot = discovery.clone();
-        settings.events.push(EventSubscription {
-            subject,
-            stage: "events",
-            sink: Arc::new(move |payload| slot.try_send(EventArrived(payload)).map_err(|_| SinkFull)),
-        });
-    }
+    settings.events = subscriptions(events, discovery);
     let (credentials, recorder) = (Arc::new(vault.clone()), recorder.clone());
     let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
     LinkHandle::new(settings, LinkParts::real(credentials, Arc::new(crate::clock::now), observer))
+}
+
+/// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the server.
+fn server_events() -> Vec<String> {
+    vec![subject::event(EventKind::Startup, SERVER), subject::event(EventKind::Alive, SERVER)]
+}
+
+fn subscriptions(subjects: Vec<String>, discovery: &Slot<Discoverer>) -> Vec<EventSubscription> {
+    let subscription = |subject| {
+        let slot = discovery.clone();
+        EventSubscription {
+            subject,
+            stage: "events",
+            sink: Arc::new(move |payload| slot.try_send(EventArrived(payload)).map_err(|_| SinkFull)),
+        }
+    };
+    subjects.into_iter().map(subscription).collect()
 }

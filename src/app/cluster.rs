@@ -105,6 +105,13 @@ impl ClusterActors {
         }
     }
 
+    /// Whether this instance does the work that only one of those that share the servers may do.
+    pub fn is_first(&self, identity: &str) -> bool {
+        self.claims
+            .as_ref()
+            .is_none_or(|claims| claims.snapshot().members.first().is_some_and(|first| first == identity))
+    }
+
     /// The cluster as this instance sees it.
     pub fn view(&self) -> ClusterView {
         ClusterView {

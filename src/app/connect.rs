@@ -9,7 +9,7 @@ use quartermaster_actors::supervise::{Overseer, OverseerSettings, RestartPolicy,
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 
 use super::build::build_link;
-use super::{NetworkTimeouts, STOP_WITHIN, hints, service, settings};
+use super::{NetworkTimeouts, STOP_WITHIN, hints, rollout, service, settings};
 use crate::config::Config;
 
 /// Timeout for a login.
@@ -35,7 +35,7 @@ pub struct ConnectError {
     pub help: String,
 }
 
-/// Logs in once with the configured credentials, including those for control, and disconnects.
+/// Logs in once with the configured credentials, including those of `control` and `fleet`, and disconnects.
 pub fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
     actix_rt::System::new().block_on(async {
         let recorder = Recorder::new(&config.site).map_err(|error| ConnectError {
@@ -49,8 +49,9 @@ pub fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
         let mut children: Vec<Box<dyn SupervisedChild>> =
             vec![Box::new(link.child(RestartPolicy::standard()))];
         let control = config.control.enabled.then(|| service::link(config, &link, &mut children));
+        let fleet = rollout::fleet_links(config, Vec::new(), &mut children);
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
-        let report = log_in(config, &link, control.as_ref()).await;
+        let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
         overseer.stop(STOP_WITHIN).await;
         report
     })
@@ -60,8 +61,14 @@ async fn log_in(
     config: &Config,
     link: &LinkHandle,
     control: Option<&LinkHandle>,
+    fleet: Option<&LinkHandle>,
 ) -> Result<ConnectReport, ConnectError> {
     let mut report = connected(link, hints::provisioning(config)).await?;
+    if let Some((link, fleet)) = fleet.zip(config.fleet.as_ref()) {
+        connected(link, hints::fleet(config, fleet))
+            .await
+            .map_err(|error| ConnectError { what: format!("login `fleet`: {}", error.what), ..error })?;
+    }
     if let Some(control) = control {
         let hints = if config.control.has_login() {
             hints::control(&config.control)

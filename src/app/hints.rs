@@ -3,7 +3,7 @@
 use quartermaster_actors::link::{ConnectHints, Hint, Servers};
 use quartermaster_actors::vault::{PROVISIONER_USER, Security};
 
-use crate::config::{Config, ControlConfig};
+use crate::config::{Config, ControlConfig, FleetConfig};
 
 const fn hint(key: &'static str, help: &'static str) -> Hint {
     Hint { key, help }
@@ -50,6 +50,21 @@ pub(super) fn provisioning(config: &Config) -> ConnectHints {
             ),
         },
     }
+}
+
+/// For the connections to running servers.
+pub(super) fn fleet(config: &Config, fleet: &FleetConfig) -> ConnectHints {
+    let mut hints = provisioning(config);
+    if fleet.server.is_some() {
+        hints.address = hint("fleet.server", "check `fleet.server`, the network and the firewall");
+    }
+    hints.login = match fleet.token_file {
+        Some(_) => {
+            hint("fleet.token_file", "`fleet.token_file` must be a valid client token of the broker's issuer")
+        }
+        None => hint("fleet", "the broker must accept the certificate of choria.cfg for clients"),
+    };
+    hints
 }
 
 /// For a control connection with its own login.

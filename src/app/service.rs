@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkParts};
+use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkObserver, LinkParts};
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
@@ -72,7 +72,7 @@ pub(super) fn link(
         return daemon.clone();
     }
     let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
-    let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), Arc::new(log));
+    let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), log_changes("control"));
     let link = LinkHandle::new(settings::control_link(config), parts);
     children.push(Box::new(keeper));
     children.push(Box::new(link.child(RestartPolicy::standard())));
@@ -97,13 +97,15 @@ fn service(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> 
     }
 }
 
-/// Connection changes of the daemon's link are in the metrics; those of this link are only logged.
-fn log(event: LinkEvent) {
-    if let LinkEvent::ConnectionChanged { connected, detail } = event {
-        if connected {
-            tracing::info!(component = "control", "Control: {detail}");
-        } else {
-            tracing::warn!(component = "control", "Control: {detail}");
+/// Connection changes of the daemon's link are in the metrics; those of other links are only logged.
+pub(super) fn log_changes(component: &'static str) -> LinkObserver {
+    Arc::new(move |event| match event {
+        LinkEvent::ConnectionChanged { connected: true, detail } => {
+            tracing::info!(component, "Login `{component}`: {detail}")
         }
-    }
+        LinkEvent::ConnectionChanged { detail, .. } => {
+            tracing::warn!(component, "Login `{component}`: {detail}")
+        }
+        _ => {}
+    })
 }

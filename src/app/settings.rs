@@ -8,12 +8,12 @@ use quartermaster_actors::helper::{HelperSettings, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
 use quartermaster_actors::link::{Inbox, LinkSettings, ReservedNames, ServerAddress, Servers};
 use quartermaster_actors::provider::ProviderSettings;
-use quartermaster_actors::vault::{Security, TlsMode, VaultSettings};
+use quartermaster_actors::vault::{PROVISIONER_USER, Security, TlsMode, VaultSettings};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 
 use super::{hints, providers};
-use crate::config::{Config, ControlConfig, HELPER_PROVIDER, HELPER_WINDOW};
+use crate::config::{Config, ControlConfig, FleetConfig, HELPER_PROVIDER, HELPER_WINDOW};
 
 /// A Choria server stays locked to one provisioner for this long.
 const LOCK_WINDOW: Duration = Duration::from_mins(2);
@@ -31,6 +31,8 @@ pub fn roster(config: &Config) -> Result<RosterSettings, RetryError> {
         silent: SILENT,
         interval: config.interval,
         busy: LOCK_WINDOW,
+        confirm_within: config.staging.confirm_within,
+        sees_restarts: config.fleet.is_some(),
         retry: RetryPolicy::new(config.retry.first, config.retry.cap, config.retry.give_up_after)?,
     })
 }
@@ -51,7 +53,7 @@ pub fn plan(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) ->
 
 /// The largest possible number of cycles at the same time.
 pub const fn max_cycles(config: &Config) -> usize {
-    config.in_flight.saturating_add(SILENT)
+    config.in_flight.saturating_mul(2).saturating_add(SILENT)
 }
 
 fn workers(config: &Config) -> NonZeroUsize {
@@ -107,6 +109,35 @@ pub fn link(config: &Config) -> LinkSettings {
     settings.max_pending = max_cycles(config).saturating_mul(2);
     settings.reserved_names.add(&config.identity);
     settings.reserved_names.add(&config.certname);
+    settings
+}
+
+/// The connection to the running servers of one collective, without its event subscriptions.
+pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> LinkSettings {
+    let mut settings = link(config);
+    // Names of actors live as long as the process.
+    settings.position = format!("fleet_link_{collective}").leak();
+    collective.clone_into(&mut settings.collective);
+    if let Some(brokers) = &fleet.server {
+        settings.servers = Servers::List(brokers.0.clone());
+    }
+    settings.hints = hints::fleet(config, fleet);
+    // Servers accept a copy of a request for as long as it is valid.
+    settings.ttl = if settings.generation == Generation::V1 { 30 } else { 10 };
+    settings
+}
+
+/// The login for running servers. The broker's user `provisioner` never reaches them.
+pub fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
+    let mut settings = vault(config);
+    settings.position = "fleet_vault";
+    if settings.broker_user.as_deref() == Some(PROVISIONER_USER) {
+        (settings.broker_user, settings.broker_password) = (None, None);
+    }
+    if let Security::Choria { token_file, seed_file, .. } = &mut settings.security {
+        *token_file = fleet.token_file.clone().unwrap_or_default();
+        *seed_file = fleet.seed_file.clone().unwrap_or_default();
+    }
     settings
 }
 

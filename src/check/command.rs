@@ -216,6 +216,12 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     if !matches!(config.security, Security::Insecure) {
         list.push("keys, tokens and certificates".to_owned());
     }
+    if config.staging.enabled {
+        list.push(match &config.fleet {
+            Some(fleet) => format!("staging, with confirmation in the collective {}", fleet.collectives.join(", ")),
+            None => "staging, but without `fleet` restarts are not confirmed, and servers that stay away cause no pause".to_owned(),
+        });
+    }
     list.extend(config.providers.keys().map(|name| format!("provider {name}")));
     if let LogTarget::File(file) = &config.logfile {
         list.push(format!("log file {}", file.display()));

@@ -21,7 +21,8 @@ use crate::account::{UnixAccount, how_to_read, user_name};
 use crate::app::{providers, settings};
 use crate::clock;
 use crate::config::{
-    Config, Faults, LogTarget, ProviderConfig, ProviderSource, SECRET_KEYS, Severity, SystemContext,
+    Config, Faults, FleetConfig, LogTarget, ProviderConfig, ProviderSource, SECRET_KEYS, Severity,
+    SystemContext,
 };
 
 /// Checks everything the configuration refers to without changing or connecting to anything; providers are only asked for their
@@ -73,6 +74,9 @@ fn secrets(config: &Config, faults: &mut Faults) {
     if config.control.has_login() {
         let own = settings::plain_vault(&config.control, &config.identity);
         found.extend(vault::examine(&own, clock::now()));
+    }
+    if let Some(FleetConfig { token_file: Some(token), seed_file: Some(seed), .. }) = &config.fleet {
+        found.extend(vault::examine_fleet(token, seed, config.staging.shared, clock::now()));
     }
     // Puppet's files are only the default for networks that configure no security provider.
     if let Security::File { certificate, .. } = &config.security

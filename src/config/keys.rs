@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quartermaster_actors::host::Features;
 use quartermaster_actors::provider::ProgramDigest;
+use quartermaster_actors::rollout::{RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::Security;
 use regex::Regex;
 use secrecy::SecretString;
@@ -14,6 +15,7 @@ use secrecy::SecretString;
 use super::choria_cfg::ChoriaCfg;
 use super::network::BrokerConfig;
 use super::providers::ProviderConfig;
+use super::rollout::FleetConfig;
 use super::sections::{
     ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, LogLevel,
     LogTarget, RetryConfig, WebConfig, default_deny_list,
@@ -31,8 +33,9 @@ pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {
 });
 
 /// The headings of the default file and the reference, each with the first key below it.
-pub const HEADINGS: [(&str, &str); 6] = [
+pub const HEADINGS: [(&str, &str); 7] = [
     ("helper", "Provisioning"),
+    ("staging", "Staging and renewal"),
     ("jwt_verify_cert", "Tokens and certificates"),
     ("broker_provisioning_password", "Broker and cluster"),
     ("providers", "Providers and steps"),
@@ -74,6 +77,13 @@ section! {
         queue: usize = 50_000, in 0..=10_000_000;
         /// (+) When a server that failed is tried again. The wait grows with each failure.
         retry: RetryConfig = RetryConfig::default();
+
+        /// (+) A few servers go first after each change, and provisioning pauses if servers don't come up, see docs/renewal.md.
+        staging: StagingSettings = StagingSettings::default();
+        /// (+) A second login that reaches running servers, to confirm and renew them. Any of its keys turns it on.
+        fleet: Option<FleetConfig> = None;
+        /// (+) New tokens and certificates for running servers.
+        renewal: RenewalSettings = RenewalSettings::default();
 
         /// Verifies the signature of provisioning.jwt: a file with a certificate, a public key or a hexadecimal Ed25519 key,
         /// or that hexadecimal key itself.

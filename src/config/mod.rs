@@ -12,6 +12,7 @@ pub mod keys;
 mod load;
 mod network;
 mod providers;
+mod rollout;
 mod rules;
 mod sections;
 mod setting;
@@ -31,6 +32,7 @@ pub use providers::{
     HELPER_PROVIDER, HELPER_WINDOW, MemorySize, PinMode, PingMode, ProviderConfig, ProviderConfine,
     ProviderSource, SchemaProbe, StartMode, StrayStdout,
 };
+pub use rollout::FleetConfig;
 pub use sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, DEFAULT_DENY_LIST, HelperCommand, HelperProtocol,
     ListenAddress, ListenTls, LogConfig, LogLevel, LogTarget, WebConfig,

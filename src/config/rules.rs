@@ -47,6 +47,7 @@ impl Config {
         self.check_retry(faults);
         self.control.check(self.choria_insecure, faults);
         self.complete_cluster(faults);
+        self.complete_rollout(faults);
         self.complete_listen(faults);
         self.complete_web(faults);
         self.complete_state_dir(system, faults);

@@ -111,8 +111,12 @@ impl FromArgMatches for VerbCommand {
             return Err(clap::Error::new(ErrorKind::MissingSubcommand));
         };
         let given = verb.fields.iter().filter_map(|field| {
-            let text = matches.get_one::<String>(&field.name)?;
-            Some((field.name.clone(), field.value(text)))
+            let value = match field.kind {
+                FieldKind::Flag => matches.get_flag(&field.name).into(),
+                FieldKind::List => matches.get_many::<String>(&field.name)?.cloned().collect(),
+                _ => field.value(matches.get_one::<String>(&field.name)?),
+            };
+            Some((field.name.clone(), value))
         });
         Ok(Self { verb, fields: given.collect(), access: AccessArgs::from_arg_matches(matches)? })
     }
@@ -136,7 +140,7 @@ fn definition(verb: &'static Verb) -> Command {
     command
 }
 
-/// The name of a host is a positional argument, all other fields are options.
+/// Names of hosts are positional arguments, all other fields are options.
 fn argument(field: &'static RequestField) -> Arg {
     let name = field.name.as_str();
     let arg = Arg::new(name).required(field.is_required).value_name(field.value_name.as_str());
@@ -150,6 +154,8 @@ fn argument(field: &'static RequestField) -> Arg {
         }
         FieldKind::Number { .. } => arg.value_parser(number),
         FieldKind::Text { .. } => arg,
+        FieldKind::Flag => arg.value_name(Resettable::Reset).action(ArgAction::SetTrue),
+        FieldKind::List => return arg.num_args(1..).add(ArgValueCompleter::new(complete::servers)),
     };
     match name {
         "who" => {
@@ -158,7 +164,9 @@ fn argument(field: &'static RequestField) -> Arg {
         }
         // The command asks for as many pages as needed.
         "most" => arg.long(name).help("Maximum number of hosts of each instance; 0 = all [default: 100]"),
-        _ => arg.long(name),
+        "why" => arg.long(name).alias("reason"),
+        "expires_within" => arg.long(field.option.as_str()).value_name("TIME"),
+        _ => arg.long(field.option.as_str()),
     }
 }
 

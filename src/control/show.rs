@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use comfy_table::{Cell, Color, ColumnConstraint};
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostState, HostView};
 use quartermaster_actors::journal::AttemptRecord;
+use quartermaster_actors::rollout::{CredentialView, ReprovisionPlan, RolloutView};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -114,8 +115,43 @@ fn status(StatusReply { status, overview }: &StatusReply) -> String {
             counts.pending_undo, counts.undecided
         ));
     }
+    lines.extend(rollout(&status.rollout));
     lines.extend(overview.iter().flat_map(attention));
     format!("{instance}: {}\n", lines.join(&format!("\n{instance}: ")))
+}
+
+fn rollout(view: &RolloutView) -> Vec<String> {
+    let RolloutView { revision, unconfirmed, requested, credentials, .. } = view;
+    let mut lines = Vec::new();
+    if let Some(limit) = view.limit.filter(|_| *unconfirmed > 0) {
+        lines
+            .push(format!("staging: {unconfirmed} not confirmed yet, limit {limit} for revision {revision}"));
+    }
+    if *requested > 0 {
+        lines.push(format!("reprovision: {} still to be called back", servers(*requested)));
+    }
+    if credentials.known > 0 {
+        let next =
+            credentials.next_expiry.map(|at| format!(", next expiry {}", rfc3339(at))).unwrap_or_default();
+        let (known, overdue, stranded) =
+            (servers(credentials.known), credentials.overdue, credentials.stranded);
+        lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} stranded"));
+    }
+    if credentials.stranded > 0 {
+        lines.push("`quartermaster hosts --expires-within 0` lists the stranded servers".to_owned());
+    }
+    lines
+}
+
+fn servers(count: usize) -> String {
+    if count == 1 { "1 server".to_owned() } else { format!("{count} servers") }
+}
+
+/// `in 29d04h` or `expired 3h04m ago`.
+fn expiry(credential: &CredentialView) -> String {
+    let left = credential.expires.saturating_sub(crate::clock::now().seconds());
+    let time = span(left.unsigned_abs().saturating_mul(1000));
+    if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
 }
 
 fn attention(overview: &FleetOverview) -> Vec<String> {
@@ -146,22 +182,30 @@ fn attention(overview: &FleetOverview) -> Vec<String> {
 
 fn hosts(replies: &InstanceReplies) -> String {
     let pages: Vec<HostsReport> = replies.bodies().filter_map(|body| read(body).ok()).collect();
-    let mut table = table(&["host", "state", "for", "retry in", "step", "last failure", "instance"]);
+    let mut table =
+        table(&["host", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
     for HostsReport { instance, page } in &pages {
         for host in &page.hosts {
+            let failure = host.failure.as_ref().map(|failure| failure.error.as_str());
             table.add_row([
                 Cell::new(&host.identity),
                 coloured(host.state),
                 Cell::new(span(host.in_state_ms)),
                 Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
                 Cell::new(host.step.as_deref().unwrap_or_default()),
-                Cell::new(host.failure.as_ref().map(|failure| failure.error.as_str()).unwrap_or_default()),
+                Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
+                Cell::new(
+                    failure.or_else(|| host.credential.as_ref()?.problem.as_deref()).unwrap_or_default(),
+                ),
                 Cell::new(instance),
             ]);
         }
     }
-    if let ([_], Some(instance)) = (pages.as_slice(), table.column_mut(6)) {
-        instance.set_constraint(ColumnConstraint::Hidden);
+    let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
+    for (column, is_shown) in [(5, has_expiry), (7, pages.len() != 1)] {
+        if let Some(column) = table.column_mut(column).filter(|_| !is_shown) {
+            column.set_constraint(ColumnConstraint::Hidden);
+        }
     }
     list(table)
 }
@@ -215,6 +259,19 @@ fn now_in_fleet(out: &mut String, now: &HostView) {
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
     }
+    if let Some(credential) = &now.credential {
+        let renewal =
+            credential.renews.map(|at| format!(", renewal due {}", rfc3339(at))).unwrap_or_default();
+        let _ = writeln!(
+            out,
+            "  credentials valid until {} ({}){renewal}",
+            rfc3339(credential.expires),
+            expiry(credential)
+        );
+        if let Some(problem) = &credential.problem {
+            let _ = writeln!(out, "  not renewed: {problem}");
+        }
+    }
     if let Some(failure) = &now.failure {
         let _ = writeln!(out, "  failed {} ago: {}", span(failure.ago_ms), failure.error);
     }
@@ -256,10 +313,10 @@ fn configuration(ConfigReply { instance, config }: &ConfigReply) -> String {
 
 fn change(report: &ChangeReport) -> String {
     let (instance, says) = (&report.instance, &report.run_state.says);
-    if let Some(retried) = report.retried {
-        let retried = retry_summary(retried);
+    if let Some(summary) = report.retried.map(retry_summary).or_else(|| report.reprovision.as_ref().map(plan))
+    {
         let waits = if says == "working" { String::new() } else { format!("; now {says}") };
-        return format!("{instance}: {retried}{waits}\n");
+        return format!("{instance}: {summary}{waits}\n");
     }
     let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
     let done = if report.changed { "done" } else { "nothing to do" };
@@ -269,6 +326,32 @@ fn change(report: &ChangeReport) -> String {
         many => format!("; {many} servers in progress"),
     };
     format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n", report.verb)
+}
+
+fn plan(plan: &ReprovisionPlan) -> String {
+    let verb = if plan.dry_run { "would call" } else { "calling" };
+    let time = span(plan.seconds.saturating_mul(1000));
+    let mut text = match plan.hosts {
+        0 => "no server to call back".to_owned(),
+        hosts => format!("{verb} back {}, which takes at least {time}", servers(hosts)),
+    };
+    if plan.unknown > 0 {
+        let _ = write!(
+            text,
+            "\n  the provisioning.jwt of {} is unknown: one goes first, the others follow if it returns",
+            servers(plan.unknown)
+        );
+    }
+    for group in &plan.left_out {
+        let _ = write!(
+            text,
+            "\n  {} left out, such as {}: {}",
+            servers(group.hosts),
+            group.examples.join(", "),
+            group.reason
+        );
+    }
+    text
 }
 
 /// Formats milliseconds like `350ms`, `4.2s`, `7m12s`, `3h04m` or `2d05h`.

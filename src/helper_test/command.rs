@@ -145,6 +145,7 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
             };
             let mut outcome = outcome::outcome(&reply, &server, &site);
             outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
+            outcome.warnings.extend(config.fleet.as_ref().and_then(|_| outcome::missing_policy(&reply)));
             if report.took * 2 > settings.timeout {
                 outcome.warnings.push(format!(
                     "it took {}, more than half of helper_timeout ({})",

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::certificate;
 
 /// All valid keys of a reply.
-const KEYS: [&str; 12] = [
+const KEYS: [&str; 13] = [
     "defer",
     "shutdown",
     "msg",
@@ -30,6 +30,7 @@ const KEYS: [&str; 12] = [
     "action_policies",
     "opa_policies",
     "upgrade",
+    "revision",
 ];
 /// Minimum Jaro-Winkler similarity to suggest a known key.
 const ALIKE: f64 = 0.8;
@@ -152,6 +153,24 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
     outcome
 }
 
+/// Warns if a server with this configuration would refuse to be called back.
+pub fn missing_policy(reply: &HelperReply) -> Option<String> {
+    let allows = |line: &str| {
+        let words: Vec<_> = line.split_whitespace().collect();
+        matches!(words[..], ["policy", "default", "allow"] | ["allow", _, "*", ..])
+            || (words.first() == Some(&"allow") && words.contains(&"reprovision"))
+    };
+    let policy = ["choria_provision.policy", "default.policy"]
+        .iter()
+        .find_map(|name| reply.action_policies.get(*name));
+    let is_needed = !reply.configuration.is_empty()
+        && !reply.disables("rpcauthorization")
+        && reply.configuration.get("rpcauthprovider").is_none_or(|provider| provider == "action_policy");
+    (is_needed && !policy.is_some_and(|policy| policy.lines().any(allows))).then(|| {
+        "`action_policies` has no `choria_provision.policy` that allows `reprovision`, so the server cannot be renewed; see docs/renewal.md".to_owned()
+    })
+}
+
 /// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
 pub fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
@@ -185,11 +204,8 @@ impl HelperOutcome {
             self.errors.push("`configuration` is empty: the server would not be configured".to_owned());
             return;
         }
-        let off = |text: &str| {
-            matches!(text.to_ascii_lowercase().as_str(), "0" | "false" | "f" | "no" | "n" | "off")
-        };
         match configuration.get(PROVISION) {
-            Some(text) if off(text) => {}
+            Some(_) if reply.disables(PROVISION) => {}
             Some(_) => self.warnings.push(format!(
                 "`configuration[\"{PROVISION}\"]` is not false: the server will return in provisioning mode \
                  again and again"

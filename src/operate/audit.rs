@@ -38,10 +38,10 @@ pub struct AuditRecord {
     pub via: &'static str,
     /// Requested change, such as `pause`.
     pub verb: &'static str,
-    /// Name of the host to change. Missing if the change is not about a single host.
+    /// Names of the hosts to change, separated by spaces. Missing if the request names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
-    /// Failure cause, if the change is about all hosts that fail with it. Missing for other changes.
+    /// Failure cause or time until expiry, if the hosts are selected by it. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// Person or program that requested the change.

@@ -1,6 +1,7 @@
 //! Who requests a change and why, and its result.
 
 use quartermaster_actors::fleet::RetriedHosts;
+use quartermaster_actors::rollout::ReprovisionPlan;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -58,16 +59,17 @@ fn line(at: &str, text: &str) -> Result<String, OperateError> {
     Ok(text.to_owned())
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeEffect {
     /// False if there was nothing to do.
     pub changed: bool,
     pub retried: Option<RetriedHosts>,
+    pub reprovision: Option<ReprovisionPlan>,
 }
 
 impl From<bool> for ChangeEffect {
     fn from(changed: bool) -> Self {
-        Self { changed, retried: None }
+        Self { changed, ..Self::default() }
     }
 }
 
@@ -78,12 +80,15 @@ pub struct ChangeReport {
     pub instance: String,
     /// Name of the change, such as `pause` or `retry`.
     pub verb: String,
-    /// Name of the changed host. Missing if the change was not about a single host.
+    /// Names of the changed hosts, separated by spaces. Missing if the request names none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// Result of retrying all hosts that fail with one cause. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retried: Option<RetriedHosts>,
+    /// Result of `reprovision`. Missing for other changes, and if another instance calls the hosts back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reprovision: Option<ReprovisionPlan>,
     /// False if there was nothing to do, for example because the instance was already paused.
     pub changed: bool,
     /// Run state after the change.

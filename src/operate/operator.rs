@@ -8,6 +8,7 @@ use quartermaster_actors::control::{ControlHandle, RunState, RunStateReceiver};
 use quartermaster_actors::fleet::FleetHandle;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
+use quartermaster_actors::rollout::Rollout;
 use quartermaster_actors::supervise::{OverseerHandle, SendRefused};
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
@@ -40,6 +41,7 @@ pub struct OperatorParts {
     pub control: ControlHandle,
     pub fleet: FleetHandle,
     pub journal: JournalHandle,
+    pub rollout: Arc<Rollout>,
     /// Starts a discovery.
     pub start_discovery: Arc<dyn Fn() -> Result<(), SendRefused> + Send + Sync>,
     /// Returns the current state of the broker link.
@@ -110,7 +112,8 @@ impl Operator {
 
     /// The complete status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
-        let OperatorParts { about, fleet, link, cluster, overseer, warnings, started, .. } = self.parts();
+        let OperatorParts { about, fleet, rollout, link, cluster, overseer, warnings, started, .. } =
+            self.parts();
         let cluster = cluster();
         StatusReport {
             instance: about.instance.clone(),
@@ -119,7 +122,8 @@ impl Operator {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: started.elapsed().as_secs(),
             ready: self.ready(),
-            warnings: warnings(),
+            warnings: [warnings(), rollout.warnings()].concat(),
+            rollout: rollout.view(),
             run_state: run_state_view(&self.run_state()),
             link: report::link_view(link()),
             election: cluster.election,
@@ -169,12 +173,13 @@ impl Operator {
         if !matches!(done, Err(OperateError::BadInput { .. })) {
             self.record(verb, [host.clone(), cause], reason, via, outcome).await;
         }
-        let ChangeEffect { changed, retried } = done?;
+        let ChangeEffect { changed, retried, reprovision } = done?;
         Ok(ChangeReport {
             instance: self.about().instance.clone(),
             verb: verb.to_owned(),
             host,
             retried,
+            reprovision,
             changed,
             run_state: run_state_view(&self.run_state()),
             in_flight: self.parts().fleet.snapshot().counts.provisioning,

@@ -5,6 +5,7 @@ use quartermaster_actors::control::RunState;
 use quartermaster_actors::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::fleet::{Counts, FleetSnapshot};
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
+use quartermaster_actors::rollout::RolloutView;
 use quartermaster_actors::supervise::{ChildSnapshot, ExitCause};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -109,6 +110,8 @@ pub struct StatusReport {
     pub claims: Option<ClaimsView>,
     /// Number of hosts by state, and totals.
     pub fleet: FleetView,
+    /// Staged provisioning, and expiry of the hosts' credentials.
+    pub rollout: RolloutView,
     /// Internal components (actors), in start order.
     pub actors: Vec<ActorView>,
 }
@@ -142,7 +145,7 @@ pub struct RunStateView {
     pub says: String,
 }
 
-/// Pause requested by an operator.
+/// Pause by an operator or by staged provisioning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PauseView {
     /// Person or program that requested the pause.

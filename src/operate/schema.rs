@@ -19,6 +19,8 @@ pub struct RequestField {
     pub name: String,
     /// What stands for its value in the help of the command.
     pub value_name: String,
+    /// The name of its option on the command line.
+    pub option: String,
     /// Ends with a full stop.
     pub description: String,
     pub is_required: bool,
@@ -35,6 +37,10 @@ pub enum FieldKind {
     Choice(Vec<String>),
     /// A whole number in this range.
     Number { least: u64, most: u64 },
+    /// True or false.
+    Flag,
+    /// A list of texts.
+    List,
 }
 
 impl TypeSchema {
@@ -92,6 +98,7 @@ impl TypeSchema {
         let field = |(name, property): (&String, &Value)| RequestField {
             name: name.clone(),
             value_name: name.to_uppercase(),
+            option: name.replace('_', "-"),
             description: options(property)
                 .find_map(|option| option.get("description")?.as_str())
                 .unwrap_or_default()
@@ -113,6 +120,11 @@ impl TypeSchema {
         if property.get("type").is_some_and(|kind| kind.to_string().contains("integer")) {
             let (least, most) = (number("minimum").unwrap_or(0), number("maximum").unwrap_or(u64::MAX));
             return FieldKind::Number { least, most };
+        }
+        match property.get("type").and_then(Value::as_str) {
+            Some("boolean") => return FieldKind::Flag,
+            Some("array") => return FieldKind::List,
+            _ => {}
         }
         let most = number("maxLength").and_then(|most| usize::try_from(most).ok());
         FieldKind::Text { most: most.unwrap_or(usize::MAX) }
@@ -158,7 +170,10 @@ impl RequestField {
             (FieldKind::Text { most }, Value::String(text)) if text.chars().count() > *most => {
                 Err(format!("it has more than {most} characters"))
             }
-            (FieldKind::Text { .. }, Value::String(_)) => Ok(()),
+            (FieldKind::Text { .. }, Value::String(_)) | (FieldKind::Flag, Value::Bool(_)) => Ok(()),
+            (FieldKind::Flag, other) => Err(format!("it must be true or false but is {}", kind(other))),
+            (FieldKind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(()),
+            (FieldKind::List, _) => Err("it must be a list of strings".to_owned()),
             (FieldKind::Choice(values), Value::String(text)) if values.contains(text) => Ok(()),
             (FieldKind::Choice(values), Value::String(_)) => {
                 Err(format!("it must be one of {}", values.join(", ")))

@@ -8,6 +8,7 @@ use quartermaster_actors::fleet::{FleetHandle, FleetSnapshot, RetriedHosts};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::rollout::{Rollout, RolloutSettings};
 use quartermaster_actors::supervise::{Overseer, OverseerHandle, OverseerSettings, SendRefused, Slot};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -20,10 +21,12 @@ const SOON: Duration = Duration::from_secs(20);
 pub fn parts(overseer: OverseerHandle) -> OperatorParts {
     let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("lab").unwrap());
     let state = Arc::new(watch::Sender::new(RunState::working()));
+    let control = ControlHandle::new(state, recorder.clone(), journal.clone());
     OperatorParts {
+        rollout: Rollout::new(RolloutSettings::for_tests(control.clone(), journal.clone(), recorder)),
         about: About { instance: "prov1.example.net".to_owned(), site: "lab".to_owned(), cluster: "off" },
         config: json!({"workers": 2}),
-        control: ControlHandle::new(state, recorder, journal.clone()),
+        control,
         fleet: FleetHandle::new(Slot::new("fleet", 1), watch::channel(FleetSnapshot::default()).1),
         journal,
         start_discovery: Arc::new(|| Ok(())),

@@ -99,6 +99,15 @@ pub fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError> {
     }
 }
 
+/// The hosts that a change is about: their names, and the cause by which they are selected.
+fn audited(fields: &RequestFields) -> [Option<String>; 2] {
+    let text = |name| Some(fields.get(name)?.as_str()?.to_owned());
+    let names = fields.get("names").and_then(Value::as_array);
+    let names = names.map(|names| names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "));
+    let expiry = text("expires_within").map(|time| format!("expires within {}", time.escape_debug()));
+    [text("name").or(names), text("cause").or(expiry)]
+}
+
 fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, OperateError> {
     serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
 }
@@ -146,8 +155,7 @@ impl Verb {
                     |name: &str| fields.remove(name).and_then(|value| value.as_str().map(str::to_owned));
                 let (who, why) = (text("who").unwrap_or_default(), text("why").unwrap_or_default());
                 let reason = Reason::new(&who, &why)?;
-                let [host, cause] =
-                    ["name", "cause"].map(|name| Some(fields.get(name)?.as_str()?.to_owned()));
+                let [host, cause] = audited(&fields);
                 let changing = run(operator.clone(), typed(fields)?, reason.clone());
                 let changing = async { changing.await.map(Into::into) };
                 encoded(&operator.run_change(name, [host, cause], &reason, via, changing).await?)

@@ -1,6 +1,7 @@
 //! All verbs: what operators can ask and change. Each has a row in [`VERBS`] and a function below. To add one, write both; the
 //! endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
 
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -100,6 +101,16 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 retry,
             )
         },
+        Verb {
+            one_of: &["names", "expires_within", "cancel"],
+            ..Verb::change(
+                "reprovision",
+                "Call running servers back and provision them again, at the rate of `renewal.rate`",
+                &["/reprovision"],
+                None,
+                reprovision,
+            )
+        },
         Verb::change(
             "forget",
             "Forget one host and its history",
@@ -141,6 +152,21 @@ struct RetryRequest {
     name: Option<String>,
     /// All hosts that are retrying or failed with this cause, except those that need an operator's decision.
     cause: Option<String>,
+}
+
+/// One of `names`, `expires_within` and `cancel`.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct ReprovisionRequest {
+    /// Names of the hosts.
+    names: Vec<String>,
+    /// All hosts whose token or certificate expires within this time, such as `7d`.
+    #[schema(max_length = 40)]
+    expires_within: Option<String>,
+    /// Only show how many hosts would be called back, how long it takes, and which are left out.
+    dry_run: bool,
+    /// Cancel earlier requests for all hosts that have not been called yet.
+    cancel: bool,
 }
 
 /// Name and version of an instance.
@@ -227,9 +253,19 @@ async fn config(operator: Operator, _: NoFields) -> Result<ConfigReply, OperateE
 }
 
 async fn hosts(operator: Operator, query: HostQuery) -> Result<HostsReport, OperateError> {
-    let mut page = operator.parts().fleet.hosts(query).await?;
+    let fleet = &operator.parts().fleet;
+    let mut page = match &query.expires_within {
+        Some(time) => fleet.hosts_among(expiring(&operator, time)?, query).await?,
+        None => fleet.hosts(query).await?,
+    };
     page.hosts.iter_mut().for_each(without_output);
     Ok(HostsReport { instance: operator.about().instance.clone(), page })
+}
+
+fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
+    let within =
+        crate::config::parse_duration(time).or_else(|error| bad("/expires_within", error.to_string()))?;
+    Ok(operator.parts().rollout.expiring(within))
 }
 
 /// Removes helper output, which could make a list of hosts too large for the broker. `host` returns it for a single host.
@@ -268,6 +304,8 @@ async fn pause(operator: Operator, _: NoFields, reason: Reason) -> Result<bool, 
 
 async fn resume(operator: Operator, _: NoFields, _: Reason) -> Result<bool, OperateError> {
     let paused = operator.run_state().paused.is_some();
+    let resumed = operator.parts().rollout.resume().await;
+    resumed.map_err(|error| OperateError::NotNow { state: format!("unable to use JetStream: {error}") })?;
     operator.parts().control.resume().await;
     Ok(paused)
 }
@@ -312,13 +350,35 @@ async fn retry(operator: Operator, request: RetryRequest, _: Reason) -> Result<C
                 );
             }
             let retried = fleet.retry_cause(&cause).await?;
-            Ok(ChangeEffect { changed: retried.hosts > 0, retried: Some(retried) })
+            Ok(ChangeEffect { retried: Some(retried), ..(retried.hosts > 0).into() })
         }
         (None, None) => {
             bad("/name", "it is missing: name a host, or give a `cause` for all that fail with it")
         }
         (Some(_), Some(_)) => bad("/cause", "give either `name` or `cause`"),
     }
+}
+
+async fn reprovision(
+    operator: Operator,
+    request: ReprovisionRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let ReprovisionRequest { names, expires_within, dry_run, cancel } = request;
+    let rollout = &operator.parts().rollout;
+    let hosts = match (names.is_empty(), expires_within, cancel) {
+        (false, None, false) => {
+            let hosts: Result<_, _> = names.iter().map(|name| Identity::parse(name)).collect();
+            hosts.or_else(|error| bad("/names", error.to_string()))?
+        }
+        (true, Some(time), false) => expiring(&operator, &time)?,
+        (true, None, true) => return Ok((!dry_run && rollout.cancel_requests()).into()),
+        _ => return bad("/names", "give exactly one of `names`, `expires_within` and `cancel`"),
+    };
+    let reprovision =
+        rollout.reprovision(hosts, dry_run).await.map_err(|state| OperateError::NotNow { state })?;
+    let changed = reprovision.as_ref().is_some_and(|plan| plan.hosts > 0 && !dry_run);
+    Ok(ChangeEffect { reprovision, ..changed.into() })
 }
 
 async fn forget(operator: Operator, HostName { name }: HostName, _: Reason) -> Result<bool, OperateError> {

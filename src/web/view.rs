@@ -38,19 +38,21 @@ pub(super) struct HostsParameters {
     q: String,
     state: String,
     cause: String,
+    expires: String,
     after: String,
 }
 
 impl HostsParameters {
     /// The search with these parameters. Forms send empty ones, too. The error is a message for users.
     pub fn query(self) -> Result<HostQuery, &'static str> {
-        let Self { q, state, cause, after } = self;
+        let Self { q, state, cause, expires, after } = self;
         let given = |text: String| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
         let state = given(state).map(|state| HostState::parse(&state).ok_or("unknown state")).transpose()?;
         Ok(HostQuery {
             state,
             cause: given(cause),
             text: given(q),
+            expires_within: given(expires),
             after: given(after),
             ..HostQuery::default()
         })

@@ -69,7 +69,14 @@ fn a_call_and_its_answer_show_no_secret() {
     let data = || Zeroizing::new(json!({"token": SECRET}).to_string());
     let conflict = ConflictFlag::default();
     unseen("AgentCall", &AgentCall { identity: identity.clone(), agent, action, data: data(), conflict });
-    unseen("AgentReply", &AgentReply { payload: SECRET.as_bytes().to_vec(), took: Duration::ZERO });
+    unseen(
+        "AgentReply",
+        &AgentReply {
+            payload: SECRET.as_bytes().to_vec(),
+            token: Some(SECRET.to_owned()),
+            took: Duration::ZERO,
+        },
+    );
     unseen("RunHelper", &RunHelper { identity, input: SECRET.as_bytes().to_vec() });
     unseen("JwtInput", &JwtInput { token: SECRET.into() });
     unseen("Gen25519Input", &Gen25519Input { token: SECRET.into(), nonce: "n".into() });

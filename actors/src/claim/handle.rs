@@ -108,7 +108,7 @@ impl ClaimHandle {
                 self.shared.assignments().drop_kept(host);
                 ClaimAssignment::Ours
             }
-            SeenHost::Elsewhere(_) => ClaimAssignment::Ours,
+            SeenHost::Elsewhere(_) | SeenHost::CalledBack(_) => ClaimAssignment::Ours,
         };
         match assignment {
             ClaimAssignment::Ours => return (self.settings.fleet)(seen),

@@ -30,6 +30,8 @@ pub enum SeenHost {
     Serves(Identity),
     /// Another instance has provisioned the host.
     Elsewhere(Identity),
+    /// The host was told to return to provisioning mode.
+    CalledBack(Identity),
 }
 
 /// Receives discovered hosts. Fails if the fleet's mailbox is full.

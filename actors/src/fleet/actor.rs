@@ -252,7 +252,20 @@ impl FleetKeeper {
     pub(super) fn notice(&mut self, seen: SeenHost, ctx: &mut Context<Self>) {
         let now = Instant::now().into_std();
         let recorder = &self.settings.cycles.recorder;
+        let rollout = self.settings.cycles.rollout.as_deref();
+        if let SeenHost::CalledBack(host) | SeenHost::Answered(host) | SeenHost::Started(host, ..) = &seen
+            && rollout.is_some_and(|rollout| rollout.expects(host))
+        {
+            self.settings.roster.lock().called_back(host, now);
+        }
         let (identity, sighting) = match seen {
+            SeenHost::CalledBack(identity) => {
+                self.save_server(&identity);
+                return self.roster_changed(ctx);
+            }
+            SeenHost::Serves(identity) if rollout.is_some_and(|rollout| rollout.verifies(&identity)) => {
+                return;
+            }
             SeenHost::Serves(identity) => {
                 let took = self.settings.roster.lock().confirm(&identity, now);
                 if let Some(took) = took {
@@ -289,7 +302,10 @@ impl FleetKeeper {
                 return recorder.sighting_dropped("queue");
             }
             SightingOutcome::Known | SightingOutcome::Replayed => return,
-            SightingOutcome::CameBack { attempt, retry_in } => {
+            SightingOutcome::CameBack { attempt, retry_in, restarted } => {
+                if let Some(rollout) = rollout {
+                    rollout.came_back(&identity, restarted);
+                }
                 self.save_server(&identity);
                 self.settings.publish.send_modify(|numbers| numbers.failed += 1);
                 let failed = CycleOutcome::Failed(CycleError::CameBack);
@@ -321,6 +337,7 @@ impl Actor for FleetKeeper {
         }
         let clocks = self.clocks();
         for (cycle, identity) in lost {
+            self.report_to_rollout(&identity, &CycleOutcome::Interrupted);
             let server = self.settings.roster.lock().saved(&identity, clocks);
             let journal = &self.settings.cycles.journal;
             journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));

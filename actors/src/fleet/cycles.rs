@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, WrapFuture};
+use quartermaster_proto::choria::Identity;
 use rand::RngExt;
 use tokio::time::Instant;
 
 use super::actor::{FleetKeeper, RunningCycle};
+use super::entry::RosterEntry;
 use super::roster::AbandonedSteps;
 use super::thread::{HostThread, MISSED_PINGS};
 use super::types::{Admission, AfterCycle};
@@ -128,6 +130,14 @@ impl FleetKeeper {
         }
     }
 
+    pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
+        let may_be_configured =
+            self.settings.roster.lock().get(identity).is_some_and(RosterEntry::must_continue);
+        if let Some(rollout) = &self.settings.cycles.rollout {
+            rollout.cycle_ended(identity, outcome, may_be_configured);
+        }
+    }
+
     /// Records the result of a cycle in the roster, the journal and the log.
     fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
         let (now, random) = (Instant::now().into_std(), rand::rng().random());
@@ -142,6 +152,7 @@ impl FleetKeeper {
             roster.note_helper(&identity, progress.helper(), now);
             (identity, attempt, began, after)
         };
+        self.report_to_rollout(&identity, &outcome);
         let clocks = self.clocks();
         let (journal, recorder) = (&self.settings.cycles.journal, &self.settings.cycles.recorder);
         let (retry_in, serves) = match after {

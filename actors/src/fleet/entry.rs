@@ -147,9 +147,9 @@ pub struct RosterEntry {
     /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it, and anyone
     /// could have sent that.
     pub(super) answered: bool,
-    /// A startup event says that the server is back in provisioning mode after its restart. Because events can be
+    /// When a startup event said that the server is back in provisioning mode after its restart. Because events can be
     /// forged, this only counts once the server answers discovery.
-    pub(super) announced_return: bool,
+    pub(super) announced_return: Option<Instant>,
 }
 
 impl RosterEntry {
@@ -165,7 +165,7 @@ impl RosterEntry {
             counted: false,
             due: None,
             answered: false,
-            announced_return: false,
+            announced_return: None,
         }
     }
 

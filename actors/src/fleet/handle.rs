@@ -1,5 +1,6 @@
 //! The cloneable handle of the [`FleetKeeper`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use actix::Context;
@@ -67,6 +68,15 @@ impl FleetHandle {
     /// Returns one page of servers, ordered by name.
     pub async fn hosts(&self, query: HostQuery) -> Result<HostPage, AskError> {
         self.call(move |keeper, _| keeper.hosts(&query)).await
+    }
+
+    /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
+    pub async fn hosts_among(
+        &self,
+        names: BTreeSet<Identity>,
+        query: HostQuery,
+    ) -> Result<HostPage, AskError> {
+        self.call(move |keeper, _| keeper.hosts_among(&names, &query)).await
     }
 
     /// Returns one server, or `None` if it is unknown.

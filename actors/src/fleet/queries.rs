@@ -1,5 +1,6 @@
 //! Queries about the fleet, and operator commands.
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use actix::Context;
@@ -7,7 +8,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::time::whole_ms;
 
 use super::actor::FleetKeeper;
-use super::entry::{RosterEntry, ServerState};
+use super::entry::{HostState, RosterEntry, ServerState};
 use super::roster::{Clocks, Roster};
 use super::view::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
@@ -45,6 +46,12 @@ impl FleetKeeper {
             },
             first_seen_ms: since(entry.history.first_seen),
             last_seen_ms: since(entry.history.last_seen),
+            credential: self
+                .settings
+                .cycles
+                .rollout
+                .as_ref()
+                .and_then(|rollout| rollout.credential(identity)),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
@@ -64,6 +71,12 @@ impl FleetKeeper {
             ServerState::Restarting { command: LastCommand::ShutDown, .. } => {
                 "shut down at the helper's request"
             }
+            ServerState::Restarting { command: LastCommand::Reprovision, .. } => {
+                "called back into provisioning mode"
+            }
+            ServerState::Unconfirmed { command: LastCommand::Reprovision, .. } => {
+                "not seen since it was called back: check its provisioning.jwt"
+            }
             ServerState::Serving { by_event: false, .. } => {
                 "it reported that it is no longer in provisioning mode"
             }
@@ -71,7 +84,7 @@ impl FleetKeeper {
                 "not seen since its update started"
             }
             ServerState::Unconfirmed { .. } if self.settings.publish.borrow().sees_restarts => {
-                "not seen since its restart, while others were: check that it runs and can reach its broker"
+                "not seen since its restart: check that it runs and can reach its broker"
             }
             ServerState::Unconfirmed { .. } => CANNOT_CONFIRM,
             ServerState::Retrying { deferred: true, .. } => match &entry.history.failure {
@@ -123,14 +136,43 @@ impl FleetKeeper {
             .iter()
             .filter_map(|identity| Some(self.view(identity, roster.get(identity)?, now)))
             .collect();
-        let full = hosts.len() >= query.most.clamp(1, MAX_PAGE);
-        let next = hosts.last().map(|host| host.identity.clone()).filter(|_| full);
-        HostPage { hosts, next, total }
+        page(hosts, total, query)
+    }
+
+    pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
+        let (mut hosts, mut total) = (Vec::new(), 0);
+        for host in names.iter().filter_map(|name| self.host(name)) {
+            if query.matches(&host.identity, host.state, host.failure.as_ref().map(|failure| &*failure.cause))
+            {
+                total += 1;
+                if hosts.len() < query.most.clamp(1, MAX_PAGE)
+                    && Some(host.identity.as_str()) > query.after.as_deref()
+                {
+                    hosts.push(host);
+                }
+            }
+        }
+        page(hosts, total, query)
     }
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
-        let roster = self.settings.roster.lock();
-        roster.get(identity).map(|entry| self.view(identity, entry, now()))
+        let Clocks { now, wall_ms } = self.clocks();
+        if let Some(entry) = self.settings.roster.lock().get(identity) {
+            return Some(self.view(identity, entry, now));
+        }
+        // After a day, only the credential is known of a server.
+        let view = self.view(identity, &RosterEntry::new(now), now);
+        let credential = view.credential.as_ref()?;
+        let age = u64::try_from(wall_ms.saturating_sub(credential.issued.saturating_mul(1000))).unwrap_or(0);
+        let is_serving = !credential.stranded && self.settings.publish.borrow().sees_restarts;
+        Some(HostView {
+            state: if is_serving { HostState::Serving } else { HostState::Unconfirmed },
+            note: Some("only its credentials are known; it is not monitored".to_owned()),
+            in_state_ms: age,
+            first_seen_ms: age,
+            last_seen_ms: age,
+            ..view
+        })
     }
 
     pub(super) fn overview(&self) -> FleetOverview {
@@ -204,12 +246,22 @@ impl FleetKeeper {
         if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
             running.addr.do_send(StopCycle);
         }
-        if outcome != ForgetOutcome::Committed && self.settings.cycles.journal.forget(identity) {
-            outcome = ForgetOutcome::Forgotten;
+        if outcome != ForgetOutcome::Committed {
+            let context = &self.settings.cycles;
+            let had_credential = context.rollout.as_ref().is_some_and(|rollout| rollout.forget(identity));
+            if context.journal.forget(identity) || had_credential {
+                outcome = ForgetOutcome::Forgotten;
+            }
         }
         self.roster_changed(ctx);
         outcome
     }
+}
+
+fn page(hosts: Vec<HostView>, total: usize, query: &HostQuery) -> HostPage {
+    let is_full = hosts.len() >= query.most.clamp(1, MAX_PAGE);
+    let next = hosts.last().map(|host| host.identity.clone()).filter(|_| is_full);
+    HostPage { hosts, next, total }
 }
 
 fn now() -> Instant {

@@ -23,12 +23,11 @@ pub use self::restore::Clocks;
 use super::entry::{ContactPhase, HostState, RosterEntry, ServerState};
 use super::types::{Admission, Counts, RosterEvent, RosterSettings};
 use crate::host::Resume;
+use crate::journal::LastCommand;
 
 /// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some
 /// margin.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
-/// A restarted server becomes unconfirmed if it is not seen within this time.
-const CONFIRM_WITHIN: Duration = Duration::from_mins(2);
 /// An unconfirmed server that is seen in provisioning mode within this time has not applied its configuration. If it is
 /// seen later, it was most likely reinstalled.
 const COMES_BACK_WITHIN: Duration = Duration::from_mins(10);
@@ -78,7 +77,7 @@ impl Roster {
             counts: Counts::default(),
             first_contacts: 0,
             settled: VecDeque::new(),
-            sees_restarts: false,
+            sees_restarts: settings.sees_restarts,
             events: Vec::new(),
             finished_steps: Vec::new(),
             abandoned_steps: Vec::new(),
@@ -120,20 +119,24 @@ impl Roster {
         // have answered.
         let announced = self.counts.silent < self.settings.silent.div_ceil(2)
             || self.first_contacts < self.settings.in_flight.div_ceil(2);
-        self.admit_next(now, |queue| queue.take(announced))
+        // Servers that hold a slot of staging must get past the cycles that wait for one.
+        let most = self.settings.in_flight;
+        self.admit_next(now, 2 * most, Queue::take_urgent)
+            .or_else(|| self.admit_next(now, most, |queue| queue.take(announced)))
     }
 
     /// Like [`Self::admit`], but only for servers whose cycle was interrupted between `configure` and the restart.
     pub fn admit_unfinished(&mut self, now: Instant) -> Option<Admission> {
-        self.admit_next(now, Queue::take_unfinished)
+        self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
     fn admit_next(
         &mut self,
         now: Instant,
+        most: usize,
         mut next: impl FnMut(&mut Queue) -> Option<Identity>,
     ) -> Option<Admission> {
-        while self.counts.provisioning - self.counts.silent < self.settings.in_flight {
+        while self.counts.provisioning - self.counts.silent < most {
             let identity = next(&mut self.queue)?;
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
             let gone = now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
@@ -234,10 +237,16 @@ impl Roster {
         self.cycles.get(&cycle)
     }
 
-    /// Adds a server to the queue. Servers with an unfinished cycle have priority.
+    /// Adds a server to the queue. Servers with an unfinished cycle and those that were told to return have priority.
     fn enqueue(&mut self, identity: &Identity, now: Instant, priority: Priority) {
         let Some(entry) = self.hosts.get(identity) else { return };
-        let priority = if entry.resume.is_some() { Priority::Unfinished } else { priority };
+        let priority = match entry.state {
+            _ if entry.resume.is_some() => Priority::Unfinished,
+            ServerState::Restarting { command: LastCommand::Update | LastCommand::Reprovision, .. } => {
+                Priority::Returned
+            }
+            _ => priority,
+        };
         let position = self.queue.push(priority, identity.clone());
         // A server known only from its startup event must answer the next discovery, which starts within a quarter of
         // the interval.

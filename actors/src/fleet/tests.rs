@@ -21,6 +21,8 @@ struct Bench {
 
 pub(super) fn settings() -> RosterSettings {
     RosterSettings {
+        confirm_within: Duration::from_mins(2),
+        sees_restarts: false,
         queue: 10,
         in_flight: 2,
         silent: 3,

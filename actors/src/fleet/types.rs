@@ -26,6 +26,10 @@ pub struct RosterSettings {
     pub busy: Duration,
     /// Delays after failed attempts.
     pub retry: RetryPolicy,
+    /// A restarted server becomes unconfirmed if it is not seen within this time.
+    pub confirm_within: Duration,
+    /// Whether this instance has a login that reaches running servers.
+    pub sees_restarts: bool,
 }
 
 /// How a server was seen.
@@ -57,6 +61,8 @@ pub enum SightingOutcome {
     Replayed,
     /// The server is still in provisioning mode after its restart. This counts as a failed attempt.
     CameBack {
+        /// When it was told to restart.
+        restarted: std::time::Instant,
         /// Number of the failed attempt.
         attempt: u32,
         /// Delay before the next attempt. `None` if the server is given up.

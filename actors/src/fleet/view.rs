@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use super::entry::HostState;
 use super::types::Counts;
 use crate::journal::HelperRecord;
+use crate::rollout::CredentialView;
 
 /// Maximum number of servers per page.
 pub const MAX_PAGE: usize = 1000;
@@ -14,7 +15,7 @@ pub const MAX_PAGE: usize = 1000;
 /// Explains why a server is unconfirmed if no server has ever been seen after its restart.
 pub const CANNOT_CONFIRM: &str = "its restart cannot be confirmed, because no server has been seen after a \
     restart so far. This is normal on a Choria broker with accounts, where the provisioner cannot see \
-    running servers; otherwise check that the server runs";
+    running servers without the login `fleet`; otherwise check that the server runs";
 
 /// Selects one page of hosts, ordered by name. All filters have to match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -28,6 +29,9 @@ pub struct HostQuery {
     /// Only hosts whose name contains this text.
     #[schema(max_length = 255)]
     pub text: Option<String>,
+    /// Only hosts whose token or certificate expires within this time, such as `30d`, and stranded hosts.
+    #[schema(max_length = 40)]
+    pub expires_within: Option<String>,
     /// Only hosts whose name sorts after this one, such as `next` of the previous page.
     #[schema(max_length = 255)]
     pub after: Option<String>,
@@ -38,7 +42,7 @@ pub struct HostQuery {
 
 impl Default for HostQuery {
     fn default() -> Self {
-        Self { state: None, cause: None, text: None, after: None, most: 100 }
+        Self { state: None, cause: None, text: None, expires_within: None, after: None, most: 100 }
     }
 }
 
@@ -87,6 +91,8 @@ pub struct HostView {
     pub last_seen_ms: u64,
     /// Last failure. Null if an attempt has succeeded or the helper has deferred the host since then.
     pub failure: Option<FailureView>,
+    /// Token or certificate of the host. Null if its expiry is unknown.
+    pub credential: Option<CredentialView>,
 }
 
 /// Why an attempt failed.

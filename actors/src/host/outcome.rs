@@ -75,8 +75,9 @@ impl CycleOutcome {
             )
         };
         let results = AttemptResult::ALL.into_iter().filter(is_counted);
-        // Provider steps have a cause of their own.
-        let steps = Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After));
+        // Provider steps have a cause of their own, and waiting for a slot doesn't fail.
+        let steps =
+            Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After | Step::Staging));
         results.map(AttemptResult::name).chain(steps.map(Step::name)).chain(CycleError::CAUSES)
     }
 

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quartermaster_proto::choria::agents::{
     ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
@@ -24,6 +25,7 @@ use super::cycle::{Cycle, CycleStop, RemoteAction};
 use super::outcome::{CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
 use super::resume::{Material, Resume};
+use crate::rollout::{Credential, PlannedChange};
 use crate::text::named_enum;
 use crate::vault::SealedKey;
 
@@ -45,6 +47,8 @@ named_enum! {
         ServerToken = "server_token",
         /// Encrypt the private key that the helper returned.
         SealKey = "seal_key",
+        /// Wait until enough earlier servers are confirmed.
+        Staging = "staging",
         /// Update the server's software.
         Update = "update",
         /// Run the provider steps before `configure`.
@@ -64,6 +68,10 @@ named_enum! {
 const RESTART_SPLAY: u32 = 1;
 /// Maximum length of the helper's message, in characters.
 const MAX_MESSAGE: usize = 300;
+/// Maximum length of the helper's `revision`, in characters.
+const MAX_REVISION: usize = 64;
+/// A shorter wait for a slot is not shown as a step.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 const PROVISION: &str = "choria_provision";
 const JWT: RemoteAction = RemoteAction::reading(Step::Jwt, PROVISION, "jwt", 3);
@@ -118,6 +126,7 @@ impl Cycle {
         if features.pki {
             self.gencsr().await?;
         }
+        let digest = self.context.rollout.as_ref().map(|rollout| rollout.digest()).unwrap_or_default();
         let decision = self.ask_helper().await?;
         if decision.shutdown {
             return self.shutdown().await;
@@ -127,6 +136,7 @@ impl Cycle {
             Some(pem) => Some(self.encrypt_key(pem).await?),
             None => None,
         };
+        self.take_slot(digest, &decision, server_token.as_ref()).await?;
         if features.upgrades && self.wants_update(&decision) && self.update(&decision).await? {
             return Ok(CycleOutcome::Updating);
         }
@@ -292,6 +302,38 @@ impl Cycle {
         let sealed = self.context.vault.seal(pem.clone(), self.server.ecdh_public.clone());
         let sealed = self.unless_stopped(sealed.instrument(info_span!("step", step = "seal_key"))).await?;
         Ok(sealed.map_err(CycleError::SealKey)?)
+    }
+
+    /// Waits until staging permits another unconfirmed server. `revision` is the digest of helper and configuration from
+    /// before the helper ran.
+    async fn take_slot(
+        &mut self,
+        mut revision: String,
+        decision: &HelperReply,
+        token: Option<&SecretString>,
+    ) -> Result<(), CycleStop> {
+        let Some(rollout) = self.context.rollout.clone() else { return Ok(()) };
+        // If the helper was replaced in the meantime, its decision counts for neither version.
+        let replaced = Some(rollout.digest()).filter(|digest| *digest != revision).unwrap_or_default();
+        for part in [replaced, escape_bounded(&decision.revision, MAX_REVISION)] {
+            if !part.is_empty() {
+                revision = format!("{revision}+{part}");
+            }
+        }
+        let token = token.map(SecretString::expose_secret);
+        let credential = Credential::new(decision, token, self.server.claims.as_deref());
+        let change =
+            PlannedChange { revision, credential, token: token.filter(|_| decision.signs_replies()) };
+        let host = self.identity.clone();
+        let mut slot = Box::pin(rollout.take_slot(&host, change));
+        let is_granted =
+            if let Ok(granted) = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await? {
+                granted
+            } else {
+                self.enter(Step::Staging)?;
+                self.unless_stopped(slot).await?
+            };
+        if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
     }
 
     /// Whether the helper requests a different version. Versions are compared by RPM's rules.

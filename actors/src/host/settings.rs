@@ -11,6 +11,7 @@ use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::link::ReservedNames;
 use crate::metrics::Recorder;
+use crate::rollout::Rollout;
 use crate::steps::{StepPort, StepSpec};
 
 /// The settings of all cycles, and everything they use.
@@ -25,6 +26,8 @@ pub struct CycleContext {
     pub claims: Option<Arc<dyn ClaimPort>>,
     /// Runs provider steps; `None` if none are configured.
     pub steps: Option<Arc<dyn StepPort>>,
+    /// `None` only in tests.
+    pub rollout: Option<Arc<Rollout>>,
     pub run_state: RunStateReceiver,
     pub recorder: Recorder,
     /// The wall clock, in Unix milliseconds.

@@ -120,6 +120,8 @@ pub enum LastCommand {
     Restart,
     /// Update and return in provisioning mode.
     Update,
+    /// Stop serving and return in provisioning mode.
+    Reprovision,
     ShutDown,
 }
 

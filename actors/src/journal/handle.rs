@@ -145,6 +145,29 @@ impl JournalHandle {
         self.shared.lock().journal.paused().cloned()
     }
 
+    /// Saves a value for the next start of the process. It is written soon.
+    pub fn put(&self, key: String, value: &impl serde::Serialize) {
+        if self.shared.folder.is_some() {
+            self.change(|journal| journal.set_value(key, serde_json::to_string(value).ok()));
+        }
+    }
+
+    pub fn delete(&self, key: &str) {
+        self.change(|journal| journal.set_value(key.to_owned(), None));
+    }
+
+    /// The saved values whose key starts with `prefix`, each with the rest of its key.
+    pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
+        let read = |(key, text): (&String, &String)| {
+            let rest = key.strip_prefix(prefix)?.to_owned();
+            let value = serde_json::from_str(text).inspect_err(|error| {
+                tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
+            });
+            Some((rest, value.ok()?))
+        };
+        self.shared.lock().journal.values.iter().filter_map(read).collect()
+    }
+
     /// The finished attempts of a host, oldest first.
     pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
         self.shared.lock().journal.history().of(host)
@@ -164,7 +187,7 @@ impl JournalHandle {
     }
 
     /// Waits until all changes so far are on disk. Returns false if they are in memory only.
-    async fn flushed(&self) -> bool {
+    pub async fn flushed(&self) -> bool {
         while let Some(written) = self.shared.flush() {
             if let Ok(durable) = written.await {
                 return durable;

@@ -35,6 +35,8 @@ pub enum RowChange {
     Step { host: Identity, number: u32, text: String },
     /// Deletes the records of the host's provider steps. `entries` is their number.
     DropSteps { host: Identity, entries: u32 },
+    /// A value of staging or renewal.
+    Value { key: String, text: Option<String> },
     /// The operator's pause.
     Pause(Option<String>),
     /// A copy of a row that can't be read. It is kept even if the row itself is overwritten.
@@ -124,6 +126,8 @@ pub struct Journal {
     history: AttemptHistory,
     /// The encoded records of each host's provider steps, by position, until the steps are finished or undone.
     steps: BTreeMap<Identity, BTreeMap<u32, String>>,
+    /// The values of staging and renewal, as JSON.
+    pub(super) values: BTreeMap<String, String>,
     paused: Option<StoredPause>,
     next_cycle: u64,
     /// Rows that can't be read, probably because a newer version wrote them, and copies of such rows. A new file gets
@@ -141,6 +145,7 @@ impl Journal {
             materials: BTreeMap::new(),
             history: AttemptHistory::new(limits),
             steps: BTreeMap::new(),
+            values: BTreeMap::new(),
             paused: None,
             next_cycle: 1,
             unreadable: Vec::new(),
@@ -300,6 +305,16 @@ impl Journal {
         self.paused = pause;
     }
 
+    pub(super) fn set_value(&mut self, key: String, text: Option<String>) {
+        let old = match text.clone() {
+            Some(text) => self.values.insert(key.clone(), text),
+            None => self.values.remove(&key),
+        };
+        if old != text {
+            self.writes.push(RowChange::Value { key, text });
+        }
+    }
+
     fn drop_cycle(&mut self, cycle: u64) -> Option<OpenCycle> {
         let open = self.cycles.remove(&cycle)?;
         let entries = u32::try_from(open.written.len()).unwrap_or(u32::MAX);
@@ -386,6 +401,7 @@ impl Journal {
                 self.paused = Some(StoredPause { who: "unknown".to_owned(), why, since: 0 });
                 self.paused = Some(parse("the pause", text)?);
             }
+            RowChange::Value { key, text } => self.set_value(key.clone(), text.clone()),
             RowChange::Unreadable { .. } => self.unreadable.push(row.clone()),
             RowChange::DropCycle { .. }
             | RowChange::DropAttempt { .. }
@@ -424,6 +440,9 @@ impl Journal {
             for (number, text) in records {
                 writes.push(RowChange::Step { host: host.clone(), number: *number, text: text.clone() });
             }
+        }
+        for (key, text) in &self.values {
+            writes.push(RowChange::Value { key: key.clone(), text: Some(text.clone()) });
         }
         writes.push(RowChange::Pause(self.paused.as_ref().and_then(text)));
         // Last, so that a pause that can't be read replaces the one that stands for it.

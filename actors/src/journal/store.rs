@@ -22,6 +22,7 @@ const ATTEMPTS: TableDefinition<'_, u64, (&str, &str)> = TableDefinition::new("a
 const MATERIALS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("materials");
 /// Records of provider steps, by host and position.
 const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
+const VALUES: TableDefinition<'_, &str, &str> = TableDefinition::new("values");
 const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
 /// Copies of rows that can't be read, by table and key. A newer version may have written them. They are kept even if
 /// the original row is overwritten.
@@ -133,6 +134,14 @@ impl JournalFile {
             let text = pause.value();
             restore("pause", String::new(), text, Ok(RowChange::Pause(Some(text.to_owned()))));
         }
+        if transaction.list_tables()?.any(|table| table.name() == VALUES.name()) {
+            for row in transaction.open_table(VALUES)?.iter()? {
+                let (key, text) = row?;
+                let value =
+                    RowChange::Value { key: key.value().to_owned(), text: Some(text.value().to_owned()) };
+                restore("values", key.value().to_owned(), "", Ok(value));
+            }
+        }
         if transaction.list_tables()?.any(|table| table.name() == UNREADABLE.name()) {
             for row in transaction.open_table(UNREADABLE)?.iter()? {
                 let (key, text) = row?;
@@ -160,6 +169,7 @@ impl JournalFile {
             let mut roster = transaction.open_table(ROSTER)?;
             let mut attempts = transaction.open_table(ATTEMPTS)?;
             let mut materials = transaction.open_table(MATERIALS)?;
+            let mut values = transaction.open_table(VALUES)?;
             let mut pauses = transaction.open_table(PAUSE)?;
             let mut steps = transaction.open_table(STEPS)?;
             let mut unreadable = transaction.open_table(UNREADABLE)?;
@@ -198,6 +208,12 @@ impl JournalFile {
                         for number in 0..*entries {
                             steps.remove((host.as_str(), number))?;
                         }
+                    }
+                    RowChange::Value { key, text: Some(text) } => {
+                        values.insert(key.as_str(), text.as_str())?;
+                    }
+                    RowChange::Value { key, text: None } => {
+                        values.remove(key.as_str())?;
                     }
                     RowChange::Pause(Some(pause)) => {
                         pauses.insert((), pause.as_str())?;

@@ -53,14 +53,14 @@ pub enum CasFault {
 
 /// A response of the JetStream API.
 #[derive(Deserialize)]
-struct ApiReply<T> {
+pub(super) struct ApiReply<T> {
     error: Option<ApiError>,
     #[serde(flatten)]
     result: Option<T>,
 }
 
 #[derive(Deserialize)]
-struct Ack {
+pub(super) struct Ack {
     seq: u64,
 }
 
@@ -164,7 +164,7 @@ impl LinkHandle {
         let ask = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
         let reply: ApiReply<Stored> =
             self.ask_broker(key.api("STREAM.MSG.GET"), None, ask, &key.bucket, limit).await?;
-        if reply.error.as_ref().is_some_and(|error| error.err_code == NO_MESSAGE) {
+        if reply.has_error(&[NO_MESSAGE]) {
             return Ok(None);
         }
         let Stored { message } = reply.result(&key.bucket)?;
@@ -182,7 +182,7 @@ impl LinkHandle {
         tokio::time::timeout(limit, sent).await.unwrap_or(false)
     }
 
-    async fn ask_broker<T: DeserializeOwned>(
+    pub(super) async fn ask_broker<T: DeserializeOwned>(
         &self,
         subject: String,
         headers: Option<HeaderMap>,
@@ -213,7 +213,11 @@ impl LinkHandle {
 }
 
 impl<T> ApiReply<T> {
-    fn result(self, bucket: &str) -> Result<T, CasFault> {
+    pub(super) fn has_error(&self, codes: &[u64]) -> bool {
+        self.error.as_ref().is_some_and(|error| codes.contains(&error.err_code))
+    }
+
+    pub(super) fn result(self, bucket: &str) -> Result<T, CasFault> {
         match self.error {
             Some(error) => Err(error.fault(bucket)),
             None => self.result.ok_or_else(unreadable),

@@ -158,6 +158,14 @@ impl LinkHandle {
         &self,
         sink: impl Fn(Identity) -> Result<(), super::SinkFull> + Send + Sync + 'static,
     ) -> Result<Discovered, LinkError> {
+        self.discover_tokens(move |host, _| sink(host)).await
+    }
+
+    /// Like [`Self::discover`], and also passes the token whose key has signed each reply.
+    pub async fn discover_tokens(
+        &self,
+        sink: impl Fn(Identity, Option<String>) -> Result<(), super::SinkFull> + Send + Sync + 'static,
+    ) -> Result<Discovered, LinkError> {
         let limit = self.settings.discovery_timeout;
         self.ask(limit, move |link| Box::pin(link.discover(Arc::new(sink)))).await
     }

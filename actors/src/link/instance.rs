@@ -143,8 +143,12 @@ impl LinkInstance {
     pub(super) async fn call(self: Rc<Self>, call: AgentCall) -> Result<AgentReply, LinkError> {
         let deadline = self.settings.deadline(call.agent);
         let connected = self.connection(self.settings.reconnect_grace.min(deadline)).await?;
-        let payload = rpc::encode_request(call.agent, call.action, &call.data)
-            .map_err(|error| LinkError::Sign { reason: error.to_string() })?;
+        let payload = if call.agent == discovery::AGENT {
+            discovery::PING.to_vec().into()
+        } else {
+            rpc::encode_request(call.agent, call.action, &call.data)
+                .map_err(|error| LinkError::Sign { reason: error.to_string() })?
+        };
         let (id, bytes) = self.request(&connected, call.agent, call.agent, payload).await?;
 
         let (waiter, answer) = oneshot::channel();
@@ -198,7 +202,7 @@ impl LinkInstance {
     pub(super) async fn discover(self: Rc<Self>, sink: IdentitySink) -> Result<Discovered, LinkError> {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
-        let (id, bytes) = self.request(&connected, "discovery", "choria_provision", ping).await?;
+        let (id, bytes) = self.request(&connected, discovery::AGENT, "choria_provision", ping).await?;
         let window = Window::new(
             Instant::now().into_std(),
             self.settings.discovery_window,
@@ -207,7 +211,7 @@ impl LinkInstance {
         let first_reply = Rc::new(Notify::new());
         let run = DiscoveryRun { window, sink, dropped: 0, first_reply: Rc::clone(&first_reply) };
         self.runs.borrow_mut().insert(id.clone(), run);
-        let target = subject::broadcast(&self.settings.collective, "discovery");
+        let target = subject::broadcast(&self.settings.collective, discovery::AGENT);
         if let Err(fault) = connected.session.publish(target, bytes.into()).await {
             self.runs.borrow_mut().remove(&id);
             return Err(LinkError::NotConnected { detail: fault.to_string() });
@@ -313,8 +317,8 @@ impl LinkInstance {
 
     /// Handles a reply to a broadcast.
     fn handle_discovery_reply(&self, id: &str, payload: &[u8]) {
-        let identity = match verify_discovery_reply(payload, id, &self.settings) {
-            Ok(identity) => identity,
+        let (identity, token) = match verify_discovery_reply(payload, id, &self.settings) {
+            Ok(sender) => sender,
             Err((host, reason)) => return self.report_rejected(&host, reason),
         };
         let mut runs = self.runs.borrow_mut();
@@ -323,7 +327,7 @@ impl LinkInstance {
             run.first_reply.notify_one();
         }
         if run.window.handle(&identity, Instant::now().into_std()) == WindowReply::New
-            && (run.sink)(identity).is_err()
+            && (run.sink)(identity, token).is_err()
         {
             run.dropped += 1;
             self.count(|now| now.dropped += 1);
@@ -432,12 +436,12 @@ fn check_size(bytes: &[u8], session: &dyn Session) -> Result<(), LinkError> {
     Ok(())
 }
 
-/// Validates a discovery reply and returns its sender. On an error, returns the claimed sender and the reason.
+/// Validates a discovery reply and returns its sender and token. On an error, returns the claimed sender and the reason.
 fn verify_discovery_reply(
     payload: &[u8],
     id: &str,
     settings: &LinkSettings,
-) -> Result<Identity, (String, String)> {
+) -> Result<(Identity, Option<String>), (String, String)> {
     if payload.len() > MAX_SIGHTING_BYTES {
         return Err((String::new(), format!("a discovery reply of {} bytes is too large", payload.len())));
     }
@@ -448,11 +452,11 @@ fn verify_discovery_reply(
     if open.generation != settings.generation {
         return Err(fault("it uses the wrong protocol version"));
     }
-    if open.reply.request != id || open.reply.agent != "discovery" {
+    if open.reply.request != id || open.reply.agent != discovery::AGENT {
         return Err(fault("it belongs to another request"));
     }
     if open.transport_sender != host {
         return Err(fault("its layers have different senders"));
     }
-    Identity::parse(&host).map_err(|error| fault(&error.to_string()))
+    Ok((Identity::parse(&host).map_err(|error| fault(&error.to_string()))?, open.token))
 }

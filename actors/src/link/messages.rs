@@ -117,6 +117,8 @@ impl fmt::Debug for AgentCall {
 pub struct AgentReply {
     /// An RPC reply; decode it with `rpc::decode_reply`.
     pub payload: Vec<u8>,
+    /// The server token whose key has signed the reply.
+    pub token: Option<String>,
     /// Time from sending the request to the reply.
     pub took: Duration,
 }
@@ -201,8 +203,8 @@ pub enum LinkEvent {
 /// Receives the events of a link. Must not block.
 pub type LinkObserver = Arc<dyn Fn(LinkEvent) + Send + Sync>;
 
-/// Receives each discovered host once. Must not block.
-pub type IdentitySink = Arc<dyn Fn(Identity) -> Result<(), super::SinkFull> + Send + Sync>;
+/// Receives each discovered host once, with the token whose key has signed its reply. Must not block.
+pub type IdentitySink = Arc<dyn Fn(Identity, Option<String>) -> Result<(), super::SinkFull> + Send + Sync>;
 
 /// Result of a broadcast discovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,6 +7,7 @@ mod bucket;
 mod cas;
 mod connecting;
 mod credentials;
+mod governor;
 mod handle;
 mod instance;
 mod messages;
@@ -30,6 +31,7 @@ pub use bucket::{BucketFault, BucketFound, BucketSpec};
 pub use cas::{CasFault, CasKey};
 pub use connecting::retry_wait;
 pub use credentials::{BrokerCredentials, BrokerCredentialsError};
+pub use governor::{GovernorSpec, GovernorUsage};
 pub use handle::{ClientWatch, LinkHandle, LinkParts};
 pub use messages::{
     AgentCall, AgentReply, ConflictFlag, Discovered, IdentitySink, LinkError, LinkEvent, LinkObserver,

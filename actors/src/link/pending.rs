@@ -173,7 +173,7 @@ impl<T> PendingRequests<T> {
                 waiting.examined += 1;
                 let expected = &waiting.expected;
                 match check_reply(bytes, self.generation, id, &expected.identity, expected.agent) {
-                    Ok(payload) => self.answer(id, payload, now),
+                    Ok(open) => self.answer(id, open, now),
                     Err(reason) => {
                         let identity = expected.identity.clone();
                         let sooner = now + self.invalid_grace;
@@ -190,13 +190,17 @@ impl<T> PendingRequests<T> {
         }
     }
 
-    fn answer(&mut self, id: &str, payload: Vec<u8>, now: Instant) -> ReplyVerdict<T> {
+    fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyVerdict<T> {
+        let (payload, token) = (open.reply.payload, open.token);
         let Some(TableEntry::Waiting(waiting)) = self.entries.remove(id) else { return ReplyVerdict::Late };
         self.deadlines.remove(&waiting.key);
         self.forget(SWEEP, now);
         self.remember(id, &waiting, Some(digest(&payload)), now);
         let took = now.saturating_duration_since(waiting.sent);
-        ReplyVerdict::Answered { waiter: waiting.expected.waiter, answer: AgentReply { payload, took } }
+        ReplyVerdict::Answered {
+            waiter: waiting.expected.waiter,
+            answer: AgentReply { payload, token, took },
+        }
     }
 
     fn remember(&mut self, id: &str, waiting: &WaitingCall<T>, digest: Option<Vec<u8>>, now: Instant) {
@@ -311,7 +315,7 @@ fn again<T>(
             flag.note_late(ended.action);
             ReplyVerdict::Late
         }
-        (Ok(payload), Some(known)) if digest(&payload) == *known => ReplyVerdict::Repeated,
+        (Ok(open), Some(known)) if digest(&open.reply.payload) == *known => ReplyVerdict::Repeated,
         (Ok(_), Some(_)) => {
             flag.raise();
             ReplyVerdict::Conflict {
@@ -327,14 +331,14 @@ fn digest(payload: &[u8]) -> Vec<u8> {
     aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, payload).as_ref().to_vec()
 }
 
-/// Returns the payload of a valid reply, or what is wrong with the reply.
+/// Returns a valid reply, or what is wrong with it.
 fn check_reply(
     bytes: &[u8],
     generation: Generation,
     id: &str,
     identity: &Identity,
     agent: &str,
-) -> Result<Vec<u8>, String> {
+) -> Result<envelope::OpenReply, String> {
     let open = envelope::open_reply(bytes).map_err(|error| chain(&error))?;
     if open.generation != generation {
         return Err("it uses the wrong protocol version".to_owned());
@@ -350,5 +354,5 @@ fn check_reply(
     if open.reply.agent != agent {
         return Err(format!("it comes from agent `{}`", printable(&open.reply.agent)));
     }
-    Ok(open.reply.payload)
+    Ok(open)
 }

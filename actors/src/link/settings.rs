@@ -107,7 +107,7 @@ pub struct LinkSettings {
     pub hints: ConnectHints,
     /// Our own identity: the sender of all requests, and the connection name.
     pub identity: String,
-    /// The collective; `provisioning` in every real network.
+    /// `provisioning`, or a collective of running servers.
     pub collective: String,
     pub generation: Generation,
     /// Time to live of a request, in seconds; at least 30 in protocol 1.

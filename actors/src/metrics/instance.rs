@@ -10,7 +10,7 @@ use crate::supervise::ExitCause;
 
 /// Values of the label `actor`: the modules with actors, and the separate connection and vault of the control service.
 /// Providers share one value, and any other actor is counted as the last one.
-const ACTORS: [&str; 17] = [
+const ACTORS: [&str; 20] = [
     "claim",
     "control",
     "control_link",
@@ -18,6 +18,8 @@ const ACTORS: [&str; 17] = [
     "discovery",
     "election",
     "fleet",
+    "fleet_link",
+    "fleet_vault",
     "helper",
     "host",
     "journal",
@@ -25,6 +27,7 @@ const ACTORS: [&str; 17] = [
     "metrics",
     "overseer",
     "provider",
+    "rollout",
     "service",
     "vault",
     "other",
@@ -137,7 +140,8 @@ impl Recorder {
 
     /// An actor has ended, and its owner has decided what to do.
     pub fn actor_ended(&self, part: &str, cause: ExitCause, decision: &str) {
-        let label = if part.starts_with("provider_") { "provider" } else { part };
+        let label =
+            ["provider", "fleet_link"].into_iter().find(|kind| part.starts_with(kind)).unwrap_or(part);
         let label = ACTORS.into_iter().find(|known| *known == label).unwrap_or("other");
         self.metrics.instance.actor_endings.with_label_values(&[label, cause.name()]).inc();
         log_event!(self, error, "provisioner", decision; "The {part} actor ended: {decision}";

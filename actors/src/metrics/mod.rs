@@ -12,6 +12,7 @@ mod messages;
 mod process;
 mod providers;
 mod recorder;
+mod rollout;
 mod servers;
 mod steps;
 mod summary;

@@ -4,8 +4,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use prometheus::core::Collector;
 use prometheus::{
-    Encoder as _, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
-    Opts, Registry, TextEncoder,
+    Encoder as _, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use quartermaster_proto::text::escape_bounded;
 
@@ -14,10 +14,13 @@ use super::cluster::{ClaimMetrics, ElectionMetrics};
 use super::instance::InstanceMetrics;
 use super::process;
 use super::providers::ProviderMetrics;
+use super::rollout::RolloutMetrics;
 use super::servers::ServerMetrics;
 use super::steps;
+use crate::control::RunState;
 use crate::fleet::Counts;
 use crate::provider::{ProviderEvent, ProviderSink};
+use crate::rollout::RolloutView;
 
 /// Maximum length of a server's name in the log, in characters. Valid names are shorter.
 const MAX_NAME: usize = 255;
@@ -91,6 +94,7 @@ pub struct Recorder {
 pub(super) struct Metrics {
     registry: Registry,
     pub(super) servers: ServerMetrics,
+    pub(super) rollout: RolloutMetrics,
     pub(super) calls: CallMetrics,
     /// Provider steps by result.
     pub(super) steps: IntCounterVec,
@@ -157,8 +161,11 @@ impl Metrics {
             let servers = ServerMetrics::new(&make)?;
             // Creates the series of all states.
             servers.count(Counts::default());
+            let rollout = RolloutMetrics::new(&make)?;
+            rollout.count(&RolloutView::default(), &RunState::working(), 0);
             Ok(Self {
                 servers,
+                rollout,
                 calls: CallMetrics::new(&make)?,
                 steps: steps::counters(&make)?,
                 instance: InstanceMetrics::new(&make)?,
@@ -236,6 +243,15 @@ impl MetricFactory<'_> {
         labels: &[&str],
     ) -> prometheus::Result<IntGaugeVec> {
         self.register(IntGaugeVec::new(self.opts(name, help), labels)?)
+    }
+
+    pub(super) fn float_family(
+        &self,
+        name: &str,
+        help: &str,
+        labels: &[&str],
+    ) -> prometheus::Result<GaugeVec> {
+        self.register(GaugeVec::new(self.opts(name, help), labels)?)
     }
 
     pub(super) fn histogram_family(

@@ -226,6 +226,7 @@ impl FakeFleet {
             helper: Arc::new(helper.clone()),
             vault: Arc::new(FakeVault),
             journal: JournalHandle::in_memory(),
+            rollout: None,
             claims: None,
             steps: None,
             run_state,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quartermaster_proto::choria::certificate;
 use quartermaster_proto::choria::chain::TokenIssuer;
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_proto::choria::token::{StandardClaims, VerifyKey};
+use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey};
 use quartermaster_proto::time::WallClock;
 
 use super::nats::NatsCredentials;
@@ -44,7 +44,13 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
     match &settings.security {
         Security::Insecure => {}
         Security::File { certificate, key, .. } => faults.request_certificate(certificate, key),
-        Security::Choria { token_file, seed_file, .. } => faults.member(token_file, seed_file),
+        Security::Choria { token_file, seed_file, .. } => {
+            let keys = ["plugin.security.choria.token_file", "plugin.security.choria.seed_file"];
+            if faults.member(keys, token_file, seed_file).is_some_and(|granted| !granted.provisioner) {
+                let message = "the token does not have the permission `provisioner`, so the broker will refuse the login";
+                faults.add(VaultSeverity::Warn, keys[0], Some(token_file), message.to_owned());
+            }
+        }
     }
     if let Some(path) = &settings.nats_credentials {
         faults.private("control.credentials", path, NatsCredentials::parse);
@@ -54,6 +60,25 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
         faults.verify_key(given);
     }
     faults.issuer(settings);
+    faults.found
+}
+
+/// Like [`examine`], for the token of the login `fleet`. `shared`: it is also used for JetStream.
+pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: WallClock) -> Vec<VaultFault> {
+    let mut faults = VaultFaults { found: Vec::new(), now };
+    let granted = faults.member(["fleet.token_file", "fleet.seed_file"], token_file, seed_file);
+    let Some(granted) = granted.filter(|granted| !granted.org_admin) else { return faults.found };
+    for (is_met, name, effect) in [
+        (granted.fleet_management, "fleet_management", "no server can be confirmed"),
+        (granted.events_viewer, "events_viewer", "servers are confirmed later"),
+        (!shared || granted.streams_user, "streams_user", "no server is configured"),
+        (!shared || granted.governor, "governor", "no server is configured"),
+    ] {
+        if !is_met {
+            let message = format!("the token does not have the permission `{name}`, so {effect}");
+            faults.add(VaultSeverity::Warn, "fleet.token_file", Some(token_file), message);
+        }
+    }
     faults.found
 }
 
@@ -121,18 +146,17 @@ impl VaultFaults {
         }
     }
 
-    fn member(&mut self, token_file: &Path, seed_file: &Path) {
-        let token_key = "plugin.security.choria.token_file";
-        let seed_key = "plugin.security.choria.seed_file";
+    /// Checks a client token and its seed. Returns the token's permissions.
+    fn member(
+        &mut self,
+        [token_key, seed_key]: [&'static str; 2],
+        token_file: &Path,
+        seed_file: &Path,
+    ) -> Option<ClientPermissions> {
         let token = self.private(token_key, token_file, parse_token(token_key));
         let seed = self.private(seed_key, seed_file, parse_key(seed_key));
         if let Some(token) = &token {
             self.times(token_key, token_file, &token.claims.standard);
-            if !token.claims.permissions.provisioner {
-                let message =
-                    "the token does not have the permission `provisioner`, so the broker will refuse the login".to_owned();
-                self.add(VaultSeverity::Warn, token_key, Some(token_file), message);
-            }
         }
         if let Some(seed) = &seed
             && seed.ed25519_public().is_none()
@@ -145,6 +169,7 @@ impl VaultFaults {
             let message = format!("does not match the token in `{}`", token_file.display());
             self.add(VaultSeverity::Refuse, seed_key, Some(seed_file), message);
         }
+        token.map(|token| token.claims.permissions)
     }
 
     /// Warns about expired and not yet valid tokens. They are no errors, since they may be renewed while the instance runs.
@@ -253,6 +278,16 @@ impl VaultFaults {
         let Some(token) = self.private(token_key, token_file, parse_token(token_key)) else { return };
         let Token { claims, .. } = &token;
         self.times(token_key, token_file, &claims.standard);
+        if let Some(left) = claims.standard.exp.map(|exp| exp.saturating_sub(self.now.seconds()))
+            && left > 0
+            && left.unsigned_abs() < settings.server_jwt_validity.as_secs()
+        {
+            let message = format!(
+                "the token expires in {}, and all new server tokens expire with it: renew it, or shorten `server_jwt_validity`",
+                span(left)
+            );
+            self.add(VaultSeverity::Warn, token_key, Some(token_file), message);
+        }
         if let Some(key) = key
             && let Err(error) = TokenIssuer::new(Arc::new(key), Some(claims))
         {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
-use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
@@ -126,6 +126,16 @@ impl VaultHandle {
     ) -> Result<ProvisioningClaims, VaultError> {
         let jwt = jwt.into();
         self.ask(move |store| store.verify_provisioning(&jwt)).await
+    }
+
+    /// Verifies that a server token was valid when it was issued. It may have expired since.
+    pub async fn verify_server_token(&self, jwt: String) -> Result<ServerClaims, VaultError> {
+        self.ask(move |store| store.verify_server_token(&jwt)).await
+    }
+
+    /// Expiry of `jwt_signing_token` in Unix seconds.
+    pub async fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
+        self.ask(Store::signer_expires).await
     }
 
     /// Issues a server token. Logs a warning for the host if the validity had to be corrected.

@@ -25,7 +25,7 @@ mod tests;
 pub use actor::VaultKeeper;
 pub use environment::{NoRandomness, VaultEnvironment};
 pub use error::VaultError;
-pub use examine::{VaultFault, VaultSeverity, examine};
+pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet};
 pub use handle::{Login, SealedKey, VaultHandle};
 pub use settings::{ClientTls, PROVISIONER_USER, Security, TlsMode, VaultSettings};
 pub use tls::Unverified;

@@ -8,7 +8,10 @@ use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_proto::choria::token::{ClientClaims, ProvisioningClaims, VerifyKey, parse_client};
+use quartermaster_proto::choria::token::{
+    ClientClaims, ProvisioningClaims, ServerClaims, VerifyKey, parse_client, parse_server, verify_server,
+};
+use quartermaster_proto::time::WallClock;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::files::WatchedFile;
@@ -149,15 +152,29 @@ impl Store {
         }
     }
 
-    pub(super) fn verify_provisioning(&self, jwt: &str) -> Result<ProvisioningClaims, VaultError> {
+    fn verify_key(&self) -> Result<Arc<VerifyKey>, VaultError> {
         let now = self.environment.now();
-        let key = match &self.verify {
+        Ok(match &self.verify {
             None => return Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
             Some(Verify::Given(key)) => Arc::clone(key),
             Some(Verify::File(file)) if !file.path().exists() => return Err(VaultError::VerifyKeyUnusable),
             Some(Verify::File(file)) => file.get(now, parse_verify_key)?,
-        };
-        self.signed.verify(jwt, &key, now).map_err(VaultError::Verify)
+        })
+    }
+
+    pub(super) fn verify_provisioning(&self, jwt: &str) -> Result<ProvisioningClaims, VaultError> {
+        self.signed.verify(jwt, &self.verify_key()?, self.environment.now()).map_err(VaultError::Verify)
+    }
+
+    pub(super) fn verify_server_token(&self, jwt: &str) -> Result<ServerClaims, VaultError> {
+        let issued = parse_server(jwt).map_err(VaultError::Verify)?.standard.iat.unwrap_or_default();
+        verify_server(jwt, self.verify_key()?.as_ref(), WallClock::from_seconds(issued))
+            .map_err(VaultError::Verify)
+    }
+
+    pub(super) fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
+        let Some(file) = &self.signing_token else { return Ok(None) };
+        Ok(file.get(self.environment.now(), parse_token("jwt_signing_token"))?.claims.standard.exp)
     }
 
     pub(super) fn issue_server_token(&self, order: &ServerTokenOrder) -> Result<SecretString, VaultError> {

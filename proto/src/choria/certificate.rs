@@ -1,4 +1,4 @@
-//! Reads the validity of our own certificates.
+//! Reads the validity of certificates.
 
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -7,6 +7,12 @@ pub fn validity(der: &[u8]) -> Option<(i64, i64)> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let validity = certificate.validity();
     Some((validity.not_before.timestamp(), validity.not_after.timestamp()))
+}
+
+/// `notAfter` of each certificate in a PEM text, in Unix seconds.
+pub fn expiry_dates(pem: &str) -> impl Iterator<Item = i64> {
+    let blocks = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
+    blocks.filter_map(|block| Some(validity(&block.contents)?.1))
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
+/// The agent that answers pings. It is not an RPC agent.
+pub const AGENT: &str = "discovery";
+
 /// The whole payload of a discovery reply. It is not JSON.
 pub const PONG: &[u8] = b"pong";
 

@@ -1,4 +1,4 @@
-//! The reply of a helper: a JSON object with up to twelve known keys.
+//! The reply of a helper: a JSON object.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -44,6 +44,22 @@ pub struct HelperReply {
     pub opa_policies: BTreeMap<String, String>,
     /// The version that the host should run; empty for no change.
     pub upgrade: String,
+    /// The version of the data from which the helper decides. A new one starts with canary servers.
+    pub revision: String,
+}
+
+impl HelperReply {
+    /// Whether the configuration sets this key to a value that Choria reads as false.
+    pub fn disables(&self, key: &str) -> bool {
+        let value = self.configuration.get(key).map(|value| value.to_ascii_lowercase());
+        matches!(value.as_deref(), Some("0" | "false" | "f" | "no" | "n" | "off"))
+    }
+
+    /// Whether a server with this configuration signs its replies with its token.
+    pub fn signs_replies(&self) -> bool {
+        self.configuration.get("plugin.security.provider").is_some_and(|provider| provider == "choria")
+            && !self.disables("plugin.security.choria.sign_replies")
+    }
 }
 
 impl fmt::Debug for HelperReply {
@@ -102,6 +118,8 @@ fn reply(value: &ReplyValue<'_>) -> Result<HelperReply, HelperReplyError> {
         action_policies: map("action_policies")?,
         opa_policies: map("opa_policies")?,
         upgrade: text("upgrade")?,
+        // Existing helpers may use this key for something else, because the Choria Provisioner ignores it.
+        revision: text("revision").unwrap_or_default(),
     })
 }
 

@@ -6,7 +6,7 @@ use super::failures::next_try;
 use super::parts::{Part, host_link, state_label};
 use super::shell::{part, retry_all};
 use crate::operate::HostsReport;
-use crate::web::format::{count, in_url, span};
+use crate::web::format::{clock, count, in_url, span};
 use crate::web::guard::Visitor;
 use crate::web::html::{Html, Show};
 
@@ -24,17 +24,21 @@ pub(in crate::web) fn hosts(
     if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
         causes.push((cause, cause));
     }
-    let values: [&dyn Show; 5] = [
+    let values: [&dyn Show; 6] = [
         &search.text,
         &choice("state", "State", &states, state),
         &(!causes.is_empty()).then(|| choice("cause", "Cause of failure", &causes, cause)),
+        &search
+            .expires_within
+            .as_ref()
+            .map(|time| choice("expires", "Expires within", &[(time, time)], time)),
         &visitor.admin().zip(search.cause.as_ref()).map(|(session, cause)| retry_all(session, cause)),
         &part(parts, "list"),
     ];
     Html::of(
         "<h1>Servers</h1>\n<form class=\"filter\" action=\"/hosts\" method=\"get\">\n\
          <label>Part of the name <input id=\"text\" type=\"search\" name=\"q\" value=\"{}\" maxlength=\"255\" \
-         autocomplete=\"off\" spellcheck=\"false\" autocapitalize=\"none\"></label>\n{}{}<button>Show</button>\n</form>\n\
+         autocomplete=\"off\" spellcheck=\"false\" autocapitalize=\"none\"></label>\n{}{}{}<button>Show</button>\n</form>\n\
          {}<section id=\"list\" aria-label=\"Found\">{}</section>\n",
         &values,
     )
@@ -75,17 +79,17 @@ pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part>
             &values,
         )
     });
-    let HostQuery { state, cause, text, after, .. } = search;
-    let filter = [text.as_deref(), state.map(HostState::name), cause.as_deref()]
+    let HostQuery { state, cause, text, expires_within, after, .. } = search;
+    let [text, state, cause] = [text.as_deref(), state.map(HostState::name), cause.as_deref()]
         .map(|value| in_url(value.unwrap_or_default()));
-    let [text, state, cause] = &filter;
-    let first = after.is_some().then(|| {
-        Html::of("<a href=\"/hosts?q={}&amp;state={}&amp;cause={}\">First page</a> ", &[text, state, cause])
-    });
+    let expires =
+        expires_within.as_deref().map(|time| format!("&expires={}", in_url(time))).unwrap_or_default();
+    let filter = format!("q={text}&state={state}&cause={cause}{expires}");
+    let first = after.is_some().then(|| Html::of("<a href=\"/hosts?{}\">First page</a> ", &[&filter]));
     let next = found.next.as_ref().map(|next| {
         Html::of(
-            "<a rel=\"next\" href=\"/hosts?q={}&amp;state={}&amp;cause={}&amp;after={}\">Next page</a>",
-            &[text, state, cause, &in_url(next.as_str())],
+            "<a rel=\"next\" href=\"/hosts?{}&amp;after={}\">Next page</a>",
+            &[&filter, &in_url(next.as_str())],
         )
     });
     let noun = if found.total == 1 { "server" } else { "servers" };
@@ -119,5 +123,13 @@ pub(super) fn activity(host: &HostView) -> Html {
         );
     }
     html.put("{}", &[&host.note]);
+    if let Some(credential) = &host.credential {
+        let gap = if html.as_str().is_empty() { "" } else { " · " };
+        let stranded = Html::when(credential.stranded, "<span class=\"cause\">stranded</span> ");
+        html.put("{}{}credentials valid until {}", &[&gap, &stranded, &clock(credential.expires)]);
+        if let Some(problem) = &credential.problem {
+            html.put("; not renewed: {}", &[problem]);
+        }
+    }
     html
 }

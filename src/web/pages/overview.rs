@@ -34,7 +34,7 @@ pub(in crate::web) fn overview(
             ),
         ),
     };
-    let values: [&dyn Show; 8] = [
+    let values: [&dyn Show; 9] = [
         &notice,
         &part(parts, "states"),
         &failures,
@@ -42,6 +42,7 @@ pub(in crate::web) fn overview(
         &ranges(range),
         &part(parts, "rate"),
         &part(parts, "chart"),
+        &part(parts, "rollout"),
         &part(parts, "process"),
     ];
     Html::of(
@@ -49,7 +50,9 @@ pub(in crate::web) fn overview(
          <section aria-labelledby=\"by-state\"><h2 id=\"by-state\">Servers by state</h2>\n<div id=\"states\">{}</div></section>\n\
          <section aria-labelledby=\"failing\"><h2 id=\"failing\">Failures by cause</h2>\n{}</section>\n{}\
          <section aria-labelledby=\"rate-title\"><div class=\"head\"><h2 id=\"rate-title\">Rate</h2>{}</div>\n\
-         <p id=\"rate\" class=\"keys\">{}</p>\n<div id=\"chart\">{}</div></section>\n<section class=\"quiet\" id=\"process\">{}</section>\n",
+         <p id=\"rate\" class=\"keys\">{}</p>\n<div id=\"chart\">{}</div></section>\n\
+         <section aria-labelledby=\"staging\"><h2 id=\"staging\">Staging and renewal</h2>\n<div id=\"rollout\">{}</div></section>\n\
+         <section class=\"quiet\" id=\"process\">{}</section>\n",
         &values,
     )
 }

@@ -1,9 +1,10 @@
 //! The live parts of pages. The same functions render the first view and all updates.
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostState};
+use quartermaster_actors::rollout::RolloutView;
 use quartermaster_proto::time::WallClock;
 
-use super::chart::bar;
+use super::chart::{bar, share_of_bar};
 use super::failures::failures;
 use super::shell::buttons;
 use crate::operate::{ButtonPlace, StatusReport};
@@ -34,6 +35,7 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
         ("states", states(data)),
         ("failures", failures(&data.overview.failures, admin)),
         ("rate", rate(data.rate)),
+        ("rollout", rollout(&data.status.rollout)),
         ("controls", controls(&data.status, admin)),
         ("process", process(data)),
     ]
@@ -85,6 +87,13 @@ fn notices(data: &PageData) -> Html {
             &[&paused.who, &clock(paused.since), &paused.why],
         );
     }
+    if !status.rollout.not_serving.is_empty() {
+        let links = status.rollout.not_serving.iter().map(|host| Html::of(" {}", &[&host_link(host)]));
+        html.put(
+            "<p class=\"notice bad\"><strong>Not serving:</strong>{}</p>\n",
+            &[&links.collect::<Html>()],
+        );
+    }
     for reason in &status.ready.reasons {
         html.put("<p class=\"notice bad\"><strong>Not ready:</strong> {}</p>\n", &[reason]);
     }
@@ -120,7 +129,7 @@ pub(super) const fn state_label(state: HostState) -> (&'static str, &'static str
         HostState::Provisioning => ("Provisioning", "being configured"),
         HostState::Restarting => ("Restarting", "configured, not seen since"),
         HostState::Serving => ("Serving", "seen as a server"),
-        HostState::Unconfirmed => ("Unconfirmed", "not seen within two minutes"),
+        HostState::Unconfirmed => ("Unconfirmed", "not seen in time"),
         HostState::Retrying => ("Retrying", "failed, will be retried"),
         HostState::Deferred => ("Deferred", "deferred by the helper"),
         HostState::Failed => ("Failed", "failed for too long"),
@@ -148,6 +157,43 @@ fn states(data: &PageData) -> Html {
         html.put(
             "<p class=\"calm\">{} discovered servers were dropped because too many were waiting; the next discovery will find them again.</p>\n",
             &[&grouped(fleet.turned_away_total)],
+        );
+    }
+    html
+}
+
+/// The limit of staging, and when credentials expire.
+fn rollout(view: &RolloutView) -> Html {
+    let credentials = &view.credentials;
+    let figures = [
+        ("revision", Some(view.revision.clone())),
+        (
+            "not confirmed yet",
+            view.limit.map(|limit| format!("{} of at most {}", count(view.unconfirmed), count(limit))),
+        ),
+        ("to be called back", (view.requested > 0).then(|| count(view.requested))),
+        ("next expiry", credentials.next_expiry.map(clock)),
+        ("overdue", (credentials.known > 0).then(|| count(credentials.overdue))),
+        ("signing token expires", credentials.signer_expires.map(clock)),
+        ("CA expires", credentials.ca_expires.map(clock)),
+    ];
+    let mut html =
+        facts(&figures.into_iter().filter_map(|(name, value)| Some((name, value?))).collect::<Vec<_>>());
+    // Week 0 has the stranded servers.
+    let weeks = std::iter::once(&credentials.stranded).chain(&credentials.by_week);
+    let most = weeks.clone().max().copied().unwrap_or(0);
+    let rows = weeks.enumerate().filter(|(_, hosts)| **hosts > 0).map(|(week, hosts)| {
+        let label = if week == 0 { "Stranded".to_owned() } else { format!("In week {week}") };
+        let bar = share_of_bar(*hosts as u64, most as u64);
+        Html::of(
+            "<li><a href=\"/hosts?expires={}w\">{}</a> <b>{}</b>{}</li>\n",
+            &[&week, &label, &count(*hosts), &bar],
+        )
+    });
+    if most > 0 {
+        html.put(
+            "<p class=\"calm\">Servers by expiry, in weeks from now</p>\n<ul class=\"weeks\">\n{}</ul>\n",
+            &[&rows.collect::<Html>()],
         );
     }
     html

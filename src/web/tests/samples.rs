@@ -23,6 +23,7 @@ fn helper() -> HelperRecord {
 /// A host without any activity.
 fn plain(name: &str, state: HostState) -> HostView {
     HostView {
+        credential: None,
         identity: Identity::parse(name).unwrap(),
         state,
         note: None,

@@ -122,7 +122,16 @@ impl FakeDesk {
         self.changes.lock().unwrap().push((verb.name, fields.into()));
         let StatusReport { instance, run_state, .. } = operator.status();
         let verb = verb.name.to_owned();
-        let report = ChangeReport { instance, verb, host, retried, changed: true, run_state, in_flight: 2 };
+        let report = ChangeReport {
+            reprovision: None,
+            instance,
+            verb,
+            host,
+            retried,
+            changed: true,
+            run_state,
+            in_flight: 2,
+        };
         Ok(serde_json::to_value(report).unwrap())
     }
 }

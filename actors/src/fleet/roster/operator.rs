@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::super::entry::{RosterEntry, ServerState};
+use super::super::entry::{HostState, RosterEntry, ServerState};
 use super::super::view::{ForgetOutcome, HostQuery, MAX_PAGE};
 use super::Roster;
 use super::queue::Priority;
@@ -54,7 +54,7 @@ impl Roster {
         let mut first = BinaryHeap::with_capacity(most + 1);
         let mut total = 0;
         for (identity, entry) in &self.hosts {
-            if !matches_query(identity, entry, query) {
+            if !query.matches(identity, entry.state.name(), entry.failing().map(|failure| &*failure.cause)) {
                 continue;
             }
             total += 1;
@@ -118,9 +118,16 @@ impl Roster {
     }
 }
 
-fn matches_query(identity: &Identity, entry: &RosterEntry, query: &HostQuery) -> bool {
-    let fails = |cause: &String| entry.failing().is_some_and(|failure| failure.cause == *cause);
-    query.state.is_none_or(|state| state == entry.state.name())
-        && query.cause.as_ref().is_none_or(fails)
-        && query.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
+impl HostQuery {
+    /// `cause`: why the server is failing.
+    pub(in crate::fleet) fn matches(
+        &self,
+        identity: &Identity,
+        state: HostState,
+        cause: Option<&str>,
+    ) -> bool {
+        self.state.is_none_or(|wanted| wanted == state)
+            && self.cause.as_deref().is_none_or(|wanted| Some(wanted) == cause)
+            && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
+    }
 }

@@ -10,7 +10,7 @@ use super::super::entry::{ContactPhase, ServerState};
 use super::super::retry::spread;
 use super::super::types::AfterCycle;
 use super::queue::Priority;
-use super::{CONFIRM_WITHIN, RESTART_GRACE, Roster};
+use super::{RESTART_GRACE, Roster};
 use crate::host::{CycleError, CycleOutcome, Resume, RetryRule};
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
 
@@ -155,10 +155,10 @@ impl Roster {
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.succeed();
             entry.decision = None;
-            entry.announced_return = false;
+            entry.announced_return = None;
         }
         let state = ServerState::Restarting { command, since: now, began };
-        self.set(identity, state, Some(now + CONFIRM_WITHIN));
+        self.set(identity, state, Some(now + self.settings.confirm_within));
     }
 
     /// Puts all servers with a running cycle back into the queue. A restarted keeper calls this, because the cycles'

@@ -22,7 +22,7 @@ pub struct AbandonedSteps {
 
 impl RosterEntry {
     /// The next cycle continues where the last one was interrupted.
-    pub(super) fn must_continue(&self) -> bool {
+    pub(in crate::fleet) fn must_continue(&self) -> bool {
         self.resume.as_ref().is_some_and(|resume| *resume != Resume::Undo)
     }
 

@@ -15,6 +15,8 @@ const RETRY_EVERY: u32 = 5;
 pub enum Priority {
     /// An earlier cycle was interrupted between two steps.
     Unfinished,
+    /// The server was called back or has updated itself.
+    Returned,
     /// The server answered discovery.
     Answered,
     /// An earlier attempt failed or was interrupted.
@@ -87,12 +89,14 @@ impl Queue {
         self.waiting.remove(&self.first(Priority::Unfinished)?)
     }
 
-    /// Removes and returns the next server. Servers known only from a startup event are skipped unless `announced` is
+    /// Removes and returns the next server that goes before all others.
+    pub fn take_urgent(&mut self) -> Option<Identity> {
+        self.take_unfinished().or_else(|| self.waiting.remove(&self.first(Priority::Returned)?))
+    }
+
+    /// Removes and returns the next other server. Servers known only from a startup event are skipped unless `announced` is
     /// true.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
-        if let Some(unfinished) = self.take_unfinished() {
-            return Some(unfinished);
-        }
         self.turn = (self.turn + 1) % RETRY_EVERY;
         let position = match self.turn {
             0 => self.first(Priority::Retry),
@@ -118,7 +122,13 @@ impl Queue {
 
     /// The server of each priority that has waited longest.
     pub fn oldest(&self) -> impl Iterator<Item = &Identity> {
-        let priorities = [Priority::Unfinished, Priority::Answered, Priority::Retry, Priority::Announced];
+        let priorities = [
+            Priority::Unfinished,
+            Priority::Returned,
+            Priority::Answered,
+            Priority::Retry,
+            Priority::Announced,
+        ];
         priorities.into_iter().filter_map(|priority| self.waiting.get(&self.first(priority)?))
     }
 

@@ -6,7 +6,7 @@ use quartermaster_proto::choria::identity::Identity;
 
 use super::super::entry::{RosterEntry, ServerState};
 use super::queue::Priority;
-use super::{CONFIRM_WITHIN, RESTART_GRACE, Roster, UPDATE_GRACE};
+use super::{RESTART_GRACE, Roster, UPDATE_GRACE};
 use crate::host::{Material, Resume, Step};
 use crate::journal::{LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
 
@@ -144,7 +144,7 @@ impl Roster {
             SavedState::Restarting { command, since_ms, began_ms } => {
                 let (since, began) = (past(since_ms), past(began_ms));
                 let state = ServerState::Restarting { command, since, began };
-                self.set(host, state, Some(since + CONFIRM_WITHIN));
+                self.set(host, state, Some(since + self.settings.confirm_within));
             }
             SavedState::Serving { since_ms, by_event } => {
                 self.sees_restarts |= by_event;

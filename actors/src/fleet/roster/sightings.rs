@@ -76,12 +76,23 @@ impl Roster {
     ) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
         let state_for = now.saturating_duration_since(entry.state.since());
-        let announced_return = std::mem::take(&mut entry.announced_return);
+        let announced = entry.announced_return.take();
+        let announced_return = announced.is_some();
+        // A server that stays in provisioning mode says so right after its restart. One that says so later has been
+        // serving, which this instance can't see, and somebody has called it back.
+        let was_serving = !self.sees_restarts
+            && !entry.must_continue()
+            && announced.is_some_and(|at| match entry.state {
+                ServerState::Restarting { since, .. } => at >= since + RESTART_GRACE,
+                state => matches!(state, ServerState::Unconfirmed { .. }),
+            });
         let priority = match entry.state {
             ServerState::Waiting { since, position } if position.priority() == Priority::Announced => {
                 self.enqueue(identity, since, Priority::Answered);
                 return None;
             }
+            _ if was_serving => Priority::Answered,
+            ServerState::Restarting { command: LastCommand::Reprovision, .. } => Priority::Returned,
             ServerState::Restarting { command: LastCommand::Restart, .. } if announced_return => {
                 return Some(self.came_back(identity, now, random));
             }
@@ -131,7 +142,7 @@ impl Roster {
             ServerState::Restarting { command: LastCommand::Restart, .. }
             | ServerState::Serving { .. }
             | ServerState::Unconfirmed { .. } => {
-                entry.announced_return = true;
+                entry.announced_return.get_or_insert(now);
                 false
             }
             ServerState::Restarting { .. } => true,
@@ -147,12 +158,33 @@ impl Roster {
         Some(SightingOutcome::Queued)
     }
 
+    /// Handles a running server that was told to return to provisioning mode.
+    pub fn called_back(&mut self, identity: &Identity, now: Instant) {
+        match self.hosts.get(identity).map(|entry| entry.state) {
+            None => self.insert(identity, RosterEntry { answered: true, ..RosterEntry::new(now) }),
+            Some(
+                ServerState::Serving { .. }
+                | ServerState::Unconfirmed { .. }
+                | ServerState::Restarting { .. },
+            ) => {
+                self.finish_steps(identity);
+                self.change(identity, RosterEntry::drop_resume);
+            }
+            Some(_) => return,
+        }
+        self.set_restarting(identity, LastCommand::Reprovision, now, now);
+    }
+
     /// Handles a server that has left provisioning mode. Returns the time since the start of its cycle, if this is new.
     pub fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
         let must_undo = entry.must_undo();
         let began = match &mut entry.state {
-            ServerState::Restarting { command: LastCommand::Restart, began, .. }
+            ServerState::Restarting {
+                command: LastCommand::Restart | LastCommand::Reprovision,
+                began,
+                ..
+            }
             | ServerState::Unconfirmed { began, .. } => *began,
             // The reply to `configure` or to the restart was lost or late, but the server has restarted.
             ServerState::Retrying { began, .. } | ServerState::Failed { since: began } if !must_undo => {
@@ -174,7 +206,7 @@ impl Roster {
         self.sees_restarts |= by_event;
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.succeed();
-            entry.announced_return = false;
+            entry.announced_return = None;
             entry.decision = None;
             // A pending undo is cleared together with the step log below.
             if entry.must_continue() {
@@ -214,10 +246,13 @@ impl Roster {
 
     fn came_back(&mut self, identity: &Identity, now: Instant, random: f64) -> SightingOutcome {
         let Some(entry) = self.hosts.get_mut(identity) else { return SightingOutcome::Known };
-        let began = entry.state.since();
+        let began = match entry.state {
+            ServerState::Unconfirmed { began, .. } => began,
+            state => state.since(),
+        };
         entry.drop_resume();
         let attempt = entry.attempt();
         let retry_in = self.fail(identity, began, AttemptFailure::of(&CycleError::CameBack, now), random);
-        SightingOutcome::CameBack { attempt, retry_in }
+        SightingOutcome::CameBack { attempt, retry_in, restarted: began }
     }
 }

@@ -275,6 +275,7 @@ impl Stage {
             helper: stage.clone(),
             vault: stage.clone(),
             journal: JournalHandle::in_memory(),
+            rollout: None,
             claims: claimed_elsewhere.then(|| stage.clone() as Arc<dyn ClaimPort>),
             steps: Some(stage.clone()),
             run_state: receiver,

@@ -1,0 +1,103 @@
+//! Events of staged provisioning and renewal.
+
+use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
+
+use super::recorder::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
+use crate::control::RunState;
+use crate::rollout::{EXPIRY_DAYS, RenewalResult, RolloutView};
+
+metric_group! {
+    RolloutMetrics {
+        /// Hosts that were configured or called back and are not confirmed yet. They count against the limit of staging
+        unconfirmed: IntGauge = gauge("quartermaster_hosts_unconfirmed"),
+        /// Hosts that may be unconfirmed at once. 0 if staging is disabled
+        limit: IntGauge = gauge("quartermaster_staging_limit"),
+        /// 1 while provisioning is paused, by cause: staging or operator
+        paused: IntGaugeVec = gauge_family("quartermaster_provisioning_paused", &["cause"]),
+        /// Hosts whose token or certificate expires within 1d, 7d or 30d
+        expiring: IntGaugeVec = gauge_family("quartermaster_credentials_expiring", &["within"]),
+        /// Hosts that should have been renewed by now
+        overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
+        /// Hosts whose credentials have expired, or that did not return when they were called back
+        stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
+        /// Seconds until the signing token (signer) or the CA (ca) expires. +Inf if there is none
+        issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),
+        /// Attempts to call a host back and provision it again, by result
+        renewals: IntCounterVec =
+            counters("quartermaster_renewals_total", ["result"], RenewalResult::ALL.map(|result| [result.name()])),
+        /// Hosts with valid credentials that returned to provisioning mode without being called back
+        unexpected_returns: IntCounter = counter("quartermaster_unexpected_returns_total"),
+    }
+}
+
+impl RolloutMetrics {
+    pub(super) fn count(&self, view: &RolloutView, run_state: &RunState, now: i64) {
+        let credentials = &view.credentials;
+        set(&self.unconfirmed, view.unconfirmed);
+        set(&self.limit, view.limit.unwrap_or(0));
+        set(&self.overdue, credentials.overdue);
+        set(&self.stranded, credentials.stranded);
+        let is_automatic = run_state.is_paused_automatically();
+        for (cause, is_paused) in
+            [("staging", is_automatic), ("operator", run_state.paused.is_some() && !is_automatic)]
+        {
+            self.paused.with_label_values(&[cause]).set(is_paused.into());
+        }
+        for (index, days) in EXPIRY_DAYS.iter().enumerate() {
+            let count = credentials.expiring.get(index).copied().unwrap_or(0);
+            set(&self.expiring.with_label_values(&[format!("{days}d")]), count);
+        }
+        for (what, expires) in [("signer", credentials.signer_expires), ("ca", credentials.ca_expires)] {
+            let left = expires.and_then(|expires| i32::try_from(expires.saturating_sub(now)).ok());
+            self.issuer_expires.with_label_values(&[what]).set(left.map_or(f64::INFINITY, f64::from));
+        }
+    }
+}
+
+impl Recorder {
+    /// `now` is Unix time in seconds.
+    pub fn rollout_counted(&self, view: &RolloutView, run_state: &RunState, now: i64) {
+        self.metrics.rollout.count(view, run_state, now);
+    }
+
+    pub fn paused_automatically(&self, reason: &str) {
+        log_event!(self, error, "staging", reason; "Pausing, because {reason}");
+    }
+
+    /// JetStream can't be used for this reason, or works again.
+    pub fn governor_changed(&self, error: Option<&str>) {
+        if let Some(error) = error {
+            log_event!(self, warn, "staging", error; "No server is configured until JetStream can be used: {error}");
+        } else {
+            log_event!(self, info, "staging"; "JetStream can be used");
+        }
+    }
+
+    pub fn calling_back(&self, host: &str) {
+        log_event!(self, info, host; "Calling {host} back into provisioning mode");
+    }
+
+    pub fn call_skipped(&self, host: &str, reason: &str) {
+        log_event!(self, warn, host, reason; "Not calling {host} back: {reason}");
+    }
+
+    pub fn renewal_ended(&self, host: &str, result: RenewalResult, reason: &str) {
+        self.metrics.rollout.renewals.with_label_values(&[result.name()]).inc();
+        if result == RenewalResult::Renewed {
+            log_event!(self, info, host; "Renewed {host}");
+        } else {
+            log_event!(self, warn, host, reason; "Could not renew {host}: {reason}"; result = result.name());
+        }
+    }
+
+    /// The first server whose provisioning.jwt is unknown has not returned, so `others` of them are not called back.
+    pub fn probe_lost(&self, host: &str, others: usize) {
+        log_event!(self, error, host;
+            "{host} did not return; check its provisioning.jwt. Other servers whose provisioning.jwt is unknown are not called back"; others);
+    }
+
+    pub fn returned_unexpectedly(&self, host: &str) {
+        self.metrics.rollout.unexpected_returns.inc();
+        log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
+    }
+}

@@ -1,0 +1,282 @@
+//! Follows each changed server until it is seen serving or its time is up.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::credentials::Credential;
+use super::handle::{PENDING, Rollout, RolloutState};
+use super::renew::RenewalResult;
+use super::servers::PingResult;
+use super::stages::{ServerResult, StagingSlot};
+use crate::discovery::SeenHost;
+use crate::host::{CycleError, CycleOutcome, Step};
+
+/// How often to look for servers that need a ping.
+const TICK: Duration = Duration::from_millis(100);
+/// Time between pings of a restarting server, in case its startup event is lost.
+const PING_EVERY: Duration = Duration::from_secs(5);
+/// Maximum number of open pings.
+const MAX_PINGS: usize = 2048;
+/// A cycle whose end is never reported gives up its slot after this time.
+const MAX_CYCLE: Duration = Duration::from_hours(1);
+/// How long a lost server can still be confirmed.
+const KEEP_LOST: Duration = Duration::from_hours(24);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ChangePhase {
+    /// Called back or updating itself, so it is expected in provisioning mode.
+    Returning,
+    /// In a cycle.
+    Configuring,
+    /// Configured, and expected to serve.
+    Restarting,
+    /// Not confirmed in time. It no longer holds a slot.
+    Lost,
+}
+
+/// The change of a server that is not confirmed yet.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct PendingChange {
+    pub phase: ChangePhase,
+    pub revision: String,
+    pub credential: Credential,
+    /// Digest of the token that the server's replies must carry.
+    pub token: Option<String>,
+    pub is_renewal: bool,
+    /// Start of the phase.
+    #[serde(skip, default = "Instant::now")]
+    pub since: Instant,
+    #[serde(skip, default = "Instant::now")]
+    next_check: Instant,
+}
+
+impl PendingChange {
+    pub fn new(phase: ChangePhase, revision: String, credential: Credential) -> Self {
+        let now = Instant::now();
+        Self { phase, revision, credential, token: None, is_renewal: false, since: now, next_check: now }
+    }
+
+    fn deadline(&self, confirm_within: Duration) -> Instant {
+        self.since
+            + match self.phase {
+                ChangePhase::Returning | ChangePhase::Restarting => confirm_within,
+                ChangePhase::Configuring => MAX_CYCLE,
+                ChangePhase::Lost => KEEP_LOST,
+            }
+    }
+
+    fn schedule_check(&mut self, confirm_within: Duration) {
+        let (soon, deadline) = (Instant::now() + PING_EVERY, self.deadline(confirm_within));
+        self.next_check = match self.phase {
+            _ if deadline <= Instant::now() => soon,
+            ChangePhase::Restarting => soon.min(deadline),
+            _ => deadline,
+        };
+    }
+}
+
+pub(super) fn token_digest(token: &str) -> String {
+    hex::encode(digest(&SHA256, token.as_bytes()))
+}
+
+impl RolloutState {
+    pub fn phase(&self, host: &Identity) -> Option<ChangePhase> {
+        self.pending.get(host).map(|change| change.phase)
+    }
+
+    pub fn is_in_progress(&self, host: &Identity) -> bool {
+        self.phase(host).is_some_and(|phase| phase != ChangePhase::Lost)
+    }
+}
+
+impl Rollout {
+    /// Handles the end of a server's cycle. `may_be_configured`: the next cycle would only finish this one.
+    pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
+        if matches!(outcome, CycleOutcome::ShutDown { .. }) {
+            self.forget(host);
+        }
+        let state = &mut *self.lock();
+        let Some(change) = state.pending.get(host) else { return };
+        let is_provisioned = *outcome == CycleOutcome::Provisioned;
+        if change.phase != ChangePhase::Configuring && !is_provisioned {
+            return;
+        }
+        let can_confirm = self.settings.servers.is_some();
+        let (credential, is_renewal) = (change.credential.clone(), change.is_renewal);
+        if is_provisioned || may_be_configured {
+            self.save_credential(state, host, &credential);
+        }
+        match outcome {
+            // Servers check their new configuration before they restart.
+            CycleOutcome::Failed(CycleError::Call { step: Step::Restart, silent: false, .. }) => {
+                self.finish(state, host, Some("refused to restart"));
+            }
+            CycleOutcome::Provisioned if !can_confirm => self.finish(state, host, None),
+            _ if !can_confirm => self.abandon(state, host),
+            _ if is_provisioned || may_be_configured => self.set_phase(state, host, ChangePhase::Restarting),
+            _ if is_renewal || *outcome == CycleOutcome::Updating => {
+                self.set_phase(state, host, ChangePhase::Returning);
+            }
+            _ => self.abandon(state, host),
+        }
+    }
+
+    /// Handles a server that is still in provisioning mode although it was told to restart at `restarted`.
+    pub fn came_back(&self, host: &Identity, restarted: std::time::Instant) {
+        let problem = Some("still in provisioning mode after the restart");
+        let digest = self.digest();
+        let state = &mut *self.lock();
+        if self.settings.servers.is_some() {
+            self.finish(state, host, problem);
+        } else if self.settings.staging.enabled && state.resumed.is_none_or(|at| at.into_std() < restarted) {
+            // The reply to the restart has freed its slot, so it counts as the latest server.
+            let slot = StagingSlot { number: state.last_slot, resumes: state.stages.resumes };
+            state.results.push(ServerResult {
+                host: host.clone(),
+                slot,
+                revision: state.stages.latest(&digest),
+                problem,
+            });
+            self.slots_changed.notify_one();
+        }
+    }
+
+    /// Handles an event that says that a server is running. Events can be forged, so this returns true if a ping will
+    /// decide instead.
+    pub fn verifies(&self, host: &Identity) -> bool {
+        let mut state = self.lock();
+        let Some(change) = self.settings.servers.as_ref().and(state.pending.get_mut(host)) else {
+            return false;
+        };
+        change.next_check = Instant::now();
+        true
+    }
+
+    pub(super) fn set_phase(&self, state: &mut RolloutState, host: &Identity, phase: ChangePhase) {
+        let Some(change) = state.pending.get_mut(host) else { return };
+        (change.phase, change.since) = (phase, Instant::now());
+        change.schedule_check(self.settings.staging.confirm_within);
+        if self.settings.servers.is_some() {
+            self.settings.journal.put(format!("{PENDING}{host}"), change);
+        }
+        self.pending_changed.notify_one();
+    }
+
+    /// Frees the server's slot without a result.
+    pub(super) fn abandon(&self, state: &mut RolloutState, host: &Identity) {
+        if let Some(change) = state.pending.remove(host) {
+            self.settings.journal.delete(&format!("{PENDING}{host}"));
+            state.finished.extend(change.credential.slot.map(|slot| slot.number));
+            self.slots_changed.notify_one();
+        }
+    }
+
+    /// Records the server's result and frees its slot.
+    fn finish(&self, state: &mut RolloutState, host: &Identity, problem: Option<&'static str>) {
+        let Some(change) = state.pending.get_mut(host) else { return };
+        if let Some(slot) = change.credential.slot.take() {
+            state.results.push(ServerResult {
+                host: host.clone(),
+                slot,
+                revision: change.revision.clone(),
+                problem,
+            });
+            state.finished.push(slot.number);
+            self.slots_changed.notify_one();
+        }
+        if std::mem::take(&mut change.is_renewal) {
+            let result = if problem.is_some() { RenewalResult::Lost } else { RenewalResult::Renewed };
+            self.settings.recorder.renewal_ended(host.as_str(), result, problem.unwrap_or_default());
+        }
+        if problem.is_some() && self.settings.servers.is_some() {
+            self.set_phase(state, host, ChangePhase::Lost);
+        } else {
+            self.abandon(state, host);
+        }
+    }
+
+    pub(super) async fn confirm_servers(&self) {
+        let (mut pings, mut pinged) = (FuturesUnordered::new(), HashSet::new());
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let is_idle = self.lock().pending.is_empty();
+            tokio::select! {
+                () = self.pending_changed.notified(), if is_idle => {}
+                Some((host, sent, result)) = pings.next() => {
+                    pinged.remove(&host);
+                    self.handle_ping(&host, sent, &result);
+                }
+                _ = tick.tick(), if !is_idle => {
+                    let now = Instant::now();
+                    for (host, change) in &mut self.lock().pending {
+                        if change.next_check <= now && pinged.len() < MAX_PINGS && pinged.insert(host.clone()) {
+                            change.schedule_check(self.settings.staging.confirm_within);
+                            pings.push(self.ping(host.clone(), now));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    async fn ping(&self, host: Identity, now: Instant) -> (Identity, Instant, PingResult) {
+        let result = match &self.settings.servers {
+            Some(servers) => servers.ping(&host).await,
+            None => PingResult::Silent,
+        };
+        (host, now, result)
+    }
+
+    fn handle_ping(&self, host: &Identity, sent: Instant, result: &PingResult) {
+        let state = &mut *self.lock();
+        let Some(change) = state.pending.get_mut(host) else { return };
+        let is_late = sent >= change.deadline(self.settings.staging.confirm_within);
+        let is_serving = match result {
+            PingResult::Answered { token, .. } => {
+                change.token.is_none() || change.token == token.as_deref().map(token_digest)
+            }
+            PingResult::Silent => false,
+            // If the broker was down, the server needs time to connect, too.
+            PingResult::Unknown => {
+                change.since = Instant::now();
+                return;
+            }
+        };
+        match change.phase {
+            // It keeps running for some seconds after the call.
+            ChangePhase::Returning if !is_late => {}
+            _ if is_serving => {
+                let credential = change.credential.clone();
+                if credential.called_back {
+                    self.call_failed(state, host, RenewalResult::Unreachable, "the call had no effect");
+                } else {
+                    self.save_credential(state, host, &credential);
+                    self.finish(state, host, None);
+                }
+                if (self.settings.fleet)(SeenHost::Serves(host.clone())).is_err() {
+                    self.settings.recorder.sighting_dropped("events");
+                }
+            }
+            _ if !is_late => {}
+            ChangePhase::Configuring | ChangePhase::Lost => self.abandon(state, host),
+            ChangePhase::Restarting => self.finish(state, host, Some("no answer after the restart")),
+            // Nobody looks for it during a pause.
+            ChangePhase::Returning if self.settings.control.state().paused.is_some() => {
+                self.set_phase(state, host, ChangePhase::Returning);
+            }
+            ChangePhase::Returning => {
+                self.finish(state, host, Some("not provisioned again after `reprovision` or an upgrade"));
+                self.cancel_if_probe(state, host);
+            }
+        }
+    }
+}

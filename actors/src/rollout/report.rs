@@ -1,0 +1,202 @@
+//! What operators see of staging and of the servers' credentials.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::time::rounded;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::confirm::ChangePhase;
+use super::credentials::{Credential, DAY};
+use super::handle::{Rollout, RolloutState, seconds};
+
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// The periods of [`CredentialsView::expiring`].
+pub const EXPIRY_DAYS: [i64; 3] = [1, 7, 30];
+const WEEKS: usize = 53;
+
+/// State of staged provisioning and of the hosts' credentials.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RolloutView {
+    /// Digest of helper and configuration, followed by the helper's own `revision` if it returns one.
+    pub revision: String,
+    /// Number of hosts that may be unconfirmed at once. Null if staging is disabled.
+    pub limit: Option<usize>,
+    /// Number of hosts that count against the limit, on all instances that share it.
+    pub unconfirmed: usize,
+    /// During an automatic pause, the latest hosts that are not serving. Empty otherwise.
+    pub not_serving: Vec<String>,
+    /// Number of hosts that are still to be called back at an operator's request.
+    pub requested: usize,
+    /// Expiry of the hosts' tokens and certificates.
+    pub credentials: CredentialsView,
+}
+
+/// Expiry of the hosts' tokens and certificates. Dates are Unix time in seconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CredentialsView {
+    /// Number of hosts with a known expiry date.
+    pub known: usize,
+    /// The earliest expiry in the future. Null if there is none.
+    pub next_expiry: Option<i64>,
+    /// Number of hosts that are past the end of `renewal.between` and not stranded.
+    pub overdue: usize,
+    /// Number of hosts whose credentials have expired, or that did not return when they were called back.
+    pub stranded: usize,
+    /// Number of hosts that expire within 1, 7 and 30 days.
+    pub expiring: Vec<usize>,
+    /// Number of hosts that expire in each of the next 53 weeks.
+    pub by_week: Vec<usize>,
+    /// Expiry of `jwt_signing_token`. Null if there is none.
+    pub signer_expires: Option<i64>,
+    /// Expiry of the CA that the helper returned last. Null if there is none.
+    pub ca_expires: Option<i64>,
+}
+
+/// The token or certificate of a host. Dates are Unix time in seconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CredentialView {
+    /// When the host got it.
+    pub issued: i64,
+    /// When it expires or has expired.
+    pub expires: i64,
+    /// When its renewal is due. Null if renewal is disabled.
+    pub renews: Option<i64>,
+    /// True if it has expired, or the host did not return when it was called back.
+    pub stranded: bool,
+    /// Why it is not renewed. Null if no problem is known.
+    pub problem: Option<String>,
+}
+
+impl Rollout {
+    pub fn view(&self) -> RolloutView {
+        let (digest, staging) = (self.digest(), &self.settings.staging);
+        let state = &mut *self.lock();
+        let revision = state.stages.latest(&digest);
+        let credentials = state.summary.clone().unwrap_or_else(|| self.summarize(state));
+        state.summary = Some(credentials.clone());
+        let not_serving = state.stages.bad_hosts().filter(|_| state.stages.paused.is_some());
+        RolloutView {
+            limit: staging.enabled.then(|| state.stages.limit(&revision, staging)),
+            unconfirmed: state.used,
+            not_serving: not_serving.map(Identity::to_string).collect(),
+            requested: state.requested.len(),
+            revision,
+            credentials,
+        }
+    }
+
+    fn summarize(&self, state: &RolloutState) -> CredentialsView {
+        let (now, [_, overdue_at]) = (self.now(), self.settings.renewal.between);
+        let mut view = CredentialsView {
+            expiring: vec![0; EXPIRY_DAYS.len()],
+            by_week: vec![0; WEEKS],
+            signer_expires: state.credentials.signer_expires,
+            ca_expires: state.credentials.ca.map(|(_, expires)| expires),
+            ..CredentialsView::default()
+        };
+        for (host, credential) in &state.credentials.servers {
+            let Some(expires) = credential.expires else { continue };
+            view.known += 1;
+            if expires <= now || self.is_lost(state, host, credential) {
+                view.stranded += 1;
+                continue;
+            }
+            view.overdue += usize::from(credential.at(overdue_at) < Some(now));
+            view.next_expiry = Some(view.next_expiry.unwrap_or(expires).min(expires));
+            let left = expires.saturating_sub(now);
+            for (count, days) in view.expiring.iter_mut().zip(EXPIRY_DAYS) {
+                *count += usize::from(left <= days * DAY);
+            }
+            if let Some(count) =
+                usize::try_from(left / (7 * DAY)).ok().and_then(|week| view.by_week.get_mut(week))
+            {
+                *count += 1;
+            }
+        }
+        view
+    }
+
+    fn is_lost(&self, state: &RolloutState, host: &Identity, credential: &Credential) -> bool {
+        credential.called_back
+            && state
+                .phase(host)
+                .map_or_else(|| !self.is_returning(credential), |phase| phase == ChangePhase::Lost)
+    }
+
+    pub fn credential(&self, host: &Identity) -> Option<CredentialView> {
+        let (state, now) = (self.lock(), self.now());
+        let credential = state.credentials.servers.get(host)?;
+        let (expires, is_lost) = (credential.expires?, self.is_lost(&state, host, credential));
+        let renews = state.credentials.renews(host, credential);
+        // What will prevent the renewal when it is due.
+        let obstacle = renews.and_then(|at| state.credentials.obstacle(credential, false, at.max(now)));
+        let problem = if is_lost {
+            Some("it was called back and has not been provisioned again".to_owned())
+        } else {
+            obstacle
+                .map(|obstacle| obstacle.to_string())
+                .or_else(|| credential.error.as_deref().map(str::to_owned))
+        };
+        Some(CredentialView {
+            issued: credential.issued,
+            expires,
+            renews,
+            stranded: is_lost || expires <= now,
+            problem,
+        })
+    }
+
+    /// The servers whose credentials expire within this time, and those that are stranded.
+    pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
+        let (state, until) = (self.lock(), self.now().saturating_add(seconds(within)));
+        let matches = |(host, known): &(&Identity, &Credential)| {
+            known.expires.is_some_and(|expires| expires <= until || self.is_lost(&state, host, known))
+        };
+        state.credentials.servers.iter().filter(matches).map(|(host, _)| host.clone()).collect()
+    }
+
+    /// Problems that an operator should fix.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some(error) = self.settings.servers.as_ref().and_then(|servers| servers.problem()) {
+            warnings.push(format!(
+                "no server can be confirmed or renewed, because `fleet` is not connected: {error}"
+            ));
+        }
+        let state = self.lock();
+        if let Some(error) = &state.trouble {
+            warnings.push(format!("no server is configured until JetStream can be used: {error}"));
+        }
+        if state.credentials.is_full() {
+            warnings.push(
+                "the list of credentials is full, so new servers are not renewed: forget old ones".to_owned(),
+            );
+        }
+        let left = state.credentials.signer_expires.map(|expires| expires.saturating_sub(self.now()));
+        match left.filter(|left| Some(*left) < state.credentials.token_validity) {
+            Some(..=0) => warnings.push("`jwt_signing_token` has expired, and so have all tokens that it signed: renew it".to_owned()),
+            Some(left) => warnings.push(format!(
+                "`jwt_signing_token` expires in {}, and all new server tokens expire with it: renew it, or shorten \
+                 `server_jwt_validity`",
+                rounded(Duration::from_secs(left.unsigned_abs()))
+            )),
+            None => {}
+        }
+        warnings
+    }
+
+    /// Keeps the metrics up to date.
+    pub(super) async fn report(&self) {
+        let mut run_state = self.settings.control.subscribe();
+        loop {
+            // Cycles report a signing token that can't be read.
+            drop(self.read_signer().await);
+            self.lock().summary = None;
+            self.settings.recorder.rollout_counted(&self.view(), &self.settings.control.state(), self.now());
+            let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
+        }
+    }
+}

@@ -1,0 +1,389 @@
+//! Staging and renewal with simulated servers and time.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::time::WallClock;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::credentials::{DAY, FleetCredentials, RenewalObstacle};
+use super::handle::seconds;
+use super::servers::PingResult;
+use super::*;
+use crate::control::{ControlHandle, RunState};
+use crate::host::CycleOutcome;
+use crate::journal::{HistoryLimits, JournalHandle};
+use crate::link::LinkError;
+use crate::metrics::Recorder;
+
+const YEAR: i64 = 365 * DAY;
+const START: i64 = 1_800_000_000;
+const MINUTE: Duration = Duration::from_mins(1);
+
+fn host(number: usize) -> Identity {
+    Identity::parse(&format!("web{number}.example.net")).unwrap()
+}
+
+fn credential(issued: i64) -> Credential {
+    Credential {
+        version: 1,
+        issued,
+        expires: Some(issued + YEAR),
+        provisioning_expires: Some(i64::MAX),
+        ..Credential::default()
+    }
+}
+
+#[derive(Default)]
+struct World {
+    /// The token of each running server.
+    serving: HashMap<Identity, String>,
+    configured: Vec<Instant>,
+    calls: Vec<(Instant, Identity)>,
+    /// Positions in `configured` of servers that stay away.
+    bad: BTreeSet<usize>,
+    never_return: bool,
+    is_disconnected: bool,
+    clock_jump: i64,
+    revision: String,
+}
+
+#[derive(Clone, Default)]
+struct Site {
+    world: Arc<Mutex<World>>,
+    rollout: Arc<OnceLock<Arc<Rollout>>>,
+}
+
+impl Site {
+    fn start(change: impl FnOnce(&mut RolloutSettings)) -> Self {
+        let site = Self::default();
+        let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
+        let state = Arc::new(watch::Sender::new(RunState::working()));
+        let control = ControlHandle::new(state, recorder.clone(), journal.clone());
+        let (began, clock) = (Instant::now(), site.clone());
+        let mut settings = RolloutSettings {
+            servers: Some(Arc::new(site.clone())),
+            clock: Arc::new(move || {
+                WallClock::from_seconds(START + seconds(began.elapsed()) + clock.world().clock_jump)
+            }),
+            ..RolloutSettings::for_tests(control, journal, recorder)
+        };
+        change(&mut settings);
+        let rollout = Arc::clone(site.rollout.get_or_init(|| Rollout::new(settings)));
+        tokio::task::spawn_local(async move {
+            tokio::join!(rollout.manage_slots(), rollout.confirm_servers(), rollout.renew_servers());
+        });
+        site
+    }
+
+    /// Servers that all got their credentials at the start.
+    fn renewing(servers: usize) -> Self {
+        let site = Self::start(|settings| settings.renewal.enabled = true);
+        for host in (0..servers).map(host) {
+            site.rollout().save_credential(&mut site.rollout().lock(), &host, &credential(START));
+            site.world().serving.insert(host, String::new());
+        }
+        site
+    }
+
+    fn world(&self) -> MutexGuard<'_, World> {
+        self.world.lock().unwrap()
+    }
+
+    fn rollout(&self) -> &Rollout {
+        self.rollout.get().unwrap()
+    }
+
+    fn is_paused(&self) -> bool {
+        self.rollout().settings.control.state().is_paused_automatically()
+    }
+
+    /// Starts cycles, and returns how many servers are configured within this time.
+    async fn provision(&self, hosts: std::ops::Range<usize>, time: Duration) -> usize {
+        let before = self.world().configured.len();
+        for number in hosts {
+            tokio::spawn(self.clone().cycle(host(number)));
+        }
+        sleep(time).await;
+        self.world().configured.len() - before
+    }
+
+    async fn cycle(self, host: Identity) {
+        let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
+        let token = format!("{host} {}", rollout.now());
+        let change = PlannedChange { revision, credential: credential(rollout.now()), token: Some(&token) };
+        if !rollout.take_slot(&host, change).await {
+            return rollout.cycle_ended(&host, &CycleOutcome::Interrupted, false);
+        }
+        let position = self.world().configured.len();
+        self.world().configured.push(Instant::now());
+        // Servers are not equally fast, so their results arrive one by one.
+        sleep(Duration::from_millis(150 * (position as u64 % 5))).await;
+        rollout.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+        sleep(Duration::from_secs(2)).await;
+        if !self.world().bad.contains(&position) {
+            self.world().serving.insert(host.clone(), token);
+        }
+        rollout.verifies(&host);
+    }
+
+    fn most_calls_in_a_minute(&self) -> usize {
+        let calls = &self.world().calls;
+        let within = |(first, (at, _)): (usize, &(Instant, _))| {
+            calls.partition_point(|(next, _)| *next < *at + MINUTE) - first
+        };
+        calls.iter().enumerate().map(within).max().unwrap_or(0)
+    }
+}
+
+impl RunningServers for Site {
+    fn problem(&self) -> Option<String> {
+        None
+    }
+
+    fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+        let world = self.world();
+        Box::pin(std::future::ready(match world.serving.get(host) {
+            _ if world.is_disconnected => PingResult::Unknown,
+            Some(token) => PingResult::Answered { collective: 0, token: Some(token.clone()) },
+            None => PingResult::Silent,
+        }))
+    }
+
+    fn reprovision<'a>(&'a self, host: &'a Identity, _: usize) -> BoxFuture<'a, Result<(), String>> {
+        let mut world = self.world();
+        world.calls.push((Instant::now(), host.clone()));
+        world.serving.remove(host);
+        if !world.never_return {
+            tokio::spawn(self.clone().cycle(host.clone()));
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, Credential)>, LinkError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+}
+
+fn simulate(test: impl Future<Output = ()>) {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, test);
+}
+
+#[test]
+fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        assert_eq!(site.provision(0..100, MINUTE).await, 100);
+        assert_eq!(site.rollout().view().limit, Some(80), "after batches of 5, 10, 20 and 40");
+        site.world().revision = "+2".to_owned();
+        site.world().bad = (100..200).collect();
+        assert_eq!(site.provision(100..200, 5 * MINUTE).await, 5);
+        let pause = site.rollout().settings.control.state().paused.unwrap();
+        assert!(
+            pause.why.contains("revision 4f2a+2") && pause.why.contains("web100.example.net"),
+            "{pause:?}"
+        );
+        assert_eq!(site.rollout().view().not_serving.len(), 5);
+
+        site.world().bad.clear();
+        site.rollout().resume().await.unwrap();
+        assert_eq!(site.provision(100..200, Duration::from_secs(1)).await, 5);
+        sleep(MINUTE).await;
+        assert_eq!(site.world().serving.len(), 200);
+    });
+}
+
+#[test]
+fn a_revision_that_turns_bad_reaches_at_most_the_limit() {
+    simulate(async {
+        let site = Site::start(|settings| settings.staging.max_unconfirmed = 100);
+        site.world().bad = (500..1000).collect();
+        assert_eq!(site.provision(0..1000, 5 * MINUTE).await, 600);
+        assert!(site.is_paused());
+    });
+}
+
+#[test]
+fn scattered_losses_cause_no_pause_although_their_results_arrive_together() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        site.world().bad = (20..500).step_by(20).collect();
+        assert_eq!(site.provision(0..500, 5 * MINUTE).await, 500);
+        assert!(!site.is_paused());
+    });
+}
+
+#[test]
+fn a_reply_with_another_token_confirms_nothing() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        site.world().bad = (0..10).collect();
+        site.world().serving = (0..10).map(|number| (host(number), "old".to_owned())).collect();
+        assert_eq!(site.provision(0..10, 5 * MINUTE).await, 5);
+        assert!(site.is_paused());
+    });
+}
+
+#[test]
+fn servers_are_not_blamed_while_the_login_is_down() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        site.world().is_disconnected = true;
+        assert_eq!(site.provision(0..10, 5 * MINUTE).await, 5);
+        site.world().is_disconnected = false;
+        assert_eq!(site.provision(0..0, MINUTE).await, 5);
+        assert!(!site.is_paused());
+    });
+}
+
+#[test]
+fn without_the_login_only_servers_that_come_back_count() {
+    simulate(async {
+        let site = Site::start(|settings| settings.servers = None);
+        let restarted = Instant::now().into_std();
+        site.world().bad = (0..100).collect();
+        assert_eq!(site.provision(0..100, 5 * MINUTE).await, 100);
+        let come_back = async |hosts: std::ops::Range<usize>| {
+            hosts.for_each(|number| site.rollout().came_back(&host(number), restarted));
+            sleep(MINUTE).await;
+            site.is_paused()
+        };
+        assert!(!come_back(0..5).await, "10 % is not more than 10 %");
+        assert!(!come_back(0..5).await, "each server counts once");
+        assert!(come_back(5..6).await);
+        site.rollout().resume().await.unwrap();
+        assert!(!come_back(6..100).await, "they were configured before the pause");
+    });
+}
+
+#[test]
+fn unconfirmed_servers_still_count_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let (journal, _) = JournalHandle::open(folder.path(), HistoryLimits::STANDARD, 0).unwrap();
+    for (hosts, time, configured, is_paused) in [(0..3, 1, 3, false), (3..9, 3, 2, true), (9..20, 1, 0, true)]
+    {
+        simulate(async {
+            let site = Site::start(|settings| settings.journal = journal.clone());
+            site.world().bad = (0..20).collect();
+            assert_eq!(
+                (site.provision(hosts, time * MINUTE).await, site.is_paused()),
+                (configured, is_paused)
+            );
+        });
+    }
+}
+
+fn simulate_a_year(servers: usize) {
+    simulate(async {
+        let site = Site::renewing(servers);
+        let mut busiest_day = 0;
+        for day in 1..=366 {
+            let before = site.world().calls.len();
+            sleep(Duration::from_hours(24)).await;
+            site.rollout().lock().summary = None;
+            let view = site.rollout().view().credentials;
+            assert_eq!((view.known, view.stranded), (servers, 0), "day {day}");
+            let calls = site.world().calls.len();
+            assert!((day > 182 || calls == 0) && (day < 293 || calls >= servers), "day {day}: {calls} calls");
+            busiest_day = busiest_day.max(calls - before);
+        }
+        assert!(busiest_day < servers / 40, "{busiest_day} renewals on one day");
+        assert!(site.most_calls_in_a_minute() <= 60);
+    });
+}
+
+#[test]
+fn nothing_expires_in_a_year() {
+    simulate_a_year(1000);
+}
+
+#[test]
+#[ignore = "long: 50,000 servers"]
+fn nothing_expires_in_a_year_of_a_large_fleet() {
+    simulate_a_year(50_000);
+}
+
+#[test]
+fn a_jump_of_the_clock_causes_no_storm_and_stranded_servers_are_listed() {
+    simulate(async {
+        let site = Site::renewing(300);
+        let stranded: BTreeSet<_> = (0..300).step_by(30).map(host).collect();
+        site.world().serving.retain(|host, _| !stranded.contains(host));
+        let first = Credential { version: 2, ..credential(START - DAY) };
+        site.rollout().save_credential(&mut site.rollout().lock(), &host(77), &first);
+        sleep(MINUTE).await;
+        site.world().clock_jump = YEAR;
+        sleep(20 * MINUTE).await;
+        assert_eq!(site.most_calls_in_a_minute(), 60);
+        assert_eq!(site.world().calls[0].1, host(77), "it expired first");
+        assert_eq!(site.rollout().expiring(Duration::ZERO), stranded);
+        let view = site.rollout().credential(&host(0)).unwrap();
+        assert_eq!(
+            (view.expires, view.stranded, view.problem.as_deref()),
+            (START + YEAR, true, Some("it does not answer"))
+        );
+    });
+}
+
+#[test]
+fn calls_stop_long_before_the_limit_if_servers_do_not_return() {
+    simulate(async {
+        let site = Site::renewing(300);
+        assert_eq!(site.provision(1000..1400, MINUTE).await, 400);
+        site.world().never_return = true;
+        site.rollout().reprovision((0..300).map(host).collect(), false).await.unwrap();
+        sleep(10 * MINUTE).await;
+        let calls = site.world().calls.len();
+        assert!(site.is_paused() && (6..=36).contains(&calls), "{calls} calls");
+        assert!(site.rollout().cancel_requests());
+        assert_eq!(site.rollout().view().requested, 0);
+    });
+}
+
+#[test]
+fn one_server_goes_first_if_provisioning_tokens_are_unknown() {
+    for (never_return, dry_run, calls) in [(false, false, 8), (true, false, 1), (false, true, 0)] {
+        simulate(async {
+            let site = Site::start(|_| ());
+            site.world().never_return = never_return;
+            site.world().serving = (0..8).map(|number| (host(number), String::new())).collect();
+            let plan =
+                site.rollout().reprovision((0..8).map(host).collect(), dry_run).await.unwrap().unwrap();
+            assert_eq!((plan.hosts, plan.unknown, plan.seconds), (8, 8, 8));
+            sleep(10 * MINUTE).await;
+            assert_eq!(site.world().calls.len(), calls);
+        });
+    }
+}
+
+#[test]
+fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
+    use RenewalObstacle::*;
+    let (now, old) = (START + 200 * DAY, credential(START));
+    let token = |provisioning_expires| Credential { provisioning_expires, ..old.clone() };
+    let ca = |expires| Credential { ca_expires: Some(expires), ..old.clone() };
+    for (credential, signer, automatic, requested) in [
+        (old.clone(), Some(START + YEAR + 1), None, None),
+        (old.clone(), Some(START + YEAR), Some(SignerEndsFirst), Some(SignerEndsFirst)),
+        (token(Some(now + 100)), None, Some(ProvisioningExpired), Some(ProvisioningExpired)),
+        (token(None), None, Some(ProvisioningUnknown), None),
+        (ca(START + YEAR), None, Some(CaEndsFirst), Some(CaEndsFirst)),
+        (ca(START + 2 * YEAR), None, None, None),
+        (Credential { not_extended: true, ..old.clone() }, None, Some(NotExtended), None),
+    ] {
+        let mut all = FleetCredentials::new(RenewalSettings::default(), Some(YEAR), 120);
+        all.signer_expires = signer;
+        all.insert(&host(1), &credential);
+        assert_eq!(
+            [false, true].map(|asked| all.obstacle(&credential, asked, now)),
+            [automatic, requested],
+            "{credential:?}"
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! Creates staged provisioning, renewal and the login `fleet`.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle, LinkParts};
+use quartermaster_actors::rollout::{SharedStore, SignerExpiry};
+use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_actors::text::chain;
+use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
+
+use super::{service, settings};
+use crate::config::{Config, HelperCommand};
+
+/// If the helper is one of these programs, its script is among the arguments.
+const INTERPRETERS: [&str; 9] = ["env", "sh", "bash", "dash", "python", "ruby", "perl", "node", "php"];
+/// Of larger files, size and modification time stand for the content.
+const MAX_HASHED: u64 = 4 << 20;
+
+/// The connections to running servers, one for each collective. Their child specs are added to `children`.
+pub(super) fn fleet_links(
+    config: &Config,
+    mut events: Vec<EventSubscription>,
+    children: &mut Vec<Box<dyn SupervisedChild>>,
+) -> Vec<LinkHandle> {
+    let Some(fleet) = &config.fleet else { return Vec::new() };
+    let (vault, keeper) =
+        VaultKeeper::owned(settings::fleet_vault(config, fleet), VaultEnvironment::system());
+    children.push(Box::new(keeper));
+    let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), service::log_changes("fleet"));
+    let link = |collective: &String| {
+        let mut settings = settings::fleet_link(config, fleet, collective);
+        settings.events = std::mem::take(&mut events);
+        let link = LinkHandle::new(settings, parts.clone());
+        children.push(Box::new(link.child(RestartPolicy::standard())));
+        link
+    };
+    fleet.collectives.iter().map(link).collect()
+}
+
+pub(super) fn signer_expiry(vault: VaultHandle) -> Box<SignerExpiry> {
+    Box::new(move || {
+        let vault = vault.clone();
+        Box::pin(async move { vault.signer_expires().await.map_err(|error| chain(&error)) })
+    })
+}
+
+pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
+    let replicas = Some(config.cluster.replicas).filter(|count| *count > 0);
+    let collective = config.fleet.as_ref().and_then(|fleet| fleet.collectives.first());
+    SharedStore {
+        link: link.clone(),
+        governor: GovernorSpec {
+            name: "quartermaster".to_owned(),
+            collective: collective.map_or(config.default_collective(), String::as_str).to_owned(),
+            slots: config.staging.max_unconfirmed,
+            // A server may need `confirm_within` to return, and again to restart.
+            max_age: 3 * config.staging.confirm_within,
+            replicas,
+        },
+        bucket: BucketSpec {
+            name: "QUARTERMASTER_FLEET".to_owned(),
+            description: "Staged provisioning, and when the credentials of servers expire".to_owned(),
+            ttl: Duration::ZERO,
+            replicas,
+        },
+    }
+}
+
+/// Returns a function for the digest of the configuration and the helper's file, which is read again when it changes.
+pub(super) fn digest(config: &Config) -> Box<dyn Fn() -> String + Send + Sync> {
+    let mut settings = config.redacted();
+    if let Some(settings) = settings.as_object_mut() {
+        // These differ between the instances of a cluster and have no effect on servers.
+        for key in
+            ["identity", "files", "choria_config", "state_dir", "listen", "monitor_port", "logfile", "web"]
+        {
+            settings.remove(key);
+        }
+    }
+    let mut base = Context::new(&SHA256);
+    base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
+    let (file, last) = (helper_file(&config.helper), Mutex::new(None));
+    Box::new(move || {
+        let meta = std::fs::metadata(&file).ok();
+        let stamp = meta.as_ref().map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()));
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|(seen, _)| *seen != stamp);
+        let (_, digest) = last.get_or_insert_with(|| {
+            let mut digest = base.clone();
+            match meta {
+                Some(meta) if meta.len() > MAX_HASHED => {
+                    digest.update(format!("{} {}", meta.len(), meta.mtime()).as_bytes())
+                }
+                // A helper that only another user may read is recognized by its metadata.
+                _ => {
+                    digest.update(&std::fs::read(&file).unwrap_or_else(|_| format!("{stamp:?}").into_bytes()))
+                }
+            }
+            (stamp, hex::encode(digest.finish()).chars().take(8).collect::<String>())
+        });
+        digest.clone()
+    })
+}
+
+fn helper_file(helper: &HelperCommand) -> PathBuf {
+    let is_interpreter = |word: &str| {
+        let name = word.rsplit('/').next().unwrap_or(word);
+        INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+    };
+    let script = helper.arguments.iter().find(|word| !is_interpreter(word) && Path::new(word).is_file());
+    if let Some(script) = script.filter(|_| is_interpreter(&helper.program)) {
+        return script.into();
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    quartermaster_actors::child::find_program(Path::new(&helper.program), &path)
+        .unwrap_or_else(|| helper.program.clone().into())
+}
