@@ -162,3 +162,12 @@ async fn in_memory_nobody_waits_and_the_history_is_kept() {
     assert!(!journal.is_durable());
     assert!(!journal.pause(None).await);
 }
+
+#[actix::test]
+async fn an_orderly_stop_writes_the_entries_that_nobody_waits_for() {
+    let bench = Bench::start();
+    bench.commit("web1", 1).await;
+    bench.journal.forget(&id("web1"));
+    bench.overseer.stop(SOON).await;
+    assert_eq!(bench.on_disk(), Vec::<String>::new());
+}

@@ -185,6 +185,13 @@ impl Actor for JournalKeeper {
         ctx.run_interval(FLUSH_EVERY, |me, _| me.commit());
         ctx.run_interval(RENEW_EVERY, |me, _| me.renew());
     }
+
+    fn stopped(&mut self, _: &mut Self::Context) {
+        // After a panic, the next instance writes the whole state.
+        if !std::thread::panicking() {
+            self.commit();
+        }
+    }
 }
 
 impl Handler<WritesDue> for JournalKeeper {
