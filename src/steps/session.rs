@@ -277,6 +277,7 @@ fn describe(record: &LedgerRecord) -> Option<String> {
         LedgerRecord::Failed { step, error, .. } => format!("failed {step}: {error}"),
         LedgerRecord::Skipped { step, why: None } => format!("skipped {step}"),
         LedgerRecord::Skipped { step, why: Some(why) } => format!("skipped {step}: {why}"),
+        LedgerRecord::NotSent { step, .. } => format!("not sent {step}"),
         LedgerRecord::Undoing { why } => format!("undoing: {why}"),
         LedgerRecord::UndoSent { step, .. } => format!("undo {step}"),
         LedgerRecord::Undone { step, .. } => format!("undone {step}"),

@@ -82,10 +82,13 @@ impl CycleProgress {
         let (prefix, step, ended, error) = match record {
             LedgerRecord::Sent { step, .. } => (STEP, step, false, None),
             LedgerRecord::Ok { step, .. } => (STEP, step, true, None),
-            LedgerRecord::Failed { step, error, .. } => (STEP, step, true, Some(error)),
+            LedgerRecord::Failed { step, error, .. } => (STEP, step, true, Some(error.as_str())),
             LedgerRecord::UndoSent { step, .. } => (UNDO, step, false, None),
             LedgerRecord::Undone { step, .. } => (UNDO, step, true, None),
-            LedgerRecord::UndoFailed { step, error, .. } => (UNDO, step, true, Some(error)),
+            LedgerRecord::UndoFailed { step, error, .. } => (UNDO, step, true, Some(error.as_str())),
+            LedgerRecord::NotSent { step, index } => {
+                (if index.is_some() { UNDO } else { STEP }, step, true, Some("stopped before it was sent"))
+            }
             LedgerRecord::Began { .. }
             | LedgerRecord::Skipped { .. }
             | LedgerRecord::Undoing { .. }
@@ -101,11 +104,11 @@ impl CycleProgress {
             Some(known) => {
                 known.tries += u32::from(!ended);
                 known.took = ended.then(|| now.duration_since(known.began));
-                known.error = error.cloned().or_else(|| known.error.take());
+                known.error = error.map(str::to_owned).or_else(|| known.error.take());
             }
             None if !is_full => {
                 let (tries, took) = (u32::from(!ended), ended.then_some(Duration::ZERO));
-                let (name, error) = (Cow::Owned(name), error.cloned());
+                let (name, error) = (Cow::Owned(name), error.map(str::to_owned));
                 progress.provider_steps.push(StepProgress { name, tries, began: now, took, error });
             }
             None => {}

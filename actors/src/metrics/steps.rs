@@ -62,7 +62,10 @@ impl Recorder {
             LedgerRecord::Decided => {
                 return log_event!(self, warn, host; "An operator resolved the steps of {host}");
             }
-            LedgerRecord::Began { .. } | LedgerRecord::Sent { .. } | LedgerRecord::UndoSent { .. } => return,
+            LedgerRecord::Began { .. }
+            | LedgerRecord::Sent { .. }
+            | LedgerRecord::UndoSent { .. }
+            | LedgerRecord::NotSent { .. } => return,
         };
         self.metrics.steps.with_label_values(&[result]).inc();
     }

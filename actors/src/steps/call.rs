@@ -125,6 +125,10 @@ impl StepContext {
                     if !self.write(pending.sent((self.wall_ms)())).await {
                         return None;
                     }
+                    // Check again after the write, because the disk may be slow.
+                    if (self.stops)() {
+                        return self.withdraw(pending).await;
+                    }
                     sent = Some(Instant::now());
                     self.masked(self.port.execute(pending.call.clone()).await)
                 }
@@ -167,6 +171,12 @@ impl StepContext {
                 return Some(CallEnd::Stopped);
             }
         }
+    }
+
+    /// Ends a call whose attempt is recorded but may not be sent. An unknown outcome of an earlier attempt stays unknown.
+    async fn withdraw(&self, pending: &PendingCall) -> Option<CallEnd> {
+        let record = LedgerRecord::NotSent { step: pending.call.step.clone(), index: pending.undo_index };
+        (pending.is_unknown || self.write(record).await).then_some(CallEnd::Stopped)
     }
 
     /// Finds out the outcome of a call without an answer.

@@ -190,6 +190,13 @@ impl Ledger {
                     undo.state = UndoState::Failed(error.clone());
                 }
             }
+            // Earlier attempts had no effect, or there would not have been another one.
+            LedgerRecord::NotSent { step, index: None } => self.entries.retain(|entry| entry.step != *step),
+            LedgerRecord::NotSent { step, index: Some(index) } => {
+                if let Some(undo) = self.undo_mut(step, *index) {
+                    undo.state = UndoState::Waiting;
+                }
+            }
             LedgerRecord::Decided => self.decide(),
         }
     }

@@ -97,6 +97,12 @@ pub enum LedgerRecord {
         /// Contains no secrets.
         error: String,
     },
+    /// The call of the last `Sent` or `UndoSent` was not sent, because the run was stopped while that record was written.
+    NotSent {
+        step: String,
+        /// Position among the step's undo calls; `None` for the step itself.
+        index: Option<usize>,
+    },
     /// An operator has decided about all unknown outcomes: steps count as not executed, and undo calls are sent again.
     Decided,
 }
@@ -152,6 +158,7 @@ impl LedgerRecord {
             | Self::Failed { step, .. }
             | Self::Skipped { step, .. }
             | Self::UndoSent { step, .. }
+            | Self::NotSent { step, .. }
             | Self::Undone { step, .. }
             | Self::UndoFailed { step, .. } => Some(step),
             Self::Began { .. } | Self::Undoing { .. } | Self::Decided => None,

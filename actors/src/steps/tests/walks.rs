@@ -1,5 +1,7 @@
 //! Tests that all steps are undone exactly once and newest first, whenever the process ends.
 
+use std::sync::Arc;
+
 use quartermaster_proto::provider::{Members, Value};
 
 use super::super::*;
@@ -125,10 +127,8 @@ async fn a_failed_undo_is_retried_and_then_left_for_the_next_one() {
 #[tokio::test(start_paused = true)]
 async fn no_step_starts_after_a_stop_and_an_undo_can_be_continued() {
     let world = World::new(Skill::Plain);
-    let stopped = StepContext {
-        stops: std::sync::Arc::new(|| true),
-        ..context(std::sync::Arc::new(world.clone()), Ledger::default())
-    };
+    let stopped =
+        StepContext { stops: Arc::new(|| true), ..context(Arc::new(world.clone()), Ledger::default()) };
     assert_eq!(stopped.run(&specs(&["a"]), Members::new()).await, Some(StepsOutcome::Stopped));
     assert!(world.state().log.is_empty());
     world.live(&["a"]).await.unwrap();
@@ -149,7 +149,7 @@ async fn conditions_and_references_decide_what_is_sent() {
         StepTemplate::read(&[("x", Value::from("${steps.a.none}"))].into_iter().collect()).unwrap();
     specs[3].ignore_failure = true;
     let ledger = Ledger::of(&[LedgerRecord::Began { run: "r".to_owned(), scope: None }]);
-    let context = context(std::sync::Arc::new(world.clone()), ledger);
+    let context = context(Arc::new(world.clone()), ledger);
     assert_eq!(context.run(&specs, Members::new()).await, Some(StepsOutcome::AllDone));
     assert_eq!(world.state().log, ["+r/a", "+r/b", "+r/last"]);
     specs[3].ignore_failure = false;
@@ -180,4 +180,37 @@ fn an_undo_that_cannot_be_read_is_reported() {
     assert!(ledger.left()[0].asks_operator());
     ledger.apply(&LedgerRecord::Decided);
     assert_eq!(ledger.left(), []);
+}
+
+/// A context that is stopped while it writes that a call is about to be sent.
+fn stopped_while_writing(world: &World) -> StepContext {
+    let (seen, before) = (world.clone(), world.state().journal.len());
+    let is_call =
+        |record: &LedgerRecord| matches!(record, LedgerRecord::Sent { .. } | LedgerRecord::UndoSent { .. });
+    StepContext {
+        stops: Arc::new(move || seen.state().journal[before..].iter().any(is_call)),
+        ..world.context()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_is_not_sent_after_a_stop_during_its_journal_entry() {
+    let (world, specs) = (World::new(Skill::Plain), specs(&["a"]));
+    assert_eq!(stopped_while_writing(&world).run(&specs, Members::new()).await, Some(StepsOutcome::Stopped));
+    assert!(world.state().log.is_empty());
+    // Neither the step nor its undo is unknown afterwards, so both can be continued without an operator.
+    assert_eq!(world.context().run(&specs, Members::new()).await, Some(StepsOutcome::AllDone));
+    assert!(stopped_while_writing(&world).undo("a test", 3).await.unwrap().stopped);
+    assert_eq!(world.state().log, ["+/a"]);
+    assert_eq!(world.recover().await, UndoResult { undone: 1, ..UndoResult::default() });
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outcome_stays_unknown_after_a_stop_during_the_journal_entry_of_its_repetition() {
+    let world = World::new(Skill::Idempotent);
+    world.live(&["a"]).await.unwrap();
+    world.state().journal.pop();
+    let undone = stopped_while_writing(&world).undo("a test", 3).await.unwrap();
+    assert_eq!(undone.left[0].why, UnresolvedReason::Unknown);
+    assert_eq!(world.recover().await.undone, 1);
 }

@@ -109,7 +109,7 @@ impl World {
         Ledger::of(&records)
     }
 
-    fn context(&self) -> StepContext {
+    pub fn context(&self) -> StepContext {
         let world = self.clone();
         let write: WriteRecord = Arc::new(move |record| {
             let world = world.clone();
