@@ -1,4 +1,4 @@
-//! Text forms: an error with its causes as one line, and enums with names.
+//! An error with its causes as one line.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -7,28 +7,6 @@ use quartermaster_proto::text::escape_bounded;
 
 /// Maximum length of the line that [`chain`] returns, in characters.
 const MAX_ERROR: usize = 500;
-
-/// Defines an enum whose values have names, for logs, labels, files and interfaces. Adds `ALL` and `name`, so that a new
-/// value is one line.
-macro_rules! named_enum {
-    ($(#[$attribute:meta])* $visibility:vis enum $type:ident {
-        $($(#[$comment:meta])* $value:ident = $name:literal,)+
-    }) => {
-        $(#[$attribute])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        $visibility enum $type { $($(#[$comment])* $value,)+ }
-
-        impl $type {
-            /// All values, in order.
-            pub const ALL: [Self; [$($name,)+].len()] = [$(Self::$value,)+];
-
-            pub const fn name(self) -> &'static str {
-                match self { $(Self::$value => $name,)+ }
-            }
-        }
-    };
-}
-pub(crate) use named_enum;
 
 /// The error and its causes, joined by `: `, neither escaped nor truncated. Skips a cause whose text already ends its
 /// wrapper's message, as in errors of the NATS library.

@@ -19,7 +19,7 @@ async fn fetches_where_it_is_started_for_that() {
     let Ok(address) = env::var(FETCH) else { return };
     let fetched = match Fetcher::new(None).fetch(&Reference::Https(address)).await {
         Ok(bytes) => String::from_utf8(bytes).unwrap(),
-        Err(FetchError::Waiting(why)) => why.as_str().to_owned(),
+        Err(FetchError::Waiting(why)) => why.name().to_owned(),
         Err(other) => other.to_string(),
     };
     println!("fetched {fetched}");

@@ -182,7 +182,7 @@ impl SettingType for ProviderSource {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let source = text(key, node, faults)?;
         if let Some(name) = source.strip_prefix("builtin/") {
-            let builtin = Builtin::find(name);
+            let builtin = Builtin::from_name(name);
             if builtin.is_none() {
                 let help = format!("known: {}", Builtin::ALL.map(Builtin::name).join(", "));
                 faults.error(key, format!("unknown builtin provider {name:?}"), &help);

@@ -53,7 +53,7 @@ pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
     let endpoint = |verb: &Verb| {
         let kind = match verb.kind {
             EndpointKind::Command => "command",
-            EndpointKind::Query => "question",
+            EndpointKind::Query => "query",
         };
         let metadata = [
             ("description", verb.about.to_owned()),

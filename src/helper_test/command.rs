@@ -13,7 +13,7 @@ use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
 use super::outcome::{self, ReplyContext, ServerInput};
-use super::report::{HelperReport, InputSource};
+use super::report::HelperReport;
 use super::{provided, sample};
 use crate::app::settings;
 use crate::check::{Style, render};
@@ -120,9 +120,9 @@ fn configuration(args: &HelperTestArgs) -> Result<Config, Exit> {
 
 fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestError> {
     let now = crate::clock::now().seconds();
-    let (input, server, source) = input(args, config, now)?;
+    let (input, server) = input(args, config, now)?;
     let settings = settings::helper(config);
-    let mut report = HelperReport::new(&settings, &server.identity, source, &input);
+    let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     let reply = match config.helper_protocol {
         HelperProtocol::Exec => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -181,18 +181,18 @@ fn input(
     args: &HelperTestArgs,
     config: &Config,
     now: i64,
-) -> Result<(Zeroizing<Vec<u8>>, ServerInput, InputSource), TestError> {
+) -> Result<(Zeroizing<Vec<u8>>, ServerInput), TestError> {
     if let Some(file) = &args.server {
         let bytes = read(file).map_err(|source| TestError::Read { file: file.clone(), source })?;
         let server = serde_json::from_slice(&bytes)
             .map_err(|source| TestError::Input { file: file.clone(), source })?;
-        return Ok((bytes, server, InputSource::Recorded(file.clone())));
+        return Ok((bytes, server));
     }
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
     let sample = sample::input(&identity, config.features, config.token.expose_secret(), now)?;
     let bytes = Zeroizing::new(sample.to_json());
     let server = serde_json::from_slice(&bytes)?;
-    Ok((bytes, server, InputSource::Sample))
+    Ok((bytes, server))
 }
 
 fn read(file: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {

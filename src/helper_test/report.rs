@@ -2,23 +2,18 @@
 
 use std::fmt::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::time::whole_ms;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::outcome::{HelperDecision, HelperOutcome};
 use super::redact::redact;
 use crate::exit::Exit;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum InputSource {
-    Sample,
-    Recorded(PathBuf),
-}
 
 /// How the process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -59,17 +54,14 @@ pub struct HelperReport {
 }
 
 fn milliseconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+    serializer.serialize_u64(whole_ms(*duration))
 }
 
 impl HelperReport {
-    /// Creates a report without a run.
-    pub fn new(settings: &HelperSettings, identity: &Identity, source: InputSource, input: &[u8]) -> Self {
+    /// Creates a report without a run. `file` is where the input was read; `None` for a sample.
+    pub fn new(settings: &HelperSettings, identity: &Identity, file: Option<&Path>, input: &[u8]) -> Self {
         let command = std::iter::once(&settings.program).chain(&settings.arguments).cloned().collect();
-        let input_from = match source {
-            InputSource::Sample => "sample".to_owned(),
-            InputSource::Recorded(file) => file.display().to_string(),
-        };
+        let input_from = file.map_or_else(|| "sample".to_owned(), |file| file.display().to_string());
         Self {
             command,
             identity: identity.to_string(),

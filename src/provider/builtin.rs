@@ -23,7 +23,7 @@ pub struct BuiltinArgs {
 
 /// Runs until the host sends `shutdown` or closes standard input.
 pub async fn run(args: &BuiltinArgs, out: &mut Out) -> Exit {
-    let Some(builtin) = Builtin::find(&args.name) else { return Exit::Usage };
+    let Some(builtin) = Builtin::from_name(&args.name) else { return Exit::Usage };
     if args.what.is_some() {
         out.text(&format!("{}\n", builtin.schema_text()));
         return Exit::Success;

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use quartermaster_actors::host::SiteSteps;
-use quartermaster_actors::provider::{Action, ProviderCall, ProviderReply, ProviderRequest};
+use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderRequest};
 use quartermaster_actors::steps::{
     Access, Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, UndoResult,
     UnresolvedReason, UnresolvedStep, helper_secrets,
 };
 use quartermaster_actors::text::causes;
 use quartermaster_proto::provider::{
-    DiagnosticSeverity, Extension, Members, Path as ValuePath, ValidationError, Value,
+    DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, ValidationError, Value,
 };
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
@@ -384,7 +384,7 @@ async fn validate(
         let attrs = step.attrs.iter().map(|(name, value)| (name.clone(), known(value))).collect();
         let unknown = step.attrs.iter().filter(|(_, value)| value.known().is_none());
         let unknown = unknown.map(|(name, _)| ValuePath::of(name)).collect();
-        let action = Action { action: step.config.action.clone(), attrs, ..Action::default() };
+        let action = Execute { action: step.config.action.clone(), attrs, ..Execute::default() };
         let call = ProviderCall::new(ProviderRequest::Validate(action, unknown));
         let diagnostics = match handle.call(call, None).await {
             Ok(ProviderReply::Diagnosed(diagnostics)) => diagnostics,

@@ -54,8 +54,7 @@ async fn handle(
     match response {
         Ok(json) => uncached(StatusCode::OK).content_type("application/json").body(json),
         Err(fault) => {
-            let status = StatusCode::from_u16(fault.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-            error(status, fault.code(), &quartermaster_actors::text::chain(&fault))
+            error(StatusCode::from(&fault), fault.code(), &quartermaster_actors::text::chain(&fault))
         }
     }
 }

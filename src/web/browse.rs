@@ -253,7 +253,7 @@ async fn message_page(
 }
 
 async fn error_page(site: &WebSite, visitor: &Visitor, error: &OperateError) -> HttpResponse {
-    let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let status = StatusCode::from(error);
     let title = if status == StatusCode::NOT_FOUND { "Unknown server" } else { "Not done" };
     message_page(site, visitor, status, title, &text::chain(error)).await
 }

@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 
 use super::guard::Denied;
 use super::html::Html;
+use crate::operate::OperateError;
 
 /// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup through one Trusted
 /// Types policy.
@@ -70,4 +71,10 @@ pub(super) fn denied(denied: &Denied) -> HttpResponse {
         refusal.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     refusal
+}
+
+impl From<&OperateError> for StatusCode {
+    fn from(error: &OperateError) -> Self {
+        Self::from_u16(error.status()).unwrap_or(Self::INTERNAL_SERVER_ERROR)
+    }
 }

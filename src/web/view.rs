@@ -46,7 +46,8 @@ impl HostsParameters {
     pub fn query(self) -> Result<HostQuery, &'static str> {
         let Self { q, state, cause, after } = self;
         let given = |text: String| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        let state = given(state).map(|state| HostState::parse(&state).ok_or("unknown state")).transpose()?;
+        let state =
+            given(state).map(|state| HostState::from_name(&state).ok_or("unknown state")).transpose()?;
         Ok(HostQuery {
             state,
             cause: given(cause),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster::clock::now;
-use quartermaster_mesh::client::vault::MachineKey;
+use quartermaster_mesh::mesh::SigningNkey;
 use quartermaster_mesh::vault::service::{AdminReply, AdminRequest};
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest};
@@ -35,7 +35,7 @@ async fn t58_whoever_runs_the_broker_reads_no_secret() {
     // This request asks for encryption with the attacker's key.
     let name = "own/forge/pw".parse().unwrap();
     let body = GetRequest { name, key: [9; 32], revision: 0, nonce: 1 }.encode();
-    let thief = MachineKey::new(Zeroizing::new([3; 32])).sign(now(), subject, &body);
+    let thief = SigningNkey::from_seed(Zeroizing::new([3; 32])).sign_request(now(), subject, &body);
     for (what, headers) in [
         ("not signed", async_nats::HeaderMap::new()),
         ("another key", thief),

@@ -7,10 +7,9 @@ use std::time::Duration;
 use quartermaster_actors::builtin::Builtin;
 use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{
-    Action, ProviderCall, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest, ProviderSettings,
-    probe,
+    ProviderCall, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest, ProviderSettings, probe,
 };
-use quartermaster_proto::provider::{Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_proto::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use tempfile::TempDir;
 
 use super::support::program;
@@ -45,7 +44,7 @@ pub fn runner(settings: ProviderSettings) -> ProviderHandle {
 
 async fn act(handle: &ProviderHandle, action: &str, attrs: &str) -> Result<Executed, String> {
     let action =
-        Action { action: action.to_owned(), attrs: members(attrs), undo: UndoRequest::Auto, context: None };
+        Execute { action: action.to_owned(), attrs: members(attrs), undo: UndoRequest::Auto, context: None };
     match handle.call(ProviderCall::new(ProviderRequest::Execute(action)), None).await {
         Ok(ProviderReply::Executed(done)) => Ok(done),
         Ok(other) => panic!("{other:?}"),

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use quartermaster_actors::builtin::Builtin;
 use quartermaster_actors::provider::{
-    Action, CallError, CallOutcome, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest,
-    ProviderSettings,
+    CallError, CallOutcome, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings,
 };
-use quartermaster_proto::provider::{Executed, Invocation, UndoRequest};
+use quartermaster_proto::provider::{Execute, Executed, Invocation, UndoRequest};
 use tempfile::TempDir;
 
 use super::builtins::{members, runner, script, shown};
@@ -24,7 +23,7 @@ async fn act(
     attrs: &str,
     undo: UndoRequest,
 ) -> Result<Executed, CallError> {
-    let action = Action { action: action.to_owned(), attrs: members(attrs), undo, context: None };
+    let action = Execute { action: action.to_owned(), attrs: members(attrs), undo, context: None };
     match handle.call(ProviderCall::new(ProviderRequest::Execute(action)), None).await? {
         ProviderReply::Executed(done) => Ok(done),
         other => panic!("{other:?}"),

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
+use quartermaster_proto::named_enum;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
@@ -11,7 +12,6 @@ use super::exec::Exec;
 use super::file::Files;
 use super::serve::{AsyncProvider, ServeError, serve};
 use crate::child::Orphans;
-use crate::text::named_enum;
 
 /// Maximum number of queued log lines. Further ones are dropped.
 const MAX_LOG_LINES: usize = 256;
@@ -38,10 +38,6 @@ pub struct Surroundings {
 }
 
 impl Builtin {
-    pub fn find(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|builtin| builtin.name() == name)
-    }
-
     /// Its schema in JSON, as the `schema` subcommand of a program would print it.
     pub const fn schema_text(self) -> &'static str {
         match self {

@@ -105,9 +105,9 @@ fn builtin_schemas_are_valid_and_found_by_name() {
         let read = Schema::from_probe(builtin.schema_text().as_bytes()).unwrap();
         assert!(read.warnings.is_empty(), "{builtin}: {:?}", read.warnings);
         assert_eq!(read.value.name, builtin.name());
-        assert_eq!(Builtin::find(builtin.name()), Some(builtin));
+        assert_eq!(Builtin::from_name(builtin.name()), Some(builtin));
     }
-    assert_eq!(Builtin::find("postgres"), None);
+    assert_eq!(Builtin::from_name("postgres"), None);
 }
 
 #[actix::test]

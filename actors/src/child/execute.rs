@@ -209,7 +209,7 @@ async fn write_some(pipe: &mut Option<ChildStdin>, bytes: &[u8]) -> usize {
 }
 
 /// Returns the number of bytes read; 0 at the end of the stream or after an error.
-async fn read_some(pipe: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) -> usize {
+pub async fn read_some(pipe: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [u8]) -> usize {
     match pipe {
         Some(pipe) => pipe.read(buffer).await.unwrap_or(0),
         None => std::future::pending().await,

@@ -16,7 +16,7 @@ mod stderr;
 mod tests;
 
 pub use account::{AccountError, UnixAccount};
-pub use execute::{Execution, KILL_WAIT, RunEnding, RunError, RunLimits, execute};
+pub use execute::{Execution, KILL_WAIT, RunEnding, RunError, RunLimits, execute, read_some};
 pub use interpreter::{find_program, missing_interpreter};
 pub use launch::{Launch, OWN_VARIABLES, allowed_environment, is_listed};
 pub use leader::{GroupLeader, Pipes};

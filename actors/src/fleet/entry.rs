@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,7 +14,6 @@ use super::types::Sighting;
 use crate::host::{CycleError, Resume};
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
 use crate::steps::StepLog;
-use crate::text::named_enum;
 
 named_enum! {
     /// State of a host. The names are the same in the API, on the command line, in metrics and on the web page.
@@ -36,12 +36,6 @@ named_enum! {
         Deferred = "deferred",
         /// Failed, and not retried until an operator requests it or the host sends a new startup event.
         Failed = "failed",
-    }
-}
-
-impl HostState {
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|state| state.name() == name)
     }
 }
 

@@ -15,6 +15,7 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::{sign, version};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::json;
+use quartermaster_proto::named_enum;
 use quartermaster_proto::text::escape_bounded;
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
@@ -24,7 +25,6 @@ use super::cycle::{Cycle, CycleStop, RemoteAction};
 use super::outcome::{CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
 use super::resume::{Material, Resume};
-use crate::text::named_enum;
 use crate::vault::SealedKey;
 
 named_enum! {

@@ -1,9 +1,8 @@
 //! The records of finished attempts, as stored in the journal and published by all interfaces.
 
+use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::text::named_enum;
 
 named_enum! {
     /// How an attempt ended.

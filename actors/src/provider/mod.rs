@@ -31,7 +31,6 @@ pub use handle::ProviderHandle;
 pub use pin::{Policy, ProgramDigest, Trust, TrustError, digest};
 pub use probe::{Probed, probe, probe_by_describe};
 pub use program::command;
-pub use quartermaster_proto::provider::Execute as Action;
 pub use runner::{ProviderParts, ProviderRunner};
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{

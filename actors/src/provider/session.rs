@@ -192,7 +192,10 @@ impl ProviderSession {
             self.masks.cover_call(done.outputs.values());
         }
         let Err(complaints) = read else { return Ok(()) };
-        let what = format!("the outputs of `{action}` do not match the schema: {}", listed(&complaints));
+        let what = format!(
+            "the outputs of `{action}` do not match the schema: {}",
+            ValidationError::join(&complaints)
+        );
         if !self.settings.strict_outputs {
             warnings.push(what);
             return Ok(());
@@ -204,7 +207,8 @@ impl ProviderSession {
     }
 
     fn misfit(&self, place: &str, complaints: &[ValidationError]) -> CallError {
-        let message = format!("provider `{}`, {place}: {}", self.settings.name, listed(complaints));
+        let message =
+            format!("provider `{}`, {place}: {}", self.settings.name, ValidationError::join(complaints));
         CallError::refused(ErrorCode::ValidationFailed, message)
     }
 
@@ -241,10 +245,6 @@ pub fn absolute_path(value: Value, folder: &Path) -> Value {
         }
         _ => value,
     }
-}
-
-fn listed(complaints: &[ValidationError]) -> String {
-    complaints.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 type AttrTexts<'a> = BTreeMap<Cow<'a, str>, &'a RawValue>;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quartermaster_proto::named_enum;
 use serde::Serialize;
 
 use super::messages::ServiceSettings;
-use crate::text::named_enum;
 
 /// The header with the description of an error.
 pub(super) const ERROR: &str = "Nats-Service-Error";

@@ -6,12 +6,12 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    CallContext, ErrorCode, Executed, HostCode, LookupResult, Members, UndoRequest,
+    CallContext, ErrorCode, Execute, Executed, HostCode, LookupResult, Members, UndoRequest,
 };
 
 use crate::provider::{
-    Action, CallError, CallOutcome, ProgressSink, ProviderCall, ProviderHandle, ProviderReply,
-    ProviderRequest, absolute_paths,
+    CallError, CallOutcome, ProgressSink, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest,
+    absolute_paths,
 };
 
 /// A boxed future that is not `Send`.
@@ -81,7 +81,7 @@ impl Providers {
             }
             let run = key.split('/').next().unwrap_or_default().to_owned();
             let context = CallContext { run, step, attempt, key, deadline_ms: None, traceparent: None };
-            let request = ProviderRequest::Execute(Action { action, attrs, undo, context: Some(context) });
+            let request = ProviderRequest::Execute(Execute { action, attrs, undo, context: Some(context) });
             let call = ProviderCall { request, timeout, about: None };
             let reply = handle.call_until(call, progress, cancelled).await?;
             reply.executed().ok_or_else(|| unexpected_reply(CallOutcome::Unknown))

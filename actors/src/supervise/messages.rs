@@ -4,9 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use actix::{Message, Recipient};
+use quartermaster_proto::named_enum;
 
 use super::Liveness;
-use crate::text::named_enum;
 
 /// Sent by a child's [`ExitNotice`] to its owner when an instance has ended.
 #[derive(Debug, Clone, Message)]

@@ -2,10 +2,8 @@
 
 use std::ffi::OsString;
 
-use quartermaster_actors::provider::{
-    Action, EnvironmentRules, Inherit, ProviderCall, ProviderRequest, environment,
-};
-use quartermaster_proto::provider::CallContext;
+use quartermaster_actors::provider::{EnvironmentRules, Inherit, ProviderCall, ProviderRequest, environment};
+use quartermaster_proto::provider::{CallContext, Execute};
 
 use super::support::{json, limited, members, provider};
 
@@ -153,7 +151,8 @@ async fn the_call_context_is_sent_if_the_provider_supports_it() {
     for (schema, told) in [("declaring(call_context=True)", true), ("LOOSE", false)] {
         let Some(site) = provider(&format!("serve({schema}, lambda id, params: ok(id))")) else { return };
         let bench = site.run();
-        let action = Action { action: "do".to_owned(), context: Some(context.clone()), ..Action::default() };
+        let action =
+            Execute { action: "do".to_owned(), context: Some(context.clone()), ..Execute::default() };
         limited(bench.handle.call(ProviderCall::new(ProviderRequest::Execute(action)), None)).await.unwrap();
         bench.close().await;
         let sent = bench.received()[2].clone();
@@ -175,7 +174,7 @@ serve(declaring(lookup=True, validate=True), None, other=other)
     let bench = site.run();
     let found = limited(bench.handle.call(lookup(), None)).await.unwrap();
     assert!(format!("{found:?}").contains("Done"), "{found:?}");
-    let action = Action { action: "do".to_owned(), attrs: members(r#"{"x":null}"#), ..Action::default() };
+    let action = Execute { action: "do".to_owned(), attrs: members(r#"{"x":null}"#), ..Execute::default() };
     let validate = ProviderRequest::Validate(action, vec![quartermaster_proto::provider::Path::of("x")]);
     let diagnosed = limited(bench.handle.call(ProviderCall::new(validate), None)).await.unwrap();
     assert!(format!("{diagnosed:?}").contains("ttl below 30"), "{diagnosed:?}");

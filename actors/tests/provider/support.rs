@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{
-    Action, CallError, EnvironmentRules, Inherit, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts,
+    CallError, EnvironmentRules, Inherit, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts,
     ProviderReply, ProviderRequest, ProviderSettings, TraceLine, environment,
 };
-use quartermaster_proto::provider::{Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_proto::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use tempfile::TempDir;
 
 /// Only limits failing tests.
@@ -147,7 +147,7 @@ pub fn json(members: &Members) -> String {
 /// A call of an action that also requests its undo.
 pub fn undoable(action: &str, attrs: &str) -> ProviderCall {
     let action =
-        Action { action: action.to_owned(), attrs: members(attrs), undo: UndoRequest::Auto, context: None };
+        Execute { action: action.to_owned(), attrs: members(attrs), undo: UndoRequest::Auto, context: None };
     ProviderCall::new(ProviderRequest::Execute(action))
 }
 

@@ -174,7 +174,7 @@ pub(super) fn similar_name(plan: &Plan, found: &Placeholder) -> Option<String> {
     let known: Vec<String> = match Kind::from_name(&found.kind) {
         None => {
             name.clone_from(&found.kind);
-            Kind::ALL.iter().map(|kind| kind.as_str().to_owned()).collect()
+            Kind::ALL.iter().map(|kind| kind.name().to_owned()).collect()
         }
         Some(Kind::Secret) => {
             let secrets = contents.secrets.iter().map(|secret| &secret.name);

@@ -21,9 +21,10 @@ use super::{
     node::Node,
     secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted},
     seen::Seen,
-    vault::{MachineKey, VaultClient, VaultReply},
+    vault::{VaultClient, VaultReply},
 };
 use crate::check::Want;
+use crate::mesh::SigningNkey;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;
@@ -184,7 +185,7 @@ impl Node {
 
 /// Requests secrets from the vault and follows its change notifications. Each start of this task uses a new decryption key, which
 /// exists only in memory.
-pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: MachineKey) -> Result<(), String> {
+pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: SigningNkey) -> Result<(), String> {
     let client = VaultClient::new(bus.clone(), key);
     let now = node.timers.now();
     node.state().secrets.start_over(now);
@@ -302,7 +303,7 @@ mod tests {
                 ValueState::Here(StoredValue::Secret(value)) => {
                     String::from_utf8(value.as_bytes().to_vec()).unwrap()
                 }
-                ValueState::Missing(why) => why.as_str().to_owned(),
+                ValueState::Missing(why) => why.name().to_owned(),
                 other => panic!("{other:?}"),
             }
         }

@@ -1,13 +1,12 @@
 //! The client for the vault. Responses are encrypted for a key that is created at the start and exists only in memory. Requests
 //! are signed with the node's own key, which an operator has registered with the vault.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
-use async_nats::HeaderMap;
 use quartermaster_proto::{
     mesh::{
         registry::VaultSource,
-        signature::{HEADER, PublicNkey, next_serial, public_of, sign},
+        signature::next_serial,
         vault::{GetReply, GetRequest, SecretChanged, SecretName},
     },
     time::WallClock,
@@ -16,40 +15,12 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::bus::{Bus, StreamEntry, StreamFilter};
-use crate::{sealed::BoxKey, value::Value};
+use crate::{mesh::SigningNkey, sealed::BoxKey, value::Value};
 
 /// Timeout for a response.
 const LIMIT: Duration = Duration::from_secs(5);
 /// How far a version, which is a timestamp, may be ahead of this node's clock, in milliseconds.
 const MAX_AHEAD: u64 = 5 * 60 * 1_000;
-
-/// The key with which a node signs its requests. It is zeroed when dropped and never printed.
-#[derive(Clone)]
-pub struct MachineKey(Zeroizing<[u8; 32]>);
-
-impl fmt::Debug for MachineKey {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "MachineKey({}, [redacted])", self.public())
-    }
-}
-
-impl MachineKey {
-    pub const fn new(seed: Zeroizing<[u8; 32]>) -> Self {
-        Self(seed)
-    }
-
-    /// The public key, which an operator registers with the vault.
-    pub fn public(&self) -> PublicNkey {
-        public_of(&self.0)
-    }
-
-    /// Returns the headers for a request that is sent now.
-    pub fn sign(&self, now: WallClock, subject: &str, body: &[u8]) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        headers.insert(HEADER, sign(&self.0, next_serial(0, now), subject, body).as_str());
-        headers
-    }
-}
 
 /// The result of a request.
 #[derive(Debug, Clone)]
@@ -70,13 +41,13 @@ pub enum VaultReply {
 #[derive(Debug)]
 pub struct VaultClient {
     bus: Bus,
-    machine: MachineKey,
+    machine: SigningNkey,
     key: BoxKey,
 }
 
 impl VaultClient {
     /// Creates a client with a new decryption key. Requests are signed with the node's key.
-    pub fn new(bus: Bus, machine: MachineKey) -> Self {
+    pub fn new(bus: Bus, machine: SigningNkey) -> Self {
         Self { bus, machine, key: BoxKey::generate() }
     }
 
@@ -98,7 +69,7 @@ impl VaultClient {
         let question = GetRequest { name: name.clone(), key, revision, nonce: rand::random() };
         let request = question.encode();
         let subject = format!("{}.{}", source.request, self.bus.account().name());
-        let headers = self.machine.sign(now, &subject, &request);
+        let headers = self.machine.sign_request(now, &subject, &request);
         let asked = self.bus.client().request_with_headers(subject, headers, request.into());
         let answer = timeout(LIMIT, asked).await;
         let Ok(Ok(answer)) = answer else { return VaultReply::NoReply };

@@ -57,7 +57,7 @@ pub(super) fn init(place: &SiteArgs, args: &InitArgs, out: &mut Out) -> Exit {
         })?;
         let stores = prepare(&bus, args.replicas.into()).await?;
         let kinds = register(&bus, &signer, settings.box_key.as_deref(), args.anew).await?;
-        let kinds: Vec<&str> = kinds.iter().map(|kind| kind.as_str()).collect();
+        let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
         let made: Vec<Value> = stores
             .iter()
             .map(|store| json!({"name": store.name, "new": store.is_new, "differs": store.differs}))

@@ -78,7 +78,7 @@ pub fn summarize(report: &Report) -> String {
         Outcome::Applied { files, programs } => {
             let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
             for file in files {
-                *counts.entry(file.action.as_str()).or_default() += 1;
+                *counts.entry(file.action.name()).or_default() += 1;
             }
             let mut parts: Vec<String> =
                 counts.iter().map(|(action, count)| format!("{count} {action}")).collect();
@@ -100,7 +100,7 @@ pub fn summarize(report: &Report) -> String {
                 .map(|one| {
                     let name =
                         if one.name.is_empty() { String::new() } else { format!(" {}", escaped(&one.name)) };
-                    format!("{}{name} ({})", escaped(&one.kind), one.why.as_str())
+                    format!("{}{name} ({})", escaped(&one.kind), one.why.name())
                 })
                 .collect();
             parts.join(", ")

@@ -151,7 +151,7 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
             for (name, value) in values {
                 lines.push(format!(
                     "  placement  {} {} = {}",
-                    kind.as_str(),
+                    kind.name(),
                     escaped(name),
                     escaped(value.get())
                 ));
@@ -160,7 +160,7 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
         for entry in &plan.contents.provisions {
             let local = entry.local.as_ref().map_or_else(String::new, |local| format!(".{local}"));
             let from = format!("{}{local} of {}", entry.provision, entry.provider);
-            lines.push(format!("  provision  {}, credential {}", escaped(&from), entry.credential.as_str()));
+            lines.push(format!("  provision  {}, credential {}", escaped(&from), entry.credential.name()));
         }
         for provision in &plan.contents.provides {
             lines.push(format!("  provides   {}", escaped(provision)));
@@ -177,7 +177,7 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
             for file in files {
                 lines.push(format!(
                     "    {} {} {}",
-                    file.action.as_str(),
+                    file.action.name(),
                     escaped(&file.path),
                     escaped(&file.digest)
                 ));
@@ -187,7 +187,7 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
             for one in waiting {
                 let since = quartermaster::operate::rfc3339(one.since.seconds());
                 let (kind, name) = (escaped(&one.kind), escaped(&one.name));
-                lines.push(format!("    waits for {kind} {name} ({}) since {since}", one.why.as_str()));
+                lines.push(format!("    waits for {kind} {name} ({}) since {since}", one.why.name()));
             }
         }
     }

@@ -98,7 +98,7 @@ fn for_people(status: &Status) -> String {
         for missing in &module.waiting {
             let waiting = &missing.waiting;
             let (kind, name) = (shown(&waiting.kind), shown(&waiting.name));
-            let (why, since) = (waiting.why.as_str(), stamp::text(waiting.since));
+            let (why, since) = (waiting.why.name(), stamp::text(waiting.since));
             let space = if name.is_empty() { "" } else { " " };
             let looked = suffix("; expected ", missing.looked.as_deref());
             let near = hint(missing.near.as_deref().map(shown));

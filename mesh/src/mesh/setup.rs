@@ -164,7 +164,7 @@ pub async fn register(
     let mut written = Vec::new();
     for first in RegistryEntry::defaults(box_key) {
         let kind = first.kind;
-        let (last, current) = existing.get(kind.as_str()).cloned().unwrap_or_default();
+        let (last, current) = existing.get(kind.name()).cloned().unwrap_or_default();
         let entry = match current.clone().filter(|_| !reset) {
             Some(entry) => with_box_key(entry, box_key),
             None => first,
@@ -173,7 +173,7 @@ pub async fn register(
         // for a higher serial number.
         if reset || current.as_ref() != Some(&entry) {
             let signing = Some((signer, serial_after(last)));
-            put(bus, key::REGISTRY, kind.as_str(), entry.encode(), signing, None).await?;
+            put(bus, key::REGISTRY, kind.name(), entry.encode(), signing, None).await?;
             written.push(kind);
         }
     }

@@ -1,15 +1,18 @@
-//! The controller's key, which signs assignments and the registry.
+//! Signing keys: the controller's for assignments and the registry, and a node's for its requests to the vault.
 
 use std::fmt;
 use std::path::Path;
 
+use async_nats::HeaderMap;
 use nkeys::decode_seed;
-use quartermaster_proto::mesh::signature::{PublicNkey, public_of, sign};
+use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, next_serial, public_of, sign};
+use quartermaster_proto::time::WallClock;
 use zeroize::Zeroizing;
 
 use super::error::MeshError;
 
-/// Signs entries as the controller. The key is zeroed when dropped and never printed.
+/// A private key. It is zeroed when dropped and never printed.
+#[derive(Clone)]
 pub struct SigningNkey(Zeroizing<[u8; 32]>);
 
 impl fmt::Debug for SigningNkey {
@@ -19,8 +22,8 @@ impl fmt::Debug for SigningNkey {
 }
 
 impl SigningNkey {
-    pub fn from_seed(seed: [u8; 32]) -> Self {
-        Self(Zeroizing::new(seed))
+    pub fn from_seed(seed: impl Into<Zeroizing<[u8; 32]>>) -> Self {
+        Self(seed.into())
     }
 
     /// Reads a file with a user seed (`SU…`).
@@ -31,7 +34,7 @@ impl SigningNkey {
         decoded.map(|(_, seed)| Self::from_seed(seed)).ok_or_else(|| MeshError::NoSeed(path.to_owned()))
     }
 
-    /// The public key, which nodes, the vault and engines pin.
+    /// The public key, which others pin or register.
     pub fn public(&self) -> PublicNkey {
         public_of(&self.0)
     }
@@ -39,6 +42,13 @@ impl SigningNkey {
     /// Returns the signature header for a body that is published to this subject.
     pub fn sign(&self, serial: u64, subject: &str, body: &[u8]) -> String {
         sign(&self.0, serial, subject, body)
+    }
+
+    /// Returns the headers for a request that is sent now.
+    pub fn sign_request(&self, now: WallClock, subject: &str, body: &[u8]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(HEADER, self.sign(next_serial(0, now), subject, body).as_str());
+        headers
     }
 }
 

@@ -105,12 +105,12 @@ pub async fn registry_faults(
     let found: BTreeMap<String, BucketEntry> =
         read_entries(bus, key::REGISTRY, ">").await?.into_iter().map(|row| (row.key.clone(), row)).collect();
     let fault = |kind: Kind| {
-        let row = found.get(kind.as_str());
+        let row = found.get(kind.name());
         let Some((row, value)) = row.and_then(|row| Some((row, row.value.as_deref()?))) else {
             return Some("has no entry".to_owned());
         };
         let read = RegistryEntry::read(&row.key, value).err().map(|fault| fault.to_string());
         read.or_else(|| row.serial(controller).err().map(|error| error.to_string()))
     };
-    Ok(Kind::ALL.into_iter().filter_map(|kind| Some((kind.as_str(), fault(kind)?))).collect())
+    Ok(Kind::ALL.into_iter().filter_map(|kind| Some((kind.name(), fault(kind)?))).collect())
 }

@@ -12,10 +12,8 @@ use std::{
 use async_nats::{HeaderMap, jetstream};
 use quartermaster::clock::now;
 use quartermaster_mesh::{
-    client::{
-        bus::{Bus, BusSettings},
-        vault::MachineKey,
-    },
+    client::bus::{Bus, BusSettings},
+    mesh::SigningNkey,
     sealed::BoxKey,
     vault::{
         ExternalStore, SecretValue,
@@ -42,8 +40,8 @@ pub const CANARY: &str = "canary-7f3a9c";
 pub const NAME: &str = "own/forge/pw";
 
 /// The key with which the client signs its requests.
-pub fn machine_key() -> MachineKey {
-    MachineKey::new(Zeroizing::new([5; 32]))
+pub fn machine_key() -> SigningNkey {
+    SigningNkey::from_seed(Zeroizing::new([5; 32]))
 }
 
 pub fn client_account() -> Account {
@@ -188,7 +186,7 @@ impl Site {
     /// Requests a secret once; `None` without a reply.
     pub async fn get_name(&self, name: &str, revision: u64) -> Option<GetReply> {
         let (subject, body) = self.request(name, revision);
-        let headers = machine_key().sign(now(), &subject, &body);
+        let headers = machine_key().sign_request(now(), &subject, &body);
         let asked = self.client.client().request_with_headers(subject, headers, body.into());
         let reply = tokio::time::timeout(Duration::from_secs(5), asked).await.ok()?.ok()?;
         assert!(!reply.payload.windows(CANARY.len()).any(|part| part == CANARY.as_bytes()));

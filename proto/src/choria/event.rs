@@ -7,7 +7,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::{
     json::{self, JsonError, Limits, Object},
-    named::named_enum,
+    named_enum,
     text::escape_bounded,
 };
 
@@ -15,7 +15,6 @@ const PREFIX: &str = "io.choria.lifecycle";
 const PROTOCOL: &str = "io.choria.lifecycle.v1.";
 
 named_enum! {
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     pub enum EventKind {
         Startup = "startup",
         Shutdown = "shutdown",
@@ -30,7 +29,7 @@ named_enum! {
 
 impl fmt::Display for EventKind {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(self.as_str())
+        out.write_str(self.name())
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use crate::{
     choria::agents::{CsrReply, Gen25519Reply},
     json,
-    provider::{ActionSchema, Limits, Members, Schema, Value, validate},
+    provider::{ActionSchema, Limits, Members, Schema, ValidationError, Value, validate},
 };
 
 /// Which optional steps a site uses (`features` in the configuration).
@@ -101,8 +101,11 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
     for name in ATTRS {
         let Some((attr, example)) = action.attrs.get(name).zip(examples.get(name)) else { continue };
         if let Err(complaints) = validate(&attr.ty, example) {
-            let why: Vec<String> = complaints.iter().map(ToString::to_string).collect();
-            problems.push(format!("attribute `{name}` has the wrong type {}: {}", attr.ty, why.join("; ")));
+            problems.push(format!(
+                "attribute `{name}` has the wrong type {}: {}",
+                attr.ty,
+                ValidationError::join(&complaints)
+            ));
         }
     }
     problems

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{FieldError, fields::Fields, kind::Kind, value::Json};
 use crate::{
     json::{self, Limits, to_secret_bytes},
-    named::named_enum,
+    named_enum,
     text::escape_bounded,
 };
 
@@ -45,7 +45,6 @@ impl ConfigRequest {
 
 named_enum! {
     /// The error code: the first word of an error message.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub enum ConfigErrorCode {
         /// The request is not `{module, kind, key}`.
         BadRequest = "bad-request",
@@ -64,7 +63,7 @@ named_enum! {
 
 /// Why a request was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}: {reason}", code.as_str())]
+#[error("{}: {reason}", code.name())]
 pub struct ConfigRequestError {
     pub code: ConfigErrorCode,
     /// The message for people.
@@ -104,7 +103,7 @@ pub struct ConfigChanged {
 impl ConfigChanged {
     /// One config value changed, or any of them (`None`).
     pub fn config(key: Option<&str>) -> Self {
-        Self { kind: Kind::Config.as_str().to_owned(), key: key.map(str::to_owned) }
+        Self { kind: Kind::Config.name().to_owned(), key: key.map(str::to_owned) }
     }
 
     pub fn encode(&self) -> Vec<u8> {

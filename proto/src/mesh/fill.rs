@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     json::{self, Limits, to_secret_bytes},
-    named::named_enum,
+    named_enum,
 };
 
 /// The version of the protocol.
@@ -205,7 +205,7 @@ pub type FileFailure = Failure<FileCode>;
 
 named_enum! {
     /// Errors of a whole request.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
     pub enum RequestCode {
         /// The request is invalid.
@@ -225,7 +225,7 @@ named_enum! {
 
 named_enum! {
     /// Errors of a single file.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
     pub enum FileCode {
         /// The plan doesn't contain this file.

@@ -1,10 +1,10 @@
 //! The kinds of placeholders.
 
-use crate::named::named_enum;
+use crate::named_enum;
 
 named_enum! {
     /// The kind of a placeholder. A module with unknown kinds fails.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    #[derive(PartialOrd, Ord)]
     pub enum Kind {
         /// A config value of the module.
         Config = "config",
@@ -48,7 +48,7 @@ impl Kind {
     pub fn collection(self, name: &str) -> Option<String> {
         match self {
             Self::Collected => Some(name.to_owned()),
-            Self::Shell | Self::Environment | Self::Contribution => Some(format!("{}:{name}", self.as_str())),
+            Self::Shell | Self::Environment | Self::Contribution => Some(format!("{}:{name}", self.name())),
             _ => None,
         }
     }
@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn every_kind_has_its_word() {
         for kind in Kind::ALL {
-            assert_eq!(Kind::from_name(kind.as_str()), Some(kind));
+            assert_eq!(Kind::from_name(kind.name()), Some(kind));
         }
         assert_eq!(Kind::from_name("foo"), None);
     }

@@ -93,7 +93,7 @@ impl RegistryEntry {
     pub fn read(key: &str, value: &[u8]) -> Result<Self, FieldError> {
         let kind = Kind::from_name(key).ok_or_else(|| FieldError::new("", "the key has an unknown kind"))?;
         let mut fields = Fields::read(value, &Limits::EVENT)?;
-        if fields.needed("kind")? != kind.as_str() {
+        if fields.needed("kind")? != kind.name() {
             return Err(fields.fault("kind", "does not match the key"));
         }
         let owner = fields.needed("owner")?;
@@ -132,7 +132,7 @@ impl RegistryEntry {
             ValueSource::Plan => SourceOut::Plan { plan: "placement" },
             ValueSource::Vault(vault) => SourceOut::Vault(vault),
         };
-        to_secret_bytes(&EntryOut { kind: self.kind.as_str(), owner: &self.owner, source }).to_vec()
+        to_secret_bytes(&EntryOut { kind: self.kind.name(), owner: &self.owner, source }).to_vec()
     }
 }
 
@@ -186,7 +186,7 @@ mod tests {
         let entries = RegistryEntry::defaults(Some("B6N8vBQgk8i3VdwbEOhstCY3StFqqFPtC9/AsrhtHHw="));
         assert_eq!(entries.len(), 13);
         for entry in entries {
-            assert_eq!(RegistryEntry::read(entry.kind.as_str(), &entry.encode()), Ok(entry));
+            assert_eq!(RegistryEntry::read(entry.kind.name(), &entry.encode()), Ok(entry));
         }
     }
 

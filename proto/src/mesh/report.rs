@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{FieldError, stamp};
 use crate::{
     json::{self, Limits, to_secret_bytes},
-    named::named_enum,
+    named_enum,
     text::escape_bounded,
     time::WallClock,
 };
@@ -79,7 +79,7 @@ impl Outcome {
 
 named_enum! {
     /// What was done to a file.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
     pub enum Action {
         /// New content, mode or owner was written.
@@ -160,7 +160,7 @@ pub struct MissingValue {
 
 named_enum! {
     /// Why something is missing.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
     pub enum MissingReason {
         /// The owner doesn't have it: the vault, the plan, the provider, or the template store.

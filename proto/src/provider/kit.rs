@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::json::Limits;
 
 use super::schema::{Attrs, Declared as _, Schema, SchemaError};
-use super::values::{Members, Value};
+use super::values::{Members, ValidationError, Value};
 use super::wire::{
     Body, Call, CallId, ErrorCode, Execute, Executed, Incoming, ProviderError, Reply, Request, RequestError,
     UndoRequest, decode_incoming, encode_reply,
@@ -209,8 +209,7 @@ impl Responder {
 
 fn checked(declared: &Attrs, written: Members) -> Result<Members, ProviderError> {
     declared.check(&declared.read(written)).map_err(|complaints| {
-        let each: Vec<String> = complaints.iter().map(ToString::to_string).collect();
-        ProviderError::new(ErrorCode::ValidationFailed, each.join("; "))
+        ProviderError::new(ErrorCode::ValidationFailed, ValidationError::join(&complaints))
     })
 }
 

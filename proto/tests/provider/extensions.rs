@@ -30,7 +30,7 @@ fn a_provider_that_declares_nothing_has_no_extensions() {
 #[test]
 fn every_extension_has_a_name() {
     for extension in Extension::ALL {
-        assert_eq!(Extension::from_name(extension.as_str()), Some(extension));
+        assert_eq!(Extension::from_name(extension.name()), Some(extension));
     }
     assert_eq!(Extension::from_name("teleport"), None);
 }

@@ -197,7 +197,10 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
 async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
     let declared = setup.schema.actions.get(action).ok_or_else(|| format!("`{action}` is not declared"))?;
     let attrs = declared.attrs.check(attrs).map_err(|complaints| {
-        format!("the attributes of `{action}` do not match the schema: {}", listed(&complaints))
+        format!(
+            "the attributes of `{action}` do not match the schema: {}",
+            ValidationError::join(&complaints)
+        )
     })?;
     let mut process = setup.ready().await?;
     let mut odd = Vec::new();
@@ -216,7 +219,10 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
         process.check_lines()?;
         odd.extend(done.warnings.iter().map(ToString::to_string));
         declared.read_outputs(&done.value.outputs).map_err(|complaints| {
-            Verdict::StopsOrchard(format!("the outputs do not match the schema: {}", listed(&complaints)))
+            Verdict::StopsOrchard(format!(
+                "the outputs do not match the schema: {}",
+                ValidationError::join(&complaints)
+            ))
         })?;
         let Some(mut undo) = done.value.undo else {
             if declared.returns_undo == Some(true) {
@@ -239,10 +245,6 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
     odd.sort();
     odd.dedup();
     Ok(odd_or_good(&odd))
-}
-
-pub fn listed(complaints: &[ValidationError]) -> String {
-    complaints.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
 async fn shutdown(setup: &CheckSetup) -> CaseResult {

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use quartermaster_actors::child::{Launch, Orphans};
 use quartermaster_actors::provider::{ProviderSettings, command, probe};
-use quartermaster_proto::provider::{Call, Configure, Declared as _, HostHello, Members, Schema};
+use quartermaster_proto::provider::{
+    Call, Configure, Declared as _, HostHello, Members, Schema, ValidationError,
+};
 
 use super::process::TestedProcess;
 use super::report::{CheckReport, Verdict};
@@ -141,7 +143,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit:
     let config = match schema.config.check(&config) {
         Ok(config) => config,
         Err(complaints) => {
-            let why = format!("--config does not match the schema: {}", cases::listed(&complaints));
+            let why = format!("--config does not match the schema: {}", ValidationError::join(&complaints));
             report.add("configure", "accepts its configuration", Err(Verdict::Bad(why)));
             return report;
         }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_actors::child::{GroupLeader, Launch, Orphans, Pipes, RunMark, printable};
+use quartermaster_actors::child::{GroupLeader, Launch, Orphans, Pipes, RunMark, printable, read_some};
 use quartermaster_proto::provider::{
     Body, Call, CallId, Frame, Limits, Lines, Mask, Overlong, Reply, Request, decode, encode, excerpt,
 };
 use quartermaster_proto::time::rounded;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -249,12 +249,5 @@ impl ProcessOutput {
             }
         }
         Ok(())
-    }
-}
-
-async fn read_some(pipe: &mut Option<impl tokio::io::AsyncRead + Unpin>, buffer: &mut [u8]) -> usize {
-    match pipe {
-        Some(pipe) => pipe.read(buffer).await.unwrap_or(0),
-        None => std::future::pending().await,
     }
 }

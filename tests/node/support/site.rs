@@ -11,7 +11,7 @@ use base64::Engine as _;
 use ed25519_dalek::SigningKey;
 use quartermaster::clock::now;
 use quartermaster_mesh::client::service::machine_key;
-use quartermaster_mesh::client::vault::MachineKey;
+use quartermaster_mesh::mesh::SigningNkey;
 use quartermaster_mesh::sealed::seal;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
 use quartermaster_proto::mesh::accounts::Account;
@@ -129,7 +129,7 @@ impl Site {
     }
 
     /// Registers the key that an account signs with.
-    fn register_key(&self, account: &Account, key: &MachineKey) {
+    fn register_key(&self, account: &Account, key: &SigningNkey) {
         let request = AdminRequest::Register { account: account.name(), key: key.public().to_string() };
         assert!(matches!(self.admin(&request), AdminReply::Registered(_)));
     }
@@ -186,7 +186,7 @@ impl Site {
     /// Writes an entry of the registry.
     pub async fn register(&self, entry: &RegistryEntry) {
         let body = String::from_utf8(entry.encode()).unwrap();
-        self.bus.put_signed(key::REGISTRY, entry.kind.as_str(), self.next_serial(), &body).await;
+        self.bus.put_signed(key::REGISTRY, entry.kind.name(), self.next_serial(), &body).await;
     }
 
     /// Removes an entry of the registry.
@@ -409,7 +409,7 @@ impl Site {
         loop {
             let name = name.parse().unwrap();
             let body = GetRequest { name, key: [9; 32], revision: 0, nonce: rand::random() }.encode();
-            let headers = key.sign(now(), &subject, &body);
+            let headers = key.sign_request(now(), &subject, &body);
             let asked = client.request_with_headers(subject.clone(), headers, body.into());
             if let Ok(Ok(reply)) = tokio::time::timeout(std::time::Duration::from_secs(1), asked).await {
                 return GetReply::read(&reply.payload).unwrap();
@@ -426,10 +426,10 @@ impl Site {
         let request = PutRequest { name: name.parse().unwrap(), sealed };
         let account = Account::Provider { node: node.to_owned(), module: provider.to_owned() };
         let helper = self.broker.connect(&account).await;
-        let key = MachineKey::new(Zeroizing::new([5; 32]));
+        let key = SigningNkey::from_seed(Zeroizing::new([5; 32]));
         self.register_key(&account, &key);
         let (subject, body) = (format!("{}.{}", key::VAULT_PUT, account.name()), request.encode());
-        let headers = key.sign(now(), &subject, &body);
+        let headers = key.sign_request(now(), &subject, &body);
         let reply = helper.request_with_headers(subject, headers, body.into()).await.unwrap();
         PutReply::read(&reply.payload).unwrap()
     }

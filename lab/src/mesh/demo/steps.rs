@@ -269,7 +269,7 @@ impl Demo {
                     machine: module.machine,
                     module: module.name,
                     path: path.strip_prefix(&root).unwrap_or(&path).to_owned(),
-                    action: action.as_str(),
+                    action: action.name(),
                     agrees: on_disk == digest,
                     digest,
                 });

@@ -386,7 +386,7 @@ impl Module {
             Outcome::Applied { files, .. } => tracing::info!(module, files = files.len(), "applied"),
             Outcome::Waiting { waiting } => {
                 let names =
-                    waiting.iter().map(|one| format!("{} {} ({})", one.kind, one.name, one.why.as_str()));
+                    waiting.iter().map(|one| format!("{} {} ({})", one.kind, one.name, one.why.name()));
                 tracing::info!(module, "for" = names.collect::<Vec<_>>().join(", "), "waiting");
             }
             Outcome::Failed { reason, .. } => tracing::warn!(module, reason, "failed"),

@@ -110,7 +110,7 @@ impl Values<'_> {
             None if self.registry.entries.contains_key(&kind) => return true,
             None => MissingReason::NoEntry,
         };
-        gap.missing.insert(("registry".to_owned(), kind.as_str().to_owned(), why));
+        gap.missing.insert(("registry".to_owned(), kind.name().to_owned(), why));
         false
     }
 
@@ -118,7 +118,7 @@ impl Values<'_> {
         if !self.check_registry(want.kind(), gap) {
             return;
         }
-        let (kind, name) = (want.kind().as_str(), self.name(want));
+        let (kind, name) = (want.kind().name(), self.name(want));
         match self.found.get(want) {
             None => drop(gap.missing.insert((kind.to_owned(), name, MissingReason::NotLoaded))),
             Some(ValueState::Missing(why)) => drop(gap.missing.insert((kind.to_owned(), name, *why))),

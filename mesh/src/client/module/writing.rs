@@ -110,7 +110,7 @@ impl Writing {
                     Blocked::Engine(MissingReason::NotLoaded)
                 }
                 code => Blocked::NotWritten {
-                    reason: format!("the engine: {}: {}", code.as_str(), shown(&failure.reason)),
+                    reason: format!("the engine: {}: {}", code.name(), shown(&failure.reason)),
                     touched: Touched::default(),
                 },
             }),
@@ -126,7 +126,7 @@ impl Writing {
             match (&file.err, file.action) {
                 (None, Some(action)) => drop(actions.insert(&file.path, action)),
                 (Some(err), _) => {
-                    failure.get_or_insert(format!("{path}: {}: {}", err.code.as_str(), shown(&err.reason)));
+                    failure.get_or_insert(format!("{path}: {}: {}", err.code.name(), shown(&err.reason)));
                 }
                 (None, None) => {
                     failure.get_or_insert(format!("{path}: the engine reported no result"));

@@ -48,7 +48,7 @@ impl TestRequests {
                     ValueState::Here(StoredValue::Secret(value)) => {
                         format!("{name}={}", String::from_utf8_lossy(value.as_bytes()))
                     }
-                    ValueState::Missing(why) => format!("{name} {}", why.as_str()),
+                    ValueState::Missing(why) => format!("{name} {}", why.name()),
                     ValueState::Refused { reason, retry_at } => {
                         format!("{name} refused {reason} until {}", retry_at.unwrap().seconds())
                     }

@@ -27,7 +27,7 @@ impl HintContext<'_> {
         }
         let kind = Kind::from_name(&missing.kind)?;
         if kind.is_placement() {
-            return Some(format!("placement.{}.{name} of its plan", kind.as_str()));
+            return Some(format!("placement.{}.{name} of its plan", kind.name()));
         }
         let source = &self.registry.entries.get(&kind)?.source;
         match kind {

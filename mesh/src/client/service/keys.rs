@@ -15,7 +15,7 @@ use quartermaster_proto::mesh::{
 use zeroize::Zeroizing;
 
 use super::{NodeError, settings};
-use crate::{client::vault::MachineKey, files};
+use crate::{files, mesh::SigningNkey};
 
 /// Largest file that is digested, in bytes.
 const MAX_FILE: u64 = 64 * 1024 * 1024;
@@ -58,10 +58,10 @@ pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
 }
 
 /// Returns the signing key in this state folder. Creates the folder and the key if they don't exist.
-pub fn machine_key(state: &Path) -> Result<MachineKey, NodeError> {
+pub fn machine_key(state: &Path) -> Result<SigningNkey, NodeError> {
     let file = |source| NodeError::File { path: state.display().to_string(), source };
     fs::DirBuilder::new().recursive(true).mode(0o700).create(state).map_err(file)?;
-    open_or_make(&settings::machine_key(state)).map(MachineKey::new)
+    open_or_make(&settings::machine_key(state)).map(SigningNkey::from_seed)
 }
 
 /// Returns the public signing key, which must be registered with the vault. The client creates the key when it starts for the

@@ -45,7 +45,7 @@ impl NodeMetrics {
             .buckets(FILL_BUCKETS.to_vec()),
         )?;
         for state in ModuleState::ALL {
-            modules.with_label_values(&[state.as_str()]).set(0);
+            modules.with_label_values(&[state.name()]).set(0);
         }
         for outcome in ["value", "absent", "refused", "no-answer"] {
             asks.with_label_values(&[outcome]);
@@ -69,7 +69,7 @@ impl NodeMetrics {
         let counts = statuses.counts();
         for state in ModuleState::ALL {
             let count = counts.get(&state).copied().unwrap_or_default();
-            self.modules.with_label_values(&[state.as_str()]).set(count);
+            self.modules.with_label_values(&[state.name()]).set(count);
         }
     }
 

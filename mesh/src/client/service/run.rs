@@ -29,8 +29,8 @@ use crate::client::{
     secrets::ask_vault,
     seen::Seen,
     templates::{Cache, Fetcher, TemplateStore},
-    vault::MachineKey,
 };
+use crate::mesh::SigningNkey;
 
 /// How long each task may take to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
@@ -142,7 +142,7 @@ fn tasks(
     node: &Arc<Node>,
     bus: &Bus,
     settings: Settings,
-    machine_key: MachineKey,
+    machine_key: SigningNkey,
 ) -> Vec<Box<dyn SupervisedChild>> {
     let Settings { pins, socket, state, .. } = settings;
     let (registry_pins, status) = (pins.clone(), settings::status_socket(&state));

@@ -16,6 +16,7 @@ use quartermaster_proto::{
         report::{Action, MissingValue, Outcome, Report},
         stamp,
     },
+    named_enum,
     time::WallClock,
 };
 use serde::{Deserialize, Serialize};
@@ -32,39 +33,23 @@ const MAX_CONNECTIONS: usize = 4;
 /// Timeout for a response.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// State of a module, as shown to users.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ModuleState {
-    /// The module has no plan.
-    #[default]
-    Unplanned,
-    /// Waiting for the template archive.
-    Fetching,
-    /// Waiting for values.
-    Gathering,
-    /// A request to the engine is running or about to be sent.
-    Writing,
-    /// All files match the plan.
-    Applied,
-    /// An error prevents the plan from being applied.
-    Failed,
-}
-
-impl ModuleState {
-    /// All states, in the order in which a module usually passes through them.
-    pub(super) const ALL: [Self; 6] =
-        [Self::Unplanned, Self::Fetching, Self::Gathering, Self::Writing, Self::Applied, Self::Failed];
-
-    /// The name of the state in metrics and in the status.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Unplanned => "unplanned",
-            Self::Fetching => "fetching",
-            Self::Gathering => "gathering",
-            Self::Writing => "writing",
-            Self::Applied => "applied",
-            Self::Failed => "failed",
-        }
+named_enum! {
+    /// State of a module, as shown to users.
+    #[derive(Default, PartialOrd, Ord)]
+    pub enum ModuleState {
+        /// The module has no plan.
+        #[default]
+        Unplanned = "unplanned",
+        /// Waiting for the template archive.
+        Fetching = "fetching",
+        /// Waiting for values.
+        Gathering = "gathering",
+        /// A request to the engine is running or about to be sent.
+        Writing = "writing",
+        /// All files match the plan.
+        Applied = "applied",
+        /// An error prevents the plan from being applied.
+        Failed = "failed",
     }
 }
 
@@ -147,7 +132,7 @@ impl ModuleProgress {
         }
         let shown = |at: Option<WallClock>| at.map(stamp::text);
         ModuleStatus {
-            state: self.state.as_str().to_owned(),
+            state: self.state.name().to_owned(),
             revision: self.report.as_ref().map_or(0, |report| report.revision),
             waiting,
             reason,

@@ -22,7 +22,7 @@ const MAX_REDIRECTS: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// The archive isn't available yet.
-    #[error("it does not exist ({})", .0.as_str())]
+    #[error("it does not exist ({})", .0.name())]
     Waiting(MissingReason),
     #[error("it has more than {MAX_FETCHED} bytes")]
     TooLong,

@@ -57,7 +57,7 @@ impl ArchiveFolder {
 fn shown(attempt: Result<Arc<Templates>, Unavailable>) -> (String, Option<Backoff>) {
     match attempt {
         Ok(templates) => (templates.keys().cloned().collect::<Vec<_>>().join(","), None),
-        Err(Unavailable { error: FetchError::Waiting(why), retry }) => (why.as_str().to_owned(), retry),
+        Err(Unavailable { error: FetchError::Waiting(why), retry }) => (why.name().to_owned(), retry),
         Err(Unavailable { error, retry }) => (error.to_string(), retry),
     }
 }

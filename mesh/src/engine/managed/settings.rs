@@ -153,7 +153,7 @@ pub(super) fn check_merged(
         Ok::<BTreeSet<Vec<String>>, _>(settings.map(|setting| setting.path.clone()).collect())
     };
     let (before, filled) = (set(MergeInput::Target, before)?, set(MergeInput::Fragment, filled)?);
-    let broken = || ManagedError::Broken { format: format.as_str() };
+    let broken = || ManagedError::Broken { format: format.name() };
     let merged = set(MergeInput::Target, merged).map_err(|_| broken())?;
     let is_ours = |key: &Vec<String>| {
         filled.contains(key)

@@ -303,7 +303,7 @@ fn log(module: &str, file: &FileReply) {
     let path = &file.path;
     match (&file.err, file.action) {
         (Some(error), _) => {
-            tracing::warn!(module, path, code = error.code.as_str(), %error, "could not write a file");
+            tracing::warn!(module, path, code = error.code.name(), %error, "could not write a file");
         }
         (None, Some(action)) if action.is_change() => tracing::info!(module, path, ?action, "file"),
         (None, action) => tracing::trace!(module, path, ?action, "file"),

@@ -68,7 +68,7 @@ impl EngineMetrics {
 
     pub(super) fn wrote(&self, files: &[FileReply], seconds: f64) {
         for file in files {
-            self.files.with_label_values(&[file.action.map_or("refused", Action::as_str)]).inc();
+            self.files.with_label_values(&[file.action.map_or("refused", Action::name)]).inc();
         }
         self.seconds.observe(seconds);
     }

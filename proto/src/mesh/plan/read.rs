@@ -103,7 +103,7 @@ fn placement(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Placement
     let Some(mut inner) = fields.object("placement")? else { return Ok(Placement::new()) };
     let mut placement = Placement::new();
     for kind in Kind::PLACEMENT {
-        if let Some(values) = inner.object(kind.as_str())? {
+        if let Some(values) = inner.object(kind.name())? {
             placement.insert(kind, values.rest().map(|(name, value)| (name, Json::from(value))).collect());
         }
     }
@@ -233,7 +233,7 @@ fn format_named(
 
 fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed, FieldError> {
     let word = fields.needed("format")?;
-    let format = format_named(&fields, &word, Format::as_str)?;
+    let format = format_named(&fields, &word, Format::name)?;
     let comment = fields.checked("comment", check::comment)?.filter(|comment| !comment.is_empty());
     if format == Format::Block && comment.is_none() {
         return Err(fields.fault("comment", "is missing"));

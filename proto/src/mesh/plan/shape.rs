@@ -11,7 +11,7 @@ use super::{
 use crate::{
     json,
     mesh::{FieldError, kind::Kind, value::Json},
-    named::named_enum,
+    named_enum,
 };
 
 /// An entry of the assignments bucket: a module that is assigned to a machine.
@@ -159,7 +159,7 @@ pub enum MarkerPlace {
 
 named_enum! {
     /// The format of a file, or of our part of it.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+    #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "lowercase")]
     pub enum Format {
         /// Independent lines. In managed files, between two marker lines.
@@ -178,7 +178,7 @@ named_enum! {
 impl Format {
     /// The name used in plans for files and items that aren't managed.
     pub const fn as_text_str(self) -> &'static str {
-        if let Self::Block = self { "lines" } else { self.as_str() }
+        if let Self::Block = self { "lines" } else { self.name() }
     }
 }
 
@@ -298,7 +298,7 @@ pub struct ProvisionPlan {
 
 named_enum! {
     /// Who creates a credential.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+    #[derive(Serialize)]
     #[serde(rename_all = "lowercase")]
     pub enum Credential {
         /// There is no credential.

@@ -43,7 +43,7 @@ fn the_shown_assignment_is_read() {
     );
     assert_eq!(secrets[1].path.as_deref(), Some("/etc/forge/tls.key"));
     assert_eq!(
-        provisions.iter().map(|entry| entry.credential.as_str()).collect::<Vec<_>>(),
+        provisions.iter().map(|entry| entry.credential.name()).collect::<Vec<_>>(),
         ["pair", "issued", "none"]
     );
     assert_eq!(provides, &["forge-read"]);
@@ -155,7 +155,7 @@ fn how_a_file_is_written_is_complete() {
     check_fault(owned, r#""owner-at-runtime":"mine""#, words);
     check_fault(owned, r#""owner-at-runtime":"managed""#, "provisioning.files[0].managed: is missing");
     check_fault(r##","comment":"#"}}"##, "}}", "provisioning.files[2].managed.comment: is missing");
-    let names = Format::ALL.map(Format::as_str).join(", ");
+    let names = Format::ALL.map(Format::name).join(", ");
     let formats = format!("provisioning.files[1].managed.format: must be one of {names}");
     check_fault(r#""format":"toml""#, r#""format":"xml""#, &formats);
     let names = Format::ALL.map(Format::as_text_str).join(", ");

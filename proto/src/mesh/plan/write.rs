@@ -46,7 +46,7 @@ struct PlanOut<'a> {
 impl<'a> PlanOut<'a> {
     fn new(plan: &'a Plan) -> Self {
         let Contents { files, secrets, provisions, provides, items, collections } = &plan.contents;
-        let placement = plan.placement.iter().map(|(kind, values)| (kind.as_str(), values)).collect();
+        let placement = plan.placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
         Self {
             templates: &plan.templates,
             files,

@@ -1,7 +1,7 @@
 //! Extensions of the protocol, and their negotiation between host and provider.
 
 use crate::{
-    named::named_enum,
+    named_enum,
     provider::{
         values::{Members, Number, Part, Value},
         wire::{HostCode, ProviderError, names, shown},
@@ -12,7 +12,7 @@ use super::document::PROTOCOL;
 
 named_enum! {
     /// An extension of Orchard's protocol.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+    #[derive(PartialOrd, Ord)]
     pub enum Extension {
         /// Calls contain information about their origin.
         CallContext = "call_context",
@@ -73,7 +73,7 @@ impl Extensions {
     pub fn has(&self, extension: Extension) -> bool {
         match extension {
             Extension::MaxInFlight => self.max_in_flight > 0,
-            other => self.offered.iter().any(|name| name == other.as_str()),
+            other => self.offered.iter().any(|name| name == other.name()),
         }
     }
 }
@@ -91,7 +91,7 @@ impl HostOffer {
         let missing: Vec<String> =
             extensions.require.iter().filter(|name| !ours(name)).map(|name| shown(name)).collect();
         if !missing.is_empty() {
-            let offered: Vec<&str> = self.extensions.iter().map(|extension| extension.as_str()).collect();
+            let offered: Vec<&str> = self.extensions.iter().map(|extension| extension.name()).collect();
             let message = format!(
                 "the provider requires {}, which this host does not support (supported: {})",
                 missing.join(", "),
@@ -116,7 +116,7 @@ impl HostOffer {
 impl HostHello {
     /// Whether this extension is active.
     pub fn has(&self, extension: Extension) -> bool {
-        self.extensions.iter().any(|name| name == extension.as_str())
+        self.extensions.iter().any(|name| name == extension.name())
     }
 
     pub(in crate::provider) fn to_part(&self) -> Part<'_> {

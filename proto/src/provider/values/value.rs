@@ -249,6 +249,13 @@ pub struct ValidationError {
     pub message: String,
 }
 
+impl ValidationError {
+    /// Several problems in one line.
+    pub fn join(errors: &[Self]) -> String {
+        errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+    }
+}
+
 fn place(path: &Path) -> String {
     if path.0.is_empty() { String::new() } else { format!("`{path}`: ") }
 }

@@ -3,7 +3,7 @@
 use std::{fmt, time::Duration};
 
 use crate::{
-    named::named_enum,
+    named_enum,
     provider::values::{Members, Part, Path, Value},
     text::escape_bounded,
     time::whole_ms,
@@ -45,7 +45,6 @@ pub struct ErrorExtensions {
 
 named_enum! {
     /// How much of a failed call was done.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub enum DoneState {
         None = "none",
         Partial = "partial",
@@ -54,7 +53,6 @@ named_enum! {
 }
 
 named_enum! {
-    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub enum DiagnosticSeverity {
         Error = "error",
         /// The action works, but may not do what was intended.
@@ -131,7 +129,7 @@ impl ProviderError {
             fields.push((names::RETRY_AFTER_MS, Part::Count(whole_ms(wait))));
         }
         if let Some(state) = self.more.state {
-            fields.push((names::STATE, Part::Text(state.as_str())));
+            fields.push((names::STATE, Part::Text(state.name())));
         }
         if let Some(undo) = &self.more.undo {
             fields.push((names::ERROR_UNDO, undo.to_part()));
@@ -180,7 +178,7 @@ impl Diagnostic {
     pub(super) fn list_to_part(diagnostics: &[Self]) -> Part<'_> {
         let each = diagnostics.iter().map(|one| {
             Part::Fields(vec![
-                (names::SEVERITY, Part::Text(one.severity.as_str())),
+                (names::SEVERITY, Part::Text(one.severity.name())),
                 (names::PATH, one.path.to_part()),
                 (names::MESSAGE, Part::Text(&one.message)),
             ])
@@ -226,7 +224,6 @@ pub enum ErrorCode {
 
 named_enum! {
     /// Errors created by the host.
-    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
     pub enum HostCode {
         SpawnFailed = "host.spawn_failed",
         /// The schema is invalid.
@@ -284,7 +281,7 @@ impl ErrorCode {
     pub fn label(&self) -> &'static str {
         match self {
             Self::Other(_) => "other",
-            Self::Host(code) => code.as_str(),
+            Self::Host(code) => code.name(),
             known => CODES.iter().find(|(code, _)| code == known).map_or("other", |(_, text)| text),
         }
     }
@@ -344,8 +341,8 @@ mod tests {
     #[test]
     fn a_provider_cannot_pose_as_the_host() {
         for code in HostCode::ALL {
-            assert_eq!(ErrorCode::from_wire(code.as_str()), ErrorCode::Other(code.as_str().into()));
-            assert!(code.as_str().starts_with("host."));
+            assert_eq!(ErrorCode::from_wire(code.name()), ErrorCode::Other(code.name().into()));
+            assert!(code.name().starts_with("host."));
         }
     }
 

@@ -371,11 +371,10 @@ impl ModuleDriver {
         let Some(report) = self.reports.last() else { return String::new() };
         let each: Vec<String> = match &report.outcome {
             Outcome::Applied { files, .. } => {
-                files.iter().map(|file| format!("{}={}", file.path, file.action.as_str())).collect()
+                files.iter().map(|file| format!("{}={}", file.path, file.action.name())).collect()
             }
             Outcome::Waiting { waiting } => {
-                let shown =
-                    waiting.iter().map(|one| format!("{} {} {}", one.kind, one.name, one.why.as_str()));
+                let shown = waiting.iter().map(|one| format!("{} {} {}", one.kind, one.name, one.why.name()));
                 shown.collect()
             }
             Outcome::Failed { reason, .. } => vec![reason.clone()],

@@ -175,7 +175,7 @@ async fn values_of_a_kind_without_an_owner_wait_for_the_registry() {
     drive.archive(&[("a", "${config:a}${dir:data}")]).await;
     assert_eq!(drive.said(), "waiting registry config not-loaded, registry dir not-loaded");
     drive.config("a", "1").await;
-    drive.registry(|entry| entry.kind.as_str() != "config").await;
+    drive.registry(|entry| entry.kind.name() != "config").await;
     assert_eq!(drive.said(), "waiting registry config no-entry");
     drive.registry(|_| true).await;
     assert_eq!(drive.sent(), [("/a".to_owned(), "1/d".to_owned())]);
