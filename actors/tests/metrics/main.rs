@@ -279,7 +279,7 @@ async fn check_counts(event: impl Fn(&Recorder), expected: &[&str]) {
         .filter(|(name, value)| ours(name) && (before.value(name) - **value).abs() > 1e-12)
         .map(|(name, value)| {
             assert!((value - before.value(name) - 1.0).abs() < 1e-9, "{name} by {value}");
-            name.replace(",site=\"lab\"", "").replace("site=\"lab\"", "").replace("{}", "")
+            name.replace(",site=\"lab\"", "").replace("site=\"lab\"", "").replace("{,", "{").replace("{}", "")
         })
         .collect();
     assert_eq!(changed, expected.iter().map(|name| (*name).to_owned()).collect());
