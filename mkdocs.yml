@@ -29,6 +29,7 @@ nav:
       - operations.md
       - configuration.md
       - helpers.md
+      - renewal.md
       - watching.md
       - control.md
       - troubleshooting.md

@@ -7,8 +7,9 @@ use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use ed25519_dalek::{Signer as _, SigningKey, Verifier as _, VerifyingKey};
 use quartermaster_proto::choria::{
     agents::{Gen25519Input, Gen25519Reply, decode_input, decode_output},
-    envelope::{OpenRequest, Proof, request_body},
-    rpc,
+    chain,
+    envelope::{OpenRequest, Proof, Reply, open_reply, request_body, seal_signed_reply},
+    rpc, sign,
 };
 use support::{RECORDINGS, replies, requests, vector};
 
@@ -66,4 +67,22 @@ fn hosts_prove_their_new_key_over_the_nonce_text() {
         let key = VerifyingKey::from_bytes(&key).unwrap();
         assert!(key.verify(nonce.as_bytes(), &signature.into()).is_ok(), "{name}");
     }
+}
+
+#[test]
+fn the_token_of_a_reply_only_counts_if_its_key_has_signed_it() {
+    let [own, other] = [1, 2].map(|seed| sign::SigningKey::from_seed(&[seed; 32]));
+    let public = hex::encode(own.ed25519_public().unwrap());
+    let claims = serde_json::json!({"identity": "web1", "purpose": "choria_server", "public_key": public});
+    let token = chain::sign_claims(&claims, &other).unwrap();
+    let time = quartermaster_proto::time::WallClock::from_seconds(1);
+    let reply = Reply {
+        request: "1".into(),
+        sender: "web1".into(),
+        agent: "discovery".into(),
+        time,
+        payload: b"pong".to_vec(),
+    };
+    let opened = |key| open_reply(&seal_signed_reply(&reply, key, &token, None)).unwrap().token;
+    assert_eq!((opened(&own), opened(&other)), (Some(token.clone()), None));
 }

@@ -68,6 +68,7 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         ("pause", ann.clone()),
         ("resume", ann.clone()),
         ("retry", named(ann.clone())),
+        ("reprovision", json!({"cancel": true, "who": "ann", "why": "a test"})),
         ("config", json!({})),
         ("forget", named(ann.clone())),
         ("drain", ann.clone()),

@@ -165,3 +165,25 @@ fn a_host_between_configure_and_restart_is_not_forgotten() {
         AfterCycle::Done { serves: false }
     );
 }
+
+#[test]
+fn a_server_that_somebody_calls_back_within_a_minute_has_not_failed() {
+    for (after, state) in [(4, HostState::Retrying), (32, HostState::Waiting)] {
+        let (mut roster, start) = waiting(&["web1"]);
+        let cycle = roster.admit(start).unwrap().cycle;
+        roster.finish(cycle, CycleOutcome::Provisioned, start, 0.5);
+        let event = Sighting::Started { event: 1, stamp: 0, now: 0 };
+        roster.notice(&id("web1"), event, start + Duration::from_secs(after), 0.5);
+        roster.notice(&id("web1"), Sighting::Answered, start + MINUTE, 0.5);
+        assert_eq!(roster.get(&id("web1")).unwrap().state.name(), state, "after {after} s");
+    }
+}
+
+#[test]
+fn a_server_that_was_called_back_does_not_wait_for_new_ones() {
+    let (mut roster, now) = waiting(&["new1", "new2"]);
+    assert!(roster.admit(now).is_some() && roster.admit(now).is_none());
+    roster.called_back(&id("web1"), now);
+    roster.notice(&id("web1"), Sighting::Started { event: 1, stamp: 0, now: 0 }, now, 0.5);
+    assert_eq!(roster.admit(now).unwrap().identity, id("web1"));
+}

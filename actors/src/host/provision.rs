@@ -16,6 +16,7 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::{sign, version};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::json;
+use quartermaster_proto::named_enum;
 use quartermaster_proto::text::escape_bounded;
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
@@ -26,7 +27,6 @@ use super::outcome::{CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
 use super::resume::{Material, Resume};
 use crate::rollout::{Credential, PlannedChange};
-use crate::text::named_enum;
 use crate::vault::SealedKey;
 
 named_enum! {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use utoipa::ToSchema;
@@ -15,7 +16,6 @@ use super::credentials::{Credential, RenewalObstacle};
 use super::handle::{REQUESTED, Rollout, RolloutState, seconds};
 use super::servers::{PingResult, RunningServers};
 use crate::discovery::SeenHost;
-use crate::text::named_enum;
 
 /// A server waits up to 11 s after the call. If `canary` servers take longer than this, no more are called back, so a
 /// broken helper takes few servers out of service.

@@ -114,6 +114,7 @@ fn file(entries: &[Entry]) -> Vec<RowChange> {
             }
             RowChange::Server { host, text: Some(_) } => drop(rows.insert(format!("s{host}"), write)),
             RowChange::Server { host, text: None } => drop(rows.remove(&format!("s{host}"))),
+            RowChange::Value { key, .. } => drop(rows.insert(format!("v{key}"), write)),
             RowChange::Attempt { cycle, .. } => drop(rows.insert(format!("a{cycle:09}"), write)),
             RowChange::DropAttempt { cycle } => drop(rows.remove(&format!("a{cycle:09}"))),
             RowChange::Material { host, sealed: Some(_) } => drop(rows.insert(format!("m{host}"), write)),
