@@ -235,7 +235,7 @@ groups:
           severity: critical
         annotations:
           summary: 'Servers of {{ $labels.instance }} are stranded'
-          description: 'Their credentials have expired, or they did not return when they were called back.'
+          description: 'Their credentials have expired, or they are not serving since they were configured or called back.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
       - alert: QuartermasterUnexpectedReturns
         expr: 'increase(quartermaster_unexpected_returns_total[30m]) > 3'

@@ -661,7 +661,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'Servers of prov1 are stranded'
-              description: 'Their credentials have expired, or they did not return when they were called back.'
+              description: 'Their credentials have expired, or they are not serving since they were configured or called back.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
   - interval: 1m
     input_series:

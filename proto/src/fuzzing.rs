@@ -64,7 +64,7 @@ pub const BODIES: [Body; 24] = [
 ];
 
 /// Checks that an error and its causes are short and contain no control characters.
-fn is_printable(error: &(dyn std::error::Error + 'static)) {
+fn assert_printable(error: &(dyn std::error::Error + 'static)) {
     let mut next = Some(error);
     while let Some(error) = next {
         let text = error.to_string();
@@ -78,7 +78,7 @@ fn is_printable(error: &(dyn std::error::Error + 'static)) {
 pub fn open_request(bytes: &[u8]) {
     let open = match envelope::open_request(bytes) {
         Ok(open) => open,
-        Err(error) => return is_printable(&error),
+        Err(error) => return assert_printable(&error),
     };
     assert!(open.reply_to.is_empty() || subject::is_publishable(&open.reply_to));
     let _ = discovery::is_ping(&open.request.payload);
@@ -108,7 +108,7 @@ pub fn open_request(bytes: &[u8]) {
 pub fn open_reply(bytes: &[u8]) {
     let open = match envelope::open_reply(bytes) {
         Ok(open) => open,
-        Err(error) => return is_printable(&error),
+        Err(error) => return assert_printable(&error),
     };
     rpc_payload(&open.reply.payload);
     let sent = envelope::seal_reply(open.generation, &open.reply, None);
@@ -132,7 +132,7 @@ pub fn rpc_payload(bytes: &[u8]) {
             let again = rpc::decode_request(&again);
             assert!(again.is_ok_and(|again| again.agent == request.agent && again.data.get() == request.data.get()));
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     match rpc::decode_reply(bytes) {
         Ok(reply) => {
@@ -143,13 +143,13 @@ pub fn rpc_payload(bytes: &[u8]) {
                 agents::decode_output::<InventoryReply>(&reply).err(),
                 agents::decode_output::<MessageReply>(&reply).err(),
             ];
-            faults.iter().flatten().for_each(|fault| is_printable(fault));
+            faults.iter().flatten().for_each(|fault| assert_printable(fault));
             let again = rpc::decode_reply(&rpc::encode_reply(&reply));
             assert!(again.is_ok_and(
                 |again| again.statusmsg == reply.statusmsg && again.data.get() == reply.data.get()
             ));
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -165,10 +165,10 @@ pub fn lifecycle_event(bytes: &[u8]) {
                 }
             }
             if let Err(error) = Identity::parse(&event.identity) {
-                is_printable(&error);
+                assert_printable(&error);
             }
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -176,7 +176,7 @@ pub fn lifecycle_event(bytes: &[u8]) {
 pub fn helper_reply(bytes: &[u8]) {
     match helper::decode_reply(bytes) {
         Ok(reply) => drop(format!("{reply:?}")),
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -193,7 +193,7 @@ pub fn json_sorted(bytes: &[u8]) {
                 assert_eq!(before, after);
             }
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -205,7 +205,7 @@ pub fn names(bytes: &[u8]) {
             assert!(subject::is_publishable(&subject::node("provisioning", &identity)));
             assert_eq!(escape_bounded(text, 255), text);
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     if let Ok(ksuid) = text.parse::<Ksuid>() {
         assert_eq!(ksuid.to_string(), text);
@@ -231,25 +231,25 @@ pub fn tokens(bytes: &[u8]) {
     let (key, now) = (token::VerifyKey::Ed25519([7; 32]), WallClock::from_seconds(1_795_976_700));
     match token::verify_provisioning(text, &key, now) {
         Ok(_) => unreachable!("no one has the private half of that key"),
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     match token::parse_provisioning(text) {
         Ok(claims) => match claims.helper_json() {
             Ok(json) => assert!(
                 serde_json::from_str::<serde_json::Value>(json.get()).is_ok_and(|json| json.is_object())
             ),
-            Err(error) => is_printable(&error),
+            Err(error) => assert_printable(&error),
         },
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     if let Err(error) = token::parse_server(text) {
-        is_printable(&error);
+        assert_printable(&error);
     }
     if let Err(error) = token::parse_client(text) {
-        is_printable(&error);
+        assert_printable(&error);
     }
     if let Err(error) = token::VerifyKey::from_text(text) {
-        is_printable(&error);
+        assert_printable(&error);
     }
 }
 
@@ -258,10 +258,10 @@ pub fn pem_blocks(bytes: &[u8]) {
     if let Ok(text) = std::str::from_utf8(bytes) {
         match pem::first_block(text) {
             Ok(block) => assert!(!format!("{block:?}").contains(char::is_control)),
-            Err(error) => is_printable(&error),
+            Err(error) => assert_printable(&error),
         }
         if let Err(error) = pem::decrypt_der(text, &[7; 32]) {
-            is_printable(&error);
+            assert_printable(&error);
         }
     }
     let sealed = pem::encrypt_der(bytes, &[7; 32], [9; 16]);

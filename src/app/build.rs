@@ -110,6 +110,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let links =
         rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
     let (members, identity, keeper) = (cluster.clone(), config.identity.clone(), fleet.clone());
+    let connections = [link.clone(), claims_link.clone()];
     let rollout = Rollout::new(RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
@@ -125,6 +126,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
             .is_some()
             .then(|| Arc::new(FleetLogin { links, vault: vault.clone(), token: config.token.clone() }) as _),
         renews: Box::new(move || members.is_first(&identity)),
+        is_connected: Box::new(move || connections.iter().all(LinkHandle::is_connected)),
         fleet: Arc::new(move |seen| keeper.noticed(seen)),
         control: control.clone(),
         journal: journal.clone(),

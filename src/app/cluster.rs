@@ -16,11 +16,11 @@ use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
 use crate::config::{ClusterMode, Config};
 use crate::operate::{ClusterView, claims_view, election_view};
 
-/// Each second, an instance may take over up to 1/`HELP_SHARE` of `in_flight` hosts that another instance should have started
+/// Each second, an instance may take over up to 1/`TAKEOVER_DIVISOR` of `in_flight` hosts that another instance should have started
 /// with, but hasn't.
-const HELP_SHARE: usize = 4;
+const TAKEOVER_DIVISOR: usize = 4;
 /// Timeout for the broker's reply to a claim request.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes part in the election and changes the run state when this instance becomes the leader or stops being it.
 pub fn election(
@@ -62,10 +62,10 @@ pub fn claims(
         run_state: control.subscribe(),
         fleet: Arc::new(move |seen| noticed.noticed(seen)),
         room: Arc::new(room),
-        help: at_once.div_ceil(HELP_SHARE),
+        help: at_once.div_ceil(TAKEOVER_DIVISOR),
         most: config.queue,
         interval: config.interval,
-        limit: ASK_WITHIN,
+        limit: CLAIM_TIMEOUT,
         recorder,
     }))
 }

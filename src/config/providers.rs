@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::builtin::Builtin;
-use quartermaster_actors::child::{OWN_VARIABLES, is_listed};
+use quartermaster_actors::child::{WITHHELD_VARIABLES, is_listed};
 use quartermaster_actors::provider::{DEFAULT_MAX_FRAME, Inherit, ProgramDigest, Restart, Timeouts};
 use quartermaster_proto::provider::{Schema, is_name};
 use secrecy::SecretString;
@@ -298,7 +298,7 @@ pub(super) fn check_variables(key: &str, names: &[String], faults: &mut Faults) 
         if name != "*" && !is_variable(name.strip_suffix('*').unwrap_or(name)) {
             let help = "use a name such as TZ, a prefix such as SITE_*, or * for all variables";
             faults.error(&key, format!("{name:?} is not a valid variable name"), help);
-        } else if is_listed(name.as_ref(), &OWN_VARIABLES) {
+        } else if is_listed(name.as_ref(), &WITHHELD_VARIABLES) {
             let what =
                 format!("{name} may contain credentials of the provisioner, which are never passed on");
             faults.error(&key, what, "remove it, and use other credentials");

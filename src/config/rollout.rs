@@ -18,7 +18,7 @@ use super::yaml::{YamlNode, YamlValue};
 const MAX_COLLECTIVES: usize = 16;
 
 section! {
-    /// The login for the account in which running servers are.
+    /// A second NATS login, for the account that provisioned servers connect to.
     pub struct FleetConfig {
         /// Issuer networks: file with a client token that has the permissions `fleet_management` and `events_viewer`. Other
         /// networks use the certificate of choria.cfg.
@@ -34,7 +34,7 @@ section! {
 
 section! {
     RenewalSettings:
-    /// Call servers back and provision them again before their credentials expire. Needs `fleet` and `features.jwt`.
+    /// Call servers back into provisioning mode before their credentials expire. Needs `fleet` and `features.jwt`.
     enabled;
     /// Each server is renewed at its own moment within this part of its credential's life.
     between;
@@ -46,7 +46,7 @@ section! {
     StagingSettings:
     /// Limit the number of unconfirmed servers, and pause if too many don't come up.
     enabled;
-    /// The limit after a change of helper or configuration. It doubles each time that as many servers are confirmed.
+    /// The limit after a change of helper or configuration. It doubles whenever that many servers have been confirmed.
     canary, in 1..=1_000_000;
     /// The highest limit.
     max_unconfirmed, in 1..=1_000_000;
@@ -118,6 +118,10 @@ impl Config {
         if self.renewal.enabled && !self.features.jwt {
             let what = "it requires features.jwt, because a server with an expired provisioning.jwt would not return";
             faults.error("renewal.enabled", what, "set features.jwt and jwt_verify_cert");
+        }
+        if self.renewal.enabled && !self.staging.enabled {
+            let what = "it requires staging, which stops the calls if servers don't return";
+            faults.error("renewal.enabled", what, "remove staging.enabled");
         }
         let collective = self.default_collective();
         let Some(fleet) = &mut self.fleet else {

@@ -33,7 +33,7 @@ impl fmt::Debug for Launch {
 
 /// Variables that contain or point to our own secrets, and those that systemd uses to communicate with us. Helpers and providers
 /// never get them.
-pub const OWN_VARIABLES: [&str; 9] = [
+pub const WITHHELD_VARIABLES: [&str; 9] = [
     "QUARTERMASTER_*",
     "QM_*",
     "MCOLLECTIVE_NATS_*",
@@ -54,11 +54,11 @@ pub fn is_listed(name: &OsStr, list: &[impl AsRef<str>]) -> bool {
     })
 }
 
-/// Selects the variables in `allowed`, except those in [`OWN_VARIABLES`].
+/// Selects the variables in `allowed`, except those in [`WITHHELD_VARIABLES`].
 pub fn allowed_environment(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
     allowed: &[impl AsRef<str>],
 ) -> Vec<(OsString, OsString)> {
-    let passes = |name: &OsStr| is_listed(name, allowed) && !is_listed(name, &OWN_VARIABLES);
+    let passes = |name: &OsStr| is_listed(name, allowed) && !is_listed(name, &WITHHELD_VARIABLES);
     variables.into_iter().filter(|(name, _)| passes(name)).collect()
 }

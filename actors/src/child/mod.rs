@@ -18,7 +18,7 @@ mod tests;
 pub use account::{AccountError, UnixAccount};
 pub use execute::{Execution, KILL_WAIT, RunEnding, RunError, RunLimits, execute, read_some};
 pub use interpreter::{find_program, missing_interpreter};
-pub use launch::{Launch, OWN_VARIABLES, allowed_environment, is_listed};
+pub use launch::{Launch, WITHHELD_VARIABLES, allowed_environment, is_listed};
 pub use leader::{GroupLeader, Pipes};
 pub use orphans::{Orphans, OwnChild, RunMark};
 pub use setpriv::SETPRIV;

@@ -78,7 +78,7 @@ impl ClaimShared {
         }
     }
 
-    /// Returns the claims to renew. Removes those whose value in the bucket has expired.
+    /// Returns the claims to renew. Forgets those whose cycle ended at least two TTLs ago.
     pub(super) fn due(&self, ttl: Duration, now: Instant) -> Vec<SharedLease> {
         let mut leases = self.leases();
         leases.retain(|_, held| held.ended.is_none_or(|ended| now < ended + 2 * ttl));

@@ -302,9 +302,9 @@ impl FleetKeeper {
                 return recorder.sighting_dropped("queue");
             }
             SightingOutcome::Known | SightingOutcome::Replayed => return,
-            SightingOutcome::CameBack { attempt, retry_in, restarted } => {
+            SightingOutcome::CameBack { attempt, retry_in } => {
                 if let Some(rollout) = rollout {
-                    rollout.came_back(&identity, restarted);
+                    rollout.came_back(&identity);
                 }
                 self.save_server(&identity);
                 self.settings.publish.send_modify(|numbers| numbers.failed += 1);

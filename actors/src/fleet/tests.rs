@@ -234,7 +234,7 @@ fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_i
     // Anyone can send this event, so it only counts once the host answers.
     assert_eq!(b.started("a", 8, 4, 4), SightingOutcome::Known);
     assert_eq!(b.state("a"), "restarting");
-    let came_back = SightingOutcome::CameBack { attempt: 1, retry_in: Some(MINUTE), restarted: b.at(1) };
+    let came_back = SightingOutcome::CameBack { attempt: 1, retry_in: Some(MINUTE) };
     assert_eq!(b.answered("a", 5), came_back);
     assert_eq!(b.roster.get(&id("a")).unwrap().history.failure.as_ref().unwrap().cause, "came_back");
     assert_eq!(b.state("a"), "retrying");

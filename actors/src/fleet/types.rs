@@ -61,8 +61,6 @@ pub enum SightingOutcome {
     Replayed,
     /// The server is still in provisioning mode after its restart. This counts as a failed attempt.
     CameBack {
-        /// When it was told to restart.
-        restarted: std::time::Instant,
         /// Number of the failed attempt.
         attempt: u32,
         /// Delay before the next attempt. `None` if the server is given up.

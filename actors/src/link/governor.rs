@@ -31,6 +31,8 @@ pub struct GovernorSpec {
 pub struct GovernorUsage {
     /// Slots in use.
     pub messages: usize,
+    /// Number of the oldest slot in use, or of the next one.
+    pub first_seq: u64,
     /// Number of the slot that was taken last.
     pub last_seq: u64,
 }

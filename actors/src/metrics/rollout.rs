@@ -18,7 +18,7 @@ metric_group! {
         expiring: IntGaugeVec = gauge_family("quartermaster_credentials_expiring", &["within"]),
         /// Hosts that should have been renewed by now
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
-        /// Hosts whose credentials have expired, or that did not return when they were called back
+        /// Hosts whose credentials have expired, or that are not serving since they were configured or called back
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
         /// Seconds until the signing token (signer) or the CA (ca) expires. +Inf if there is none
         issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),

@@ -12,7 +12,7 @@ use quartermaster_proto::provider::{HostCode, Limits, Members, Schema};
 use super::error::{CallError, CallOutcome};
 use super::pin::Trust;
 use crate::builtin::Builtin;
-use crate::child::{OWN_VARIABLES, is_listed};
+use crate::child::{WITHHELD_VARIABLES, is_listed};
 
 /// The largest frame in either direction, in bytes.
 pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
@@ -230,7 +230,7 @@ pub const CLEAN: [&str; 17] = [
     "all_proxy",
 ];
 
-/// Variables that providers never get, in addition to [`OWN_VARIABLES`]. A `*` at the end matches any suffix.
+/// Variables that providers never get, in addition to [`WITHHELD_VARIABLES`]. A `*` at the end matches any suffix.
 const NOT_FOR_PROVIDERS: [&str; 4] = ["CHORIA_*", "MCOLLECTIVE_*", "NATS_*", "X_PROVIDER_*"];
 
 /// How much of our environment a provider inherits.
@@ -263,7 +263,7 @@ pub fn environment(
         Inherit::Clean => is_listed(name, &CLEAN) || is_listed(name, &rules.pass),
     };
     let is_removed = |name: &OsStr| {
-        is_listed(name, &OWN_VARIABLES)
+        is_listed(name, &WITHHELD_VARIABLES)
             || is_listed(name, &NOT_FOR_PROVIDERS)
             || is_listed(name, &rules.remove)
             || rules.set.iter().any(|(set, _)| set == name)

@@ -14,7 +14,7 @@ use super::credentials::Credential;
 use super::handle::{PENDING, Rollout, RolloutState};
 use super::renew::RenewalResult;
 use super::servers::PingResult;
-use super::stages::{ServerResult, StagingSlot};
+use super::stages::ServerResult;
 use crate::discovery::SeenHost;
 use crate::host::{CycleError, CycleOutcome, Step};
 
@@ -28,12 +28,16 @@ const MAX_PINGS: usize = 2048;
 const MAX_CYCLE: Duration = Duration::from_hours(1);
 /// How long a lost server can still be confirmed.
 const KEEP_LOST: Duration = Duration::from_hours(24);
+/// Number of results that can still turn bad without the login `fleet`.
+const MAX_UNVERIFIED: usize = 20_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ChangePhase {
     /// Called back or updating itself, so it is expected in provisioning mode.
     Returning,
+    /// Back in provisioning mode, but the helper has not decided. It no longer holds a slot.
+    Undecided,
     /// In a cycle.
     Configuring,
     /// Configured, and expected to serve.
@@ -69,7 +73,7 @@ impl PendingChange {
             + match self.phase {
                 ChangePhase::Returning | ChangePhase::Restarting => confirm_within,
                 ChangePhase::Configuring => MAX_CYCLE,
-                ChangePhase::Lost => KEEP_LOST,
+                ChangePhase::Undecided | ChangePhase::Lost => KEEP_LOST,
             }
     }
 
@@ -77,7 +81,7 @@ impl PendingChange {
         let (soon, deadline) = (Instant::now() + PING_EVERY, self.deadline(confirm_within));
         self.next_check = match self.phase {
             _ if deadline <= Instant::now() => soon,
-            ChangePhase::Restarting => soon.min(deadline),
+            ChangePhase::Restarting | ChangePhase::Returning => soon.min(deadline),
             _ => deadline,
         };
     }
@@ -100,14 +104,11 @@ impl RolloutState {
 impl Rollout {
     /// Handles the end of a server's cycle. `may_be_configured`: the next cycle would only finish this one.
     pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
-        if matches!(outcome, CycleOutcome::ShutDown { .. }) {
-            self.forget(host);
-        }
         let state = &mut *self.lock();
         let Some(change) = state.pending.get(host) else { return };
         let is_provisioned = *outcome == CycleOutcome::Provisioned;
         if change.phase != ChangePhase::Configuring && !is_provisioned {
-            return;
+            return self.ended_without_decision(state, host, outcome);
         }
         let can_confirm = self.settings.servers.is_some();
         let (credential, is_renewal) = (change.credential.clone(), change.is_renewal);
@@ -129,24 +130,36 @@ impl Rollout {
         }
     }
 
-    /// Handles a server that is still in provisioning mode although it was told to restart at `restarted`.
-    pub fn came_back(&self, host: &Identity, restarted: std::time::Instant) {
+    fn ended_without_decision(&self, state: &mut RolloutState, host: &Identity, outcome: &CycleOutcome) {
+        let Some(change) =
+            state.pending.get_mut(host).filter(|change| change.phase == ChangePhase::Returning)
+        else {
+            return;
+        };
+        match outcome {
+            CycleOutcome::ShutDown { .. } => {
+                self.finish(state, host, Some("shut down by the helper after its return"))
+            }
+            // A pause would keep the server out of service after the helper has recovered.
+            CycleOutcome::Deferred { .. }
+            | CycleOutcome::Failed(CycleError::Helper { .. } | CycleError::EmptyConfiguration) => {
+                state.finished.extend(change.credential.slot.take().map(|slot| slot.number));
+                self.slots_changed.notify_one();
+                self.set_phase(state, host, ChangePhase::Undecided);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a server that is still in provisioning mode after its restart.
+    pub fn came_back(&self, host: &Identity) {
         let problem = Some("still in provisioning mode after the restart");
-        let digest = self.digest();
         let state = &mut *self.lock();
-        if self.settings.servers.is_some() {
-            self.finish(state, host, problem);
-        } else if self.settings.staging.enabled && state.resumed.is_none_or(|at| at.into_std() < restarted) {
-            // The reply to the restart has freed its slot, so it counts as the latest server.
-            let slot = StagingSlot { number: state.last_slot, resumes: state.stages.resumes };
-            state.results.push(ServerResult {
-                host: host.clone(),
-                slot,
-                revision: state.stages.latest(&digest),
-                problem,
-            });
+        if let Some(result) = state.unverified.iter().rfind(|result| result.host == *host) {
+            state.results.push(ServerResult { problem, ..result.clone() });
             self.slots_changed.notify_one();
         }
+        self.finish(state, host, problem);
     }
 
     /// Handles an event that says that a server is running. Events can be forged, so this returns true if a ping will
@@ -189,12 +202,27 @@ impl Rollout {
                 revision: change.revision.clone(),
                 problem,
             });
+            if self.settings.servers.is_none() {
+                state.unverified.drain(..state.unverified.len().saturating_sub(MAX_UNVERIFIED));
+                state.unverified.extend(state.results.last().cloned());
+            }
             state.finished.push(slot.number);
             self.slots_changed.notify_one();
         }
         if std::mem::take(&mut change.is_renewal) {
             let result = if problem.is_some() { RenewalResult::Lost } else { RenewalResult::Renewed };
             self.settings.recorder.renewal_ended(host.as_str(), result, problem.unwrap_or_default());
+        }
+        let is_saved = state
+            .credentials
+            .servers
+            .get(host)
+            .is_some_and(|known| known.version == change.credential.version);
+        if is_saved && change.credential.lost != problem.is_some() {
+            change.credential.lost = problem.is_some();
+            change.credential.version = change.credential.version.saturating_add(1);
+            let credential = change.credential.clone();
+            self.save_credential(state, host, &credential);
         }
         if problem.is_some() && self.settings.servers.is_some() {
             self.set_phase(state, host, ChangePhase::Lost);
@@ -252,11 +280,21 @@ impl Rollout {
             }
         };
         match change.phase {
+            // Nobody looks for it during a pause. Other instances learn from the new version that it is still expected.
+            ChangePhase::Returning if self.settings.control.state().paused.is_some() => {
+                if change.credential.called_back {
+                    change.credential.version = state.credentials.next_version(host, self.now_ms());
+                    let credential = change.credential.clone();
+                    self.save_credential(state, host, &credential);
+                }
+                self.set_phase(state, host, ChangePhase::Returning);
+            }
             // It keeps running for some seconds after the call.
             ChangePhase::Returning if !is_late => {}
             _ if is_serving => {
                 let credential = change.credential.clone();
                 if credential.called_back {
+                    self.undo_call(state, host);
                     self.call_failed(state, host, RenewalResult::Unreachable, "the call had no effect");
                 } else {
                     self.save_credential(state, host, &credential);
@@ -267,12 +305,10 @@ impl Rollout {
                 }
             }
             _ if !is_late => {}
-            ChangePhase::Configuring | ChangePhase::Lost => self.abandon(state, host),
-            ChangePhase::Restarting => self.finish(state, host, Some("no answer after the restart")),
-            // Nobody looks for it during a pause.
-            ChangePhase::Returning if self.settings.control.state().paused.is_some() => {
-                self.set_phase(state, host, ChangePhase::Returning);
+            ChangePhase::Undecided | ChangePhase::Configuring | ChangePhase::Lost => {
+                self.abandon(state, host)
             }
+            ChangePhase::Restarting => self.finish(state, host, Some("no answer after the restart")),
             ChangePhase::Returning => {
                 self.finish(state, host, Some("not provisioned again after `reprovision` or an upgrade"));
                 self.cancel_if_probe(state, host);

@@ -46,6 +46,9 @@ pub struct Credential {
     /// The server was called back and has not been configured since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) called_back: bool,
+    /// The server was not seen serving after the change.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) lost: bool,
     /// The slot of the change. If another instance finds a server that was called back, it takes over this slot.
     pub(super) slot: Option<StagingSlot>,
     /// Why the last call failed.

@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use super::confirm::{ChangePhase, PendingChange};
 use super::credentials::{Credential, FleetCredentials, RenewalSettings};
@@ -46,6 +45,8 @@ pub struct RolloutSettings {
     pub shared: Option<SharedStore>,
     /// Whether this instance calls servers back. Only one of those that share the work does.
     pub renews: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Whether a server that returns now could be provisioned.
+    pub is_connected: Box<dyn Fn() -> bool + Send + Sync>,
     /// Tells the fleet about confirmed servers and those that were called back.
     pub fleet: SeenSink,
     pub control: ControlHandle,
@@ -67,6 +68,7 @@ impl RolloutSettings {
             servers: None,
             shared: None,
             renews: Box::new(|| true),
+            is_connected: Box::new(|| true),
             fleet: Arc::new(|_| Ok(())),
             control,
             journal,
@@ -79,8 +81,8 @@ impl RolloutSettings {
 /// Survives restarts of the task.
 pub(super) struct RolloutState {
     pub stages: Stages,
-    /// When the last automatic pause ended.
-    pub resumed: Option<Instant>,
+    /// Without the login `fleet`: the latest results, which turn bad if their servers come back.
+    pub unverified: VecDeque<ServerResult>,
     pub wants_resume: bool,
     /// At most one for each cycle, and one for renewal.
     pub waiting: VecDeque<SlotRequest>,
@@ -132,7 +134,7 @@ impl Rollout {
         let slots = pending.values().filter_map(|change| Some(change.credential.slot?.number));
         let is_probe = |known: &Credential| known.called_back && known.provisioning_expires.is_none();
         let state = RolloutState {
-            resumed: None,
+            unverified: VecDeque::new(),
             wants_resume: false,
             waiting: VecDeque::new(),
             used: slots.clone().count(),

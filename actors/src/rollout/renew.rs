@@ -23,6 +23,8 @@ const USUAL_RETURN: Duration = Duration::from_secs(30);
 /// Time between two discoveries of running servers, and after a failed one.
 const DISCOVER_EVERY: Duration = Duration::from_hours(1);
 const DISCOVER_RETRY: Duration = Duration::from_secs(10);
+/// How long requests wait for this instance to become responsible again. They must not surprise anybody months later.
+const KEEP_REQUESTS: Duration = Duration::from_mins(10);
 const EXAMPLES: usize = 5;
 
 named_enum! {
@@ -61,6 +63,13 @@ pub struct LeftOut {
 }
 
 impl RolloutState {
+    pub fn slow_renewals(&self) -> usize {
+        let is_slow = |change: &&PendingChange| {
+            change.phase == ChangePhase::Undecided || change.since.elapsed() > USUAL_RETURN
+        };
+        self.pending.values().filter(|change| change.is_renewal).filter(is_slow).count()
+    }
+
     fn obstacle(&self, host: &Identity, requested: bool, now: i64) -> Option<RenewalObstacle> {
         if self.is_in_progress(host) {
             return Some(RenewalObstacle::InProgress);
@@ -92,7 +101,13 @@ impl Rollout {
         if self.settings.servers.is_none() {
             return Err("without a login for running servers: add `fleet` to its configuration".to_owned());
         }
-        if !self.settings.control.state().leading || !(self.settings.renews)() {
+        if !self.settings.staging.enabled {
+            return Err(
+                "without staging, which stops the calls if servers don't return: set `staging.enabled`"
+                    .to_owned(),
+            );
+        }
+        if !self.is_responsible() {
             return Ok(None);
         }
         self.read_signer().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
@@ -180,8 +195,16 @@ impl Rollout {
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
         let gap = Duration::from_mins(1) / self.settings.renewal.rate.max(1);
         let mut next_call = Instant::now() + gap;
+        let mut responsible_at = Instant::now();
         loop {
             sleep_until(next_call).await;
+            if self.is_responsible() {
+                responsible_at = Instant::now();
+            } else if responsible_at.elapsed() > KEEP_REQUESTS && self.cancel_requests() {
+                tracing::warn!(
+                    "`reprovision` was cancelled, because another instance calls servers back now: repeat it"
+                );
+            }
             if !self.may_call() || servers.problem().is_some() || self.read_signer().await.is_err() {
                 sleep(Duration::from_secs(1)).await;
                 continue;
@@ -218,14 +241,16 @@ impl Rollout {
         }
     }
 
+    fn is_responsible(&self) -> bool {
+        self.settings.control.state().leading && (self.settings.renews)()
+    }
+
     fn may_call(&self) -> bool {
-        let is_slow = |change: &&PendingChange| {
-            change.is_renewal && change.phase != ChangePhase::Lost && change.since.elapsed() > USUAL_RETURN
-        };
-        let slow = self.lock().pending.values().filter(is_slow).count();
+        let slow = self.lock().slow_renewals();
         slow < self.settings.staging.canary
             && self.settings.control.state().admits()
-            && (self.settings.renews)()
+            && self.is_responsible()
+            && (self.settings.is_connected)()
     }
 
     fn idle_time(&self) -> Duration {
@@ -274,7 +299,7 @@ impl Rollout {
         let Some(credential) = self.check_call(&mut self.lock(), host) else { return false };
         let digest = self.digest();
         let revision = self.lock().stages.latest(&digest);
-        let credential = Credential { called_back: true, error: None, ..credential };
+        let credential = Credential { called_back: true, lost: false, error: None, ..credential };
         let change = PendingChange::new(ChangePhase::Returning, revision, credential);
         if !self.may_call() || !self.wait_for_slot(host, change).await {
             return false;
@@ -293,7 +318,12 @@ impl Rollout {
             self.save_credential(state, host, &credential);
         }
         self.settings.journal.flushed().await;
-        let may_call = self.share(host).await.is_ok() && self.settings.control.state().admits();
+        let shared = self.share(host).await;
+        if let Err(error) = &shared {
+            self.settings.recorder.call_skipped(host.as_str(), error);
+            sleep(Duration::from_secs(5)).await;
+        }
+        let may_call = shared.is_ok() && self.settings.control.state().admits();
         let state = &mut *self.lock();
         if may_call {
             self.drop_request(state, host);
@@ -308,7 +338,11 @@ impl Rollout {
         match servers.reprovision(&host, collective).await {
             // If the fleet misses this, it only shows the server as serving until it returns.
             Ok(()) => drop((self.settings.fleet)(SeenHost::CalledBack(host))),
-            Err(reason) => self.call_failed(&mut self.lock(), &host, RenewalResult::Refused, &reason),
+            Err(reason) => {
+                let state = &mut *self.lock();
+                self.undo_call(state, &host);
+                self.call_failed(state, &host, RenewalResult::Refused, &reason);
+            }
         }
     }
 
@@ -322,18 +356,18 @@ impl Rollout {
     ) {
         self.settings.recorder.renewal_ended(host.as_str(), result, reason);
         self.drop_request(state, host);
-        self.undo_call(state, host);
         if let Some(known) = state.credentials.servers.get_mut(host) {
             known.error = Some(reason.into());
         }
     }
 
-    fn undo_call(&self, state: &mut RolloutState, host: &Identity) {
+    pub(super) fn undo_call(&self, state: &mut RolloutState, host: &Identity) {
         let Some(change) = state.pending.get(host).filter(|change| change.credential.called_back) else {
             return;
         };
         let version = state.credentials.next_version(host, self.now_ms());
-        let credential = Credential { version, called_back: false, slot: None, ..change.credential.clone() };
+        let credential =
+            Credential { version, called_back: false, lost: false, slot: None, ..change.credential.clone() };
         self.save_credential(state, host, &credential);
         self.abandon(state, host);
         state.probe.take_if(|probe| probe == host);

@@ -43,7 +43,7 @@ pub struct CredentialsView {
     pub next_expiry: Option<i64>,
     /// Number of hosts that are past the end of `renewal.between` and not stranded.
     pub overdue: usize,
-    /// Number of hosts whose credentials have expired, or that did not return when they were called back.
+    /// Number of hosts whose credentials have expired, or that are not serving since they were configured or called back.
     pub stranded: usize,
     /// Number of hosts that expire within 1, 7 and 30 days.
     pub expiring: Vec<usize>,
@@ -64,7 +64,7 @@ pub struct CredentialView {
     pub expires: i64,
     /// When its renewal is due. Null if renewal is disabled.
     pub renews: Option<i64>,
-    /// True if it has expired, or the host did not return when it was called back.
+    /// True if it has expired, or the host is not serving since it was configured or called back.
     pub stranded: bool,
     /// Why it is not renewed. Null if no problem is known.
     pub problem: Option<String>,
@@ -120,10 +120,10 @@ impl Rollout {
     }
 
     fn is_lost(&self, state: &RolloutState, host: &Identity, credential: &Credential) -> bool {
-        credential.called_back
-            && state
-                .phase(host)
-                .map_or_else(|| !self.is_returning(credential), |phase| phase == ChangePhase::Lost)
+        let is_expected = state
+            .phase(host)
+            .map_or_else(|| self.is_returning(credential), |phase| phase != ChangePhase::Undecided);
+        credential.lost || (credential.called_back && !is_expected)
     }
 
     pub fn credential(&self, host: &Identity) -> Option<CredentialView> {
@@ -134,7 +134,7 @@ impl Rollout {
         // What will prevent the renewal when it is due.
         let obstacle = renews.and_then(|at| state.credentials.obstacle(credential, false, at.max(now)));
         let problem = if is_lost {
-            Some("it was called back and has not been provisioned again".to_owned())
+            Some("it has not been seen serving since it was configured or called back".to_owned())
         } else {
             obstacle
                 .map(|obstacle| obstacle.to_string())
@@ -169,6 +169,12 @@ impl Rollout {
         let state = self.lock();
         if let Some(error) = &state.trouble {
             warnings.push(format!("no server is configured until JetStream can be used: {error}"));
+        }
+        if state.slow_renewals() >= self.settings.staging.canary {
+            warnings.push(
+                "no more servers are called back until earlier ones serve again: see `quartermaster hosts`"
+                    .to_owned(),
+            );
         }
         if state.credentials.is_full() {
             warnings.push(

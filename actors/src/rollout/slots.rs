@@ -43,6 +43,12 @@ impl RunState {
     }
 }
 
+impl RolloutState {
+    fn own_slots(&self) -> impl Iterator<Item = u64> {
+        self.pending.values().filter_map(|change| Some(change.credential.slot?.number))
+    }
+}
+
 impl Rollout {
     /// Waits until the server may be changed. Returns false if the instance is paused first. [`Self::cycle_ended`] must
     /// be called later.
@@ -106,7 +112,7 @@ impl Rollout {
             change.credential.not_extended =
                 known.called_back && old.is_some() && change.credential.expires <= old;
             let is_valid = old.is_none_or(|expires| expires > self.now());
-            if is_valid && !known.called_back && !state.pending.contains_key(&host) {
+            if is_valid && !known.called_back && !known.lost && !state.pending.contains_key(&host) {
                 self.settings.recorder.returned_unexpectedly(host.as_str());
             }
         }
@@ -165,10 +171,11 @@ impl Rollout {
             let state = self.lock();
             (state.results.clone(), state.finished.clone(), state.wants_resume, state.stages.clone())
         };
+        let staging = &self.settings.staging;
         let has_changes = !results.is_empty() || wants_resume;
         let change = |stages: &mut Stages| {
             for result in &results {
-                stages.record(result, &self.settings.staging);
+                stages.record(result, staging);
             }
             if wants_resume {
                 stages.resume();
@@ -181,15 +188,19 @@ impl Rollout {
             }
             shared.free_slots(&finished).await?;
             let usage = shared.usage().await?;
-            stages = shared.update_stages(|_| ()).await?;
+            stages = shared.update_stages(|stages| stages.advance(usage.first_seq, staging)).await?;
             let mut state = self.lock();
-            (state.used, state.last_slot) = (usage.messages, usage.last_seq);
+            // The slots of very slow cycles may have expired in the governor.
+            (state.used, state.last_slot) = (usage.messages.max(state.own_slots().count()), usage.last_seq);
         } else {
-            if has_changes {
-                change(&mut stages);
+            let mut state = self.lock();
+            change(&mut stages);
+            // Without the login `fleet`, there are no late results to wait for.
+            let oldest = self.settings.servers.as_ref().and_then(|_| state.own_slots().min());
+            stages.advance(oldest.unwrap_or(u64::MAX), staging);
+            if stages != state.stages {
                 self.settings.journal.put(STAGES.to_owned(), &stages);
             }
-            let mut state = self.lock();
             state.results.drain(..results.len());
             state.used = state.used.saturating_sub(finished.len());
         }
@@ -198,9 +209,6 @@ impl Rollout {
             let mut state = self.lock();
             state.finished.drain(..finished.len());
             state.wants_resume &= !wants_resume;
-            if stages.resumes != state.stages.resumes {
-                state.resumed = Some(Instant::now());
-            }
             state.stages = stages;
         }
         self.follow_pause(paused).await;

@@ -68,7 +68,16 @@ struct RevisionStage {
     batches: u32,
     /// Confirmed servers of the current batch.
     confirmed: usize,
+    /// The highest slot of the current batch.
+    last_slot: u64,
     results: usize,
+    bad_results: usize,
+}
+
+impl RevisionStage {
+    fn limit(&self, settings: &StagingSettings) -> usize {
+        settings.canary.saturating_mul(2usize.saturating_pow(self.batches)).min(settings.max_unconfirmed)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,8 +105,19 @@ pub(super) struct Stages {
 impl Stages {
     pub fn limit(&self, revision: &str, settings: &StagingSettings) -> usize {
         let stage = self.revisions.iter().find(|stage| stage.revision == revision);
-        let factor = 2usize.saturating_pow(stage.map_or(0, |stage| stage.batches));
-        settings.canary.saturating_mul(factor).min(settings.max_unconfirmed)
+        stage.unwrap_or(&RevisionStage::default()).limit(settings)
+    }
+
+    /// Doubles the limit of each revision whose batch is confirmed. `oldest` is the oldest slot in use: good results
+    /// arrive long before bad ones, so a batch is only complete when no earlier server is still unconfirmed.
+    pub fn advance(&mut self, oldest: u64, settings: &StagingSettings) {
+        for stage in &mut self.revisions {
+            let limit = stage.limit(settings);
+            if stage.confirmed >= limit && stage.last_slot < oldest && limit < settings.max_unconfirmed {
+                stage.batches = stage.batches.saturating_add(1);
+                stage.confirmed = (stage.confirmed - limit).min(limit);
+            }
+        }
     }
 
     /// How many slots may be in use when a server gets this revision. The slots of recently lost servers are not used
@@ -139,15 +159,18 @@ impl Stages {
         stage.results = stage.results.saturating_add(1);
         self.bad.retain(|bad| bad.host != *host);
         if let Some(problem) = problem {
+            // The batch starts over, because more bad results may follow.
+            stage.confirmed = 0;
+            stage.bad_results = stage.bad_results.saturating_add(1);
             self.bad.push(BadResult { host: host.clone(), slot: slot.number, revision: revision.clone() });
             self.bad.drain(..self.bad.len().saturating_sub(WINDOW));
             self.pause_if_needed(&stage, slot.number, limit, problem, settings.pause_at);
         } else {
             self.last_good = slot.number;
-            stage.confirmed = stage.confirmed.saturating_add(1);
-            if stage.confirmed >= limit && limit < settings.max_unconfirmed {
-                (stage.batches, stage.confirmed) = (stage.batches.saturating_add(1), 0);
+            if stage.confirmed < limit {
+                stage.last_slot = stage.last_slot.max(slot.number);
             }
+            stage.confirmed = stage.confirmed.saturating_add(1);
         }
         self.revisions.push(stage);
         self.revisions.drain(..self.revisions.len().saturating_sub(MAX_STAGES));
@@ -164,9 +187,14 @@ impl Stages {
         let is_near =
             |bad: &&BadResult| bad.revision == stage.revision && bad.slot.abs_diff(slot) < WINDOW as u64;
         let hosts: Vec<_> = self.bad.iter().rev().filter(is_near).map(|bad| bad.host.as_str()).collect();
-        let (bad, all) = (hosts.len(), stage.results.min(WINDOW));
-        let is_too_many = bad >= 2 && bad * 100 > usize::from(at.0) * all;
-        if self.paused.is_none() && (is_too_many || self.recently_lost() >= limit) {
+        let is_too_many = |(bad, all): (usize, usize)| {
+            bad >= 2 && bad.saturating_mul(100) > all.saturating_mul(at.0.into())
+        };
+        // A discovery can reveal thousands of bad results in any order, more than are remembered.
+        let total = Some((stage.bad_results, stage.results))
+            .filter(|total| self.bad.len() == WINDOW && is_too_many(*total));
+        let (bad, all) = total.unwrap_or((hosts.len(), stage.results.min(WINDOW)));
+        if self.paused.is_none() && (is_too_many((bad, all)) || self.recently_lost() >= limit) {
             let names = hosts.into_iter().take(NAMED).collect::<Vec<_>>().join(", ");
             self.paused = Some(format!(
                 "{bad} of the last {all} servers with revision {} are not serving, such as {names} ({problem}). \

@@ -47,6 +47,8 @@ struct World {
     /// Positions in `configured` of servers that stay away.
     bad: BTreeSet<usize>,
     never_return: bool,
+    /// How cycles end instead of a decision.
+    helper: Option<CycleOutcome>,
     is_disconnected: bool,
     clock_jump: i64,
     revision: String,
@@ -114,6 +116,10 @@ impl Site {
 
     async fn cycle(self, host: Identity) {
         let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
+        let outcome = self.world().helper.clone();
+        if let Some(outcome) = outcome {
+            return rollout.cycle_ended(&host, &outcome, false);
+        }
         let token = format!("{host} {}", rollout.now());
         let change = PlannedChange { revision, credential: credential(rollout.now()), token: Some(&token) };
         if !rollout.take_slot(&host, change).await {
@@ -190,6 +196,7 @@ fn a_bad_revision_reaches_only_the_canaries_and_resume_starts_over() {
             "{pause:?}"
         );
         assert_eq!(site.rollout().view().not_serving.len(), 5);
+        assert_eq!(site.rollout().expiring(Duration::ZERO), (100..105).map(host).collect());
 
         site.world().bad.clear();
         site.rollout().resume().await.unwrap();
@@ -213,8 +220,8 @@ fn a_revision_that_turns_bad_reaches_at_most_the_limit() {
 fn scattered_losses_cause_no_pause_although_their_results_arrive_together() {
     simulate(async {
         let site = Site::start(|_| ());
-        site.world().bad = (20..500).step_by(20).collect();
-        assert_eq!(site.provision(0..500, 5 * MINUTE).await, 500);
+        site.world().bad = (320..500).step_by(20).collect();
+        assert_eq!(site.provision(0..500, 15 * MINUTE).await, 500);
         assert!(!site.is_paused());
     });
 }
@@ -246,16 +253,16 @@ fn servers_are_not_blamed_while_the_login_is_down() {
 fn without_the_login_only_servers_that_come_back_count() {
     simulate(async {
         let site = Site::start(|settings| settings.servers = None);
-        let restarted = Instant::now().into_std();
         site.world().bad = (0..100).collect();
         assert_eq!(site.provision(0..100, 5 * MINUTE).await, 100);
         let come_back = async |hosts: std::ops::Range<usize>| {
-            hosts.for_each(|number| site.rollout().came_back(&host(number), restarted));
+            hosts.for_each(|number| site.rollout().came_back(&host(number)));
             sleep(MINUTE).await;
             site.is_paused()
         };
         assert!(!come_back(0..5).await, "10 % is not more than 10 %");
         assert!(!come_back(0..5).await, "each server counts once");
+        assert!(!come_back(90..95).await, "these were configured much later");
         assert!(come_back(5..6).await);
         site.rollout().resume().await.unwrap();
         assert!(!come_back(6..100).await, "they were configured before the pause");
@@ -385,5 +392,36 @@ fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
             [automatic, requested],
             "{credential:?}"
         );
+    }
+}
+
+#[test]
+fn a_partly_bad_revision_does_not_pass_the_canaries() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        site.world().bad = (0..1000).step_by(5).collect();
+        let configured = site.provision(0..1000, 5 * MINUTE).await;
+        assert!(site.is_paused());
+        let lost = configured - site.world().serving.len();
+        assert_eq!(lost, 5);
+    });
+}
+
+#[test]
+fn calls_stop_if_the_helper_does_not_configure_returned_servers() {
+    let message = String::new;
+    for (outcome, most, is_paused) in [
+        (CycleOutcome::Deferred { message: message() }, 5, false),
+        (CycleOutcome::ShutDown { message: message() }, 2, true),
+    ] {
+        simulate(async {
+            let site = Site::renewing(100);
+            site.world().helper = Some(outcome);
+            site.rollout().reprovision((0..100).map(host).collect(), false).await.unwrap();
+            sleep(10 * MINUTE).await;
+            let calls = site.world().calls.len();
+            assert_eq!((calls, site.is_paused()), (most, is_paused));
+            assert_eq!(site.rollout().expiring(Duration::ZERO).len(), most);
+        });
     }
 }

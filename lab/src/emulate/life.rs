@@ -22,7 +22,7 @@ impl EmulatedServer {
                 self.memory.lock = Some((stranger, after(now, time)));
             }
             self.announce(EventKind::Startup, PROVISION_MODE, None, now);
-            self.vanishes("", now);
+            self.apply_vanish_fault("", now);
         }
         std::mem::take(&mut self.actions)
     }
@@ -54,8 +54,8 @@ impl EmulatedServer {
         std::mem::take(&mut self.actions)
     }
 
-    /// Cuts the power if a fault says so for this action; an empty one is the start. If it comes back, this happens only once.
-    pub(super) fn vanishes(&mut self, action: &str, now: WallClock) -> bool {
+    /// Cuts the power if a fault says so for this action; an empty action means startup. A temporary power cut happens only once.
+    pub(super) fn apply_vanish_fault(&mut self, action: &str, now: WallClock) -> bool {
         let mut affecting =
             self.faults.iter_mut().filter(|drawn| drawn.action.is_none_or(|only| only == action));
         let back = affecting.find_map(|drawn| match drawn.fault {

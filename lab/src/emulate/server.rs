@@ -192,7 +192,7 @@ impl EmulatedServer {
             }
         };
         self.record.last_action = Some(call.action.clone());
-        if self.vanishes(&call.action, now) {
+        if self.apply_vanish_fault(&call.action, now) {
             return;
         }
         let complaints = self.record.complaints;

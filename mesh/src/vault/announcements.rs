@@ -23,12 +23,12 @@ impl Vault {
     /// Clears the assignments. Changes are not announced until they are loaded again.
     pub fn forget_assignments(&mut self) {
         self.assignments = AssignmentIndex::default();
-        self.knows_all = false;
+        self.assignments_loaded = false;
     }
 
     /// Call when all assignments are loaded. Creates the announcements for changes made in the meantime.
     pub fn know_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
-        self.knows_all = true;
+        self.assignments_loaded = true;
         loop {
             let waiting = self.store.unsent(&UNADDRESSED.to_string(), AT_ONCE)?;
             if waiting.is_empty() {
@@ -44,7 +44,7 @@ impl Vault {
 
     /// The announcements for the next change of a value.
     pub(super) fn announcements(&self, name: &str, now: WallClock) -> Vec<Announcement> {
-        if !self.knows_all {
+        if !self.assignments_loaded {
             return vec![Announcement { subject: format!("{UNADDRESSED}{name}"), payload: Vec::new() }];
         }
         self.announcements_of(name, self.store.next_change(now), now)

@@ -1,4 +1,5 @@
-//! The vault's core: applies the policy, accesses the store and writes the audit log. Independent of NATS and sockets.
+//! The vault's core: checks deposits, accesses the store and writes the audit log.
+//! Callers authorize reads with `may_get`. Independent of NATS and sockets.
 
 use std::collections::HashMap;
 use std::io;
@@ -41,7 +42,7 @@ pub enum SecretError {
     #[error("a newer value has been deposited since")]
     NewerDeposit,
     /// The processing panicked or was cancelled.
-    #[error("the request was lost: {0}")]
+    #[error("the request handler panicked or was cancelled: {0}")]
     Lost(String),
     #[error("`{0}` is not a valid name in the vault: it must begin with own/, provision/ or pair/")]
     Name(String),
@@ -74,8 +75,8 @@ pub struct Vault {
     pub(super) audit: AuditLog,
     pub(super) rules: Rules,
     pub(super) assignments: AssignmentIndex,
-    /// False until all assignments are loaded. A missing assignment then doesn't mean that there is none.
-    pub(super) knows_all: bool,
+    /// False from `forget_assignments` until `know_assignments`. A missing assignment then doesn't mean that there is none.
+    pub(super) assignments_loaded: bool,
     pub(super) recent: RecentRequests,
     box_key: BoxKey,
     /// The last deposit of each value: the key that signed it, and its time by that machine's clock.
@@ -91,7 +92,7 @@ impl Vault {
             audit,
             rules,
             assignments: AssignmentIndex::default(),
-            knows_all: true,
+            assignments_loaded: true,
             recent: RecentRequests::default(),
             deposits: HashMap::new(),
         })

@@ -1,6 +1,6 @@
 //! Fuzz targets for the mesh.
 
-use super::is_printable;
+use super::assert_printable;
 use crate::mesh::{
     accounts::Account,
     ask::{ConfigChanged, ConfigRequest},
@@ -35,18 +35,18 @@ pub fn mesh_keys(bytes: &[u8]) {
     }
     match text.parse::<SecretName>() {
         Ok(name) => assert_eq!(name.to_string(), text),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match Account::parse(text) {
         Ok(account) => assert_eq!(account.name(), text),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match text.parse::<PublicNkey>() {
         Ok(key) => assert_eq!(key.to_string(), text),
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     if let Err(error) = signature::verify(Some(text), &[], "a", b"") {
-        is_printable(&error);
+        assert_printable(&error);
     }
 }
 
@@ -56,16 +56,16 @@ pub fn mesh_plan(bytes: &[u8]) {
         Ok((assignment, unknown)) => {
             assert!(unknown.iter().all(|place| !place.contains(char::is_control)), "{unknown:?}");
             if let Planned::Unreadable(fault) = &assignment.planned {
-                is_printable(fault);
+                assert_printable(fault);
                 return;
             }
             let again = read_assignment("web1.forge", &assignment.encode());
             assert_eq!(again, Ok((assignment, vec![])));
         }
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     if let Err(fault) = read_module_file(bytes) {
-        is_printable(&fault);
+        assert_printable(&fault);
     }
 }
 
@@ -75,27 +75,27 @@ pub fn mesh_values(bytes: &[u8]) {
         Ok(value) => {
             assert_eq!(Json::from_bucket(value.get().as_bytes()), Ok(value.clone()));
             if let Err(error) = value.text() {
-                is_printable(&error);
+                assert_printable(&error);
             }
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     match Bound::read(bytes) {
         Ok(bound) => assert_eq!(Bound::read(&bound.encode()), Ok(bound)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match CollectionItem::read("web1.c.forge", bytes) {
         Ok(item) => assert_eq!(CollectionItem::read("web1.c.forge", &item.encode()), Ok(item)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match Need::read(bytes) {
         Ok(need) => assert_eq!(Need::read(&need.encode()), Ok(need)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     for kind in ["config", "secret", "dir"] {
         match RegistryEntry::read(kind, bytes) {
             Ok(entry) => assert_eq!(RegistryEntry::read(kind, &entry.encode()), Ok(entry)),
-            Err(fault) => is_printable(&fault),
+            Err(fault) => assert_printable(&fault),
         }
     }
     let _ = signature::is_broker_answer(bytes);
@@ -105,19 +105,19 @@ pub fn mesh_values(bytes: &[u8]) {
 pub fn mesh_messages(bytes: &[u8]) {
     match GetRequest::read(bytes) {
         Ok(request) => assert_eq!(GetRequest::read(&request.encode()), Ok(request)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match GetReply::read(bytes) {
         Ok(reply) => assert_eq!(GetReply::read(&reply.encode()), Ok(reply)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match PutRequest::read(bytes) {
         Ok(request) => assert_eq!(PutRequest::read(&request.encode()), Ok(request)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match PutReply::read(bytes) {
         Ok(reply) => assert_eq!(PutReply::read(&reply.encode()), Ok(reply)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match SecretChanged::read(bytes) {
         // Times are written in milliseconds, so only the second round trip is exact.
@@ -127,22 +127,22 @@ pub fn mesh_messages(bytes: &[u8]) {
             };
             assert_eq!(SecretChanged::read(&once.encode()), Ok(once));
         }
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match ConfigRequest::read(bytes) {
         Ok(ask) => assert_eq!(ConfigRequest::read(&ask.encode()), Ok(ask)),
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
     match ConfigChanged::read(bytes) {
         Ok(changed) => assert_eq!(ConfigChanged::read(&changed.encode()), Ok(changed)),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
     match Report::read(bytes) {
         Ok(report) => {
             let Ok(once) = Report::read(&report.encode()) else { unreachable!("what we write is read") };
             assert_eq!(Report::read(&once.encode()), Ok(once));
         }
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
 }
 
@@ -154,10 +154,10 @@ pub fn mesh_fill(bytes: &[u8]) {
             assert_eq!(line.split(|byte| *byte == b'\n').count(), 2, "one line");
             assert_eq!(Request::read(&line), Ok(request));
         }
-        Err((_, fault)) => is_printable(&fault),
+        Err((_, fault)) => assert_printable(&fault),
     }
     match Reply::read(bytes) {
         Ok(reply) => drop(reply.encode()),
-        Err(fault) => is_printable(&fault),
+        Err(fault) => assert_printable(&fault),
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::de::IgnoredAny;
 
-use super::is_printable;
+use super::assert_printable;
 use crate::provider::{
     Decoded, Frame, Incoming, Limits, Lines, LogReader, Mask, NumberError, Overlong, Reply, Schema,
     SyntaxError, Type, Value, decode, decode_incoming, encode, encode_reply, excerpt, validate,
@@ -14,13 +14,13 @@ pub fn provider_reply(bytes: &[u8]) {
     let decoded = match decode(bytes, &Limits::PROVIDER) {
         Ok(decoded) => decoded,
         Err(error) => {
-            is_printable(&error);
+            assert_printable(&error);
             let shown = excerpt(bytes, &Mask::default());
             assert!(!shown.contains(char::is_control) && shown.len() <= 10_000, "{shown:?}");
             return;
         }
     };
-    decoded.warnings.iter().for_each(|warning| is_printable(warning));
+    decoded.warnings.iter().for_each(|warning| assert_printable(warning));
     let Frame::Reply(reply) = decoded.value else { return };
     let body = &reply.body;
     let endings = [
@@ -32,7 +32,7 @@ pub fn provider_reply(bytes: &[u8]) {
         body.clone().validate().map(drop),
     ];
     for error in endings.into_iter().filter_map(Result::err) {
-        is_printable(&error);
+        assert_printable(&error);
     }
     let Ok(line) = encode_reply(&reply, &Limits::PROVIDER) else { return };
     assert_eq!(line.split(|byte| *byte == b'\n').count(), 2, "one line");
@@ -53,7 +53,7 @@ pub fn provider_request(bytes: &[u8]) {
             }
         }
         Ok(_) => {}
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -70,9 +70,9 @@ pub fn provider_schema(bytes: &[u8]) {
             assert!(
                 !schema.to_text().contains(|character: char| character.is_control() && character != '\n')
             );
-            read.warnings.iter().for_each(|warning| is_printable(warning));
+            read.warnings.iter().for_each(|warning| assert_printable(warning));
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -84,11 +84,11 @@ pub fn provider_type(bytes: &[u8]) {
             assert_eq!(ty.to_string().parse::<Type>().as_ref(), Ok(&ty));
             if let Err(complaints) = validate(&ty, &Value::from("text")) {
                 for complaint in &complaints {
-                    is_printable(complaint);
+                    assert_printable(complaint);
                 }
             }
         }
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 
@@ -107,7 +107,7 @@ pub fn provider_value(bytes: &[u8]) {
     let value = match Value::from_json(text, &Limits::PROVIDER) {
         Ok(value) => value,
         Err(error) => {
-            is_printable(&error);
+            assert_printable(&error);
             let ours_alone = matches!(
                 error,
                 SyntaxError::Limit(_) | SyntaxError::Number { source: NumberError::Exponent, .. }
@@ -129,7 +129,7 @@ pub fn provider_value(bytes: &[u8]) {
     for ty in TYPES.iter().filter_map(|ty| ty.parse::<Type>().ok()) {
         match validate(&ty, &value) {
             Ok(converted) => assert!(validate(&ty, &converted) == Ok(converted)),
-            Err(complaints) => complaints.iter().for_each(|complaint| is_printable(complaint)),
+            Err(complaints) => complaints.iter().for_each(|complaint| assert_printable(complaint)),
         }
     }
 }

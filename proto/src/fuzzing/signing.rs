@@ -6,7 +6,7 @@ use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer as _;
 
-use super::is_printable;
+use super::assert_printable;
 use crate::choria::csr::{CsrPolicy, check};
 use crate::choria::identity::Identity;
 use crate::choria::pem;
@@ -23,7 +23,7 @@ pub fn signing_requests(bytes: &[u8]) {
     let policy = CsrPolicy::default();
     match check(text, &identity, &policy) {
         Ok(checked) => assert_eq!(check(&checked.csr, &identity, &policy).as_ref(), Ok(&checked)),
-        Err(error) => is_printable(&error),
+        Err(error) => assert_printable(&error),
     }
 }
 

@@ -1,4 +1,5 @@
-//! Requests of a machine's tool runner for config values, and the client's answers.
+//! NATS requests for config values, and the client's replies. They come from the tool runner: an external program that
+//! runs the code of modules on a machine.
 
 use serde::{Deserialize, Serialize};
 

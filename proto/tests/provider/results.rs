@@ -42,7 +42,7 @@ fn outputs_stand_in_their_member() {
     executes(r#"{"outputs":null}"#, "{}", None, &[]);
     executes(r#"{"outputs":{}}"#, "{}", None, &[]);
     executes(r#"{"outputs":{"a":1},"extra":2}"#, r#"{"a":1}"#, None, &[]);
-    let outside = Warning::Outside { name: "n".to_owned() };
+    let outside = Warning::MissingOutputs { name: "n".to_owned() };
     executes(r#"{"record_id":"r-81","n":[1]}"#, "{}", None, &[outside]);
 }
 

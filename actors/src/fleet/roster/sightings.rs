@@ -246,13 +246,10 @@ impl Roster {
 
     fn came_back(&mut self, identity: &Identity, now: Instant, random: f64) -> SightingOutcome {
         let Some(entry) = self.hosts.get_mut(identity) else { return SightingOutcome::Known };
-        let began = match entry.state {
-            ServerState::Unconfirmed { began, .. } => began,
-            state => state.since(),
-        };
+        let began = entry.state.since();
         entry.drop_resume();
         let attempt = entry.attempt();
         let retry_in = self.fail(identity, began, AttemptFailure::of(&CycleError::CameBack, now), random);
-        SightingOutcome::CameBack { attempt, retry_in, restarted: began }
+        SightingOutcome::CameBack { attempt, retry_in }
     }
 }

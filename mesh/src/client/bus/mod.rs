@@ -1,4 +1,4 @@
-//! The client's connection to the broker. Credentials are read for every connection attempt. Watchers create their own consumers,
+//! The NATS connection of the client, the engine, the vault and the command line. Credentials are read for every connection attempt. Watchers create their own consumers,
 //! because those of the library can't be restricted with permissions.
 
 mod connect;

@@ -6,7 +6,7 @@ use std::time::Duration;
 const SOON: Duration = Duration::from_millis(10);
 /// In a burst, changes are processed after none has arrived for this long.
 const BURST: Duration = Duration::from_millis(100);
-/// Longer delay for items and consumers, which come from many modules and nodes.
+/// Longer delay for lists that many modules and nodes contribute to.
 const LIST_BURST: Duration = Duration::from_millis(200);
 /// Maximum delay of a change, except when a program was notified recently.
 const AT_MOST: Duration = Duration::from_secs(1);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     /// Processes changes at these times and notifies a program each time. Returns the times of the notifications.
-    fn tellings(changes: &[u64]) -> Vec<u64> {
+    fn notification_times(changes: &[u64]) -> Vec<u64> {
         let mut debounce = Debounce::default();
         let mut told = Vec::new();
         for now in 0..4_000 {
@@ -139,15 +139,15 @@ mod tests {
         // Ten changes within a second, whatever the interval between them.
         let changes = |step: u64| (0..10).map(|change| change * step).collect::<Vec<_>>();
         for step in [1, 50, 100, 101, 110] {
-            assert!(tellings(&changes(step)).len() <= 2, "{step} ms between");
+            assert!(notification_times(&changes(step)).len() <= 2, "{step} ms between");
         }
-        assert_eq!(tellings(&[0, 1, 300, 301, 600, 601, 900, 901, 950, 999]), [10, 1_099]);
-        assert_eq!(tellings(&[0, 500, 1_600]), [10, 1_010, 2_010], "and of a later one in time");
-        assert_eq!(tellings(&[0, 2_500]), [10, 2_510], "after a quiet time at once");
+        assert_eq!(notification_times(&[0, 1, 300, 301, 600, 601, 900, 901, 950, 999]), [10, 1_099]);
+        assert_eq!(notification_times(&[0, 500, 1_600]), [10, 1_010, 2_010], "and of a later one in time");
+        assert_eq!(notification_times(&[0, 2_500]), [10, 2_510], "after a quiet time at once");
     }
 
-    /// Like `tellings`, but a notification takes this long, and changes that arrive meanwhile wait for its end.
-    fn tellings_that_take(took: u64, changes: &[u64]) -> Vec<u64> {
+    /// Like `notification_times`, but a notification takes this long, and changes that arrive meanwhile wait for its end.
+    fn slow_notification_times(took: u64, changes: &[u64]) -> Vec<u64> {
         let mut debounce = Debounce::default();
         let (mut told, mut end, mut is_dirty) = (Vec::new(), None, false);
         for now in 0..6_000 {
@@ -176,9 +176,9 @@ mod tests {
 
     #[test]
     fn a_change_that_came_while_a_program_was_told_waits_from_the_end_of_that() {
-        assert_eq!(tellings_that_take(500, &[0, 450, 900]), [10, 1_510]);
-        assert_eq!(tellings_that_take(500, &[0, 100, 450, 900]), [10, 1_510]);
-        assert_eq!(tellings_that_take(2_000, &[0, 450, 900]), [10, 3_010]);
+        assert_eq!(slow_notification_times(500, &[0, 450, 900]), [10, 1_510]);
+        assert_eq!(slow_notification_times(500, &[0, 100, 450, 900]), [10, 1_510]);
+        assert_eq!(slow_notification_times(2_000, &[0, 450, 900]), [10, 3_010]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::{
 use super::document::PROTOCOL;
 
 named_enum! {
-    /// An extension of Orchard's protocol.
+    /// An extension of the provider protocol, see docs/protocols.md.
     #[derive(PartialOrd, Ord)]
     pub enum Extension {
         /// Calls contain information about their origin.

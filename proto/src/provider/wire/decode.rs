@@ -58,7 +58,7 @@ pub enum FrameError {
     NoId,
     /// The provider sent a request, but only the host can do that.
     #[error("a request with id {id}, but only the host can send requests")]
-    Asks { id: CallId },
+    UnexpectedRequest { id: CallId },
     /// The error in a reply has the wrong format.
     #[error("in the error of call {id}, `{member}` has the wrong type")]
     BadError {
@@ -156,7 +156,9 @@ fn frame(mut members: Members, warnings: &mut Vec<Warning>) -> Result<Frame, Fra
             .map(|error| Body::Error(Box::new(error)))
             .map_err(|member| FrameError::BadError { id, member })?,
         (Some(result), None) => Body::Result(result),
-        (None, None) if members.contains_key(names::METHOD) => return Err(FrameError::Asks { id }),
+        (None, None) if members.contains_key(names::METHOD) => {
+            return Err(FrameError::UnexpectedRequest { id });
+        }
         (None, None) => Body::Result(Value::Null),
     };
     Ok(Frame::Reply(Reply { id, body }))
@@ -197,7 +199,7 @@ pub enum Warning {
     Ignored { member: &'static str },
     /// A result has this member instead of `outputs`.
     #[error("the response has no `outputs`; its member `{name}` is ignored")]
-    Outside {
+    MissingOutputs {
         /// Escaped and shortened.
         name: String,
     },

@@ -253,7 +253,8 @@ impl Executed {
             Some(other) => return Err(format!("`outputs` must be an object but is {}", other.kind())),
             None => {
                 // These members were probably meant as outputs.
-                warnings.extend(members.keys().next().map(|name| Warning::Outside { name: shown(name) }));
+                warnings
+                    .extend(members.keys().next().map(|name| Warning::MissingOutputs { name: shown(name) }));
                 Members::new()
             }
         };
