@@ -1,4 +1,4 @@
-//! The RPC actions of a server in provisioning mode, with the exact texts of real servers. `configure.rs` has the longest one.
+//! The RPC actions of a server, with the exact texts of real servers. `configure.rs` has the longest one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::certificates::CsrSubject;
 use super::configure::configure;
 use super::fault::ServerFault;
 use super::record::{FleetEvent, ServerPhase};
-use super::server::{AGENTS, COLLECTIVE, EmulatedServer, PROVISION_MODE, ServerAction};
+use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction};
 
 /// The reported directory of the server's configuration.
 pub(super) const CONFIG_DIR: &str = "/etc/choria";
@@ -136,7 +136,11 @@ fn provision(
         // A restarting server holds the agent's mutex: the request waits and is lost when the process ends.
         return Err(Refusal::Silent);
     }
-    if action == "reprovision" {
+    let is_serving = server.memory.serving.is_some();
+    if is_serving && action != "reprovision" {
+        return Err(Refusal::failed(format!("Emulated servers support {action} only in provisioning mode")));
+    }
+    if !is_serving && action == "reprovision" {
         let text = "Server is already in provisioning mode, cannot enable provisioning mode again";
         return Err(Refusal::failed(text));
     }
@@ -159,6 +163,7 @@ fn provision(
         "configure" => configure(server, &arguments, now),
         "restart" => restart(server, arguments.splay, now),
         "release_update" => release_update(server, &arguments.version, now),
+        "reprovision" => Ok(reprovision(server, now)),
         _ => Ok(shutdown(server)),
     }
 }
@@ -217,9 +222,17 @@ fn restart(server: &mut EmulatedServer, splay: i64, now: WallClock) -> Outputs {
     Ok(message(&format!("Restarting Choria Server after {}s", delay.as_secs())))
 }
 
+fn reprovision(server: &mut EmulatedServer, now: WallClock) -> String {
+    let delay = RESTART + Duration::from_secs(server.random.random_range(0..10));
+    server.disk.config = None;
+    server.record.resets += 1;
+    restart_after(server, delay, now);
+    message(&format!("Restarting after {}s", delay.as_secs()))
+}
+
 /// Sends the shutdown event and schedules the restart.
 fn restart_after(server: &mut EmulatedServer, delay: Duration, now: WallClock) {
-    server.announce(EventKind::Shutdown, PROVISION_MODE, None, now);
+    server.announce(EventKind::Shutdown, None, now);
     server.enter(ServerPhase::Restarting);
     server.act(ServerAction::Wake(server.settings.restart_delay.unwrap_or(delay)));
 }
@@ -235,7 +248,7 @@ fn release_update(server: &mut EmulatedServer, version: &str, now: WallClock) ->
         _ => None,
     });
     let takes = takes.unwrap_or_default();
-    server.announce(EventKind::Upgraded, PROVISION_MODE, Some(version), now);
+    server.announce(EventKind::Upgraded, Some(version), now);
     server.disk.version = Some(version.to_owned());
     server.record.updates += 1;
     server.note(FleetEvent::Updated);

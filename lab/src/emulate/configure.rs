@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 use super::agents::{Arguments, CONFIG_FILE, Outputs, Refusal, message};
 use super::fault::ServerFault;
 use super::record::FleetEvent;
-use super::server::{EmulatedServer, PROVISION_MODE};
+use super::server::EmulatedServer;
 
 pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now: WallClock) -> Outputs {
     let text = &arguments.config;
@@ -62,9 +62,9 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
         }
     }
     // Only a server that fell back to provisioning mode may be configured again; other repetitions count as duplicates.
-    server.note(FleetEvent::Configured(server.record.configures > server.record.relapses));
+    server.note(FleetEvent::Configured(server.record.configures > server.record.returns()));
     server.record.configures += 1;
-    server.announce(EventKind::Provisioned, PROVISION_MODE, None, now);
+    server.announce(EventKind::Provisioned, None, now);
     Ok(message(&format!("Wrote {} lines to {CONFIG_FILE}", config.len() + 1)))
 }
 

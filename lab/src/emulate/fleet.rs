@@ -199,6 +199,12 @@ impl Fleet {
         self.groups.iter().any(|group| group.command(identity, PowerCommand::Start))
     }
 
+    /// Deletes a server's configuration and starts it in provisioning mode, even if the network can't reach it. Returns false in
+    /// the same cases as [`Self::cut_power`].
+    pub fn reset(&self, identity: &str) -> bool {
+        self.groups.iter().any(|group| group.command(identity, PowerCommand::Reset))
+    }
+
     pub fn report(&self) -> FleetReport {
         let mut servers = BTreeMap::new();
         for group in &self.groups {

@@ -1,6 +1,6 @@
 //! The servers that share one connection: delivers requests to them and executes their actions.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -34,6 +34,7 @@ pub(super) enum PowerCommand {
     /// Cuts the power and restores it after this time, or never if `None`.
     CutPower(Option<Duration>),
     Start,
+    Reset,
 }
 
 impl Group {
@@ -87,6 +88,10 @@ enum Due {
 struct GroupConnection {
     client: Option<Client>,
     inbox: SelectAll<Subscriber>,
+    /// The subjects that provisioned servers have added to a shared connection.
+    joined: HashSet<String>,
+    /// Positions by the names that servers have in normal mode.
+    serving: HashMap<String, usize>,
     /// By time and a number that keeps the order.
     timers: BTreeMap<(Instant, u64), Due>,
     next_timer: u64,
@@ -110,21 +115,22 @@ impl GroupTask {
         loop {
             let due = session.timers.first_key_value().map(|((at, _), _)| *at);
             tokio::select! {
-                Some(message) = session.inbox.next(), if !session.inbox.is_empty() => {
-                    self.arrived(&mut session, message).await?;
-                }
-                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                    self.fire(&mut session).await?;
-                }
-                Some((position, command)) = self.commands.recv() => {
-                    let run = |server: &mut EmulatedServer| match command {
-                        PowerCommand::CutPower(down) => server.cut_power(down, clock::now()),
-                        PowerCommand::Start => server.start(clock::now()),
-                    };
-                    self.run_server(&mut session, position, run).await?;
-                }
-                else => std::future::pending().await,
-            }
+                            Some(message) = session.inbox.next(), if !session.inbox.is_empty() => {
+                                self.arrived(&mut session, message).await?;
+                            }
+                            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                                self.fire(&mut session).await?;
+                            }
+                            Some((position, command)) = self.commands.recv() => {
+                                let run = |server: &mut EmulatedServer| match command {
+                                    PowerCommand::CutPower(down) => server.cut_power(down, clock::now()),
+            PowerCommand::Reset => server.reset(clock::now()),
+                                    PowerCommand::Start => server.start(clock::now()),
+                                };
+                                self.run_server(&mut session, position, run).await?;
+                            }
+                            else => std::future::pending().await,
+                        }
         }
     }
 
@@ -164,16 +170,26 @@ impl GroupTask {
         self.reconnect(session, name, BrokerLogin::Provisioning, subjects).await
     }
 
-    /// Connects as a provisioned server and subscribes in its collectives.
+    /// Subscribes in the collectives of a provisioned server. With a connection of its own, it logs in again.
     async fn serve(&self, session: &mut GroupConnection, serving: Serving) -> Result<(), FleetConnectError> {
         let login = serving.login.map_or(BrokerLogin::None, |(jwt, seed)| BrokerLogin::Server { jwt, seed });
+        let node = if self.wildcard { ">" } else { &serving.identity };
         let mut subjects = Vec::new();
         for collective in &serving.collectives {
-            let agents = ["discovery", "rpcutil", "choria_util"];
-            subjects.extend(agents.map(|agent| subject::broadcast(collective, agent)));
-            subjects.push(format!("{collective}.node.{}", serving.identity));
+            subjects.extend(AGENTS.map(|agent| subject::broadcast(collective, agent)));
+            subjects.push(format!("{collective}.node.{node}"));
         }
-        self.reconnect(session, Some(serving.identity), login, subjects).await
+        if self.own_connection {
+            return self.reconnect(session, Some(serving.identity), login, subjects).await;
+        }
+        for subject in subjects {
+            if let Some(client) = &session.client
+                && session.joined.insert(subject.clone())
+            {
+                session.inbox.push(client.subscribe(subject).await.map_err(FleetConnectError::Subscribe)?);
+            }
+        }
+        Ok(())
     }
 
     async fn start(&self, session: &mut GroupConnection, ramp: Duration) -> Result<(), FleetConnectError> {
@@ -201,11 +217,11 @@ impl GroupTask {
             self.totals.add(FleetEvent::Unreadable);
             return Ok(());
         };
-        let subject = message.subject.as_str().strip_prefix(COLLECTIVE);
-        if let Some(identity) = subject.and_then(|rest| rest.strip_prefix(".node.")) {
+        if let Some((collective, identity)) = message.subject.as_str().split_once(".node.") {
+            let index = if collective == COLLECTIVE { &self.group.index } else { &session.serving };
             // The wildcard also receives requests for other fleets on this broker.
-            let Some(position) = self.group.index.get(identity) else { return Ok(()) };
-            return self.deliver(session, *position, &open).await;
+            let Some(&position) = index.get(identity) else { return Ok(()) };
+            return self.deliver(session, position, &open).await;
         }
         for position in 0..self.group.index.len() {
             self.deliver(session, position, &open).await?;
@@ -261,8 +277,7 @@ impl GroupTask {
                 }
                 ServerAction::Wake(delay) => session.schedule(Instant::now() + delay, Due::Wake(position)),
                 // On a shared connection the other servers stay connected. A stopped server ignores all requests.
-                ServerAction::Leave | ServerAction::ComeBack | ServerAction::Serve(_)
-                    if !self.own_connection => {}
+                ServerAction::Leave | ServerAction::ComeBack if !self.own_connection => {}
                 ServerAction::Leave => {
                     // Send what was just published first.
                     if let Some(client) = &session.client {
@@ -271,7 +286,10 @@ impl GroupTask {
                     self.hang_up(session);
                 }
                 ServerAction::ComeBack => self.connect(session).await?,
-                ServerAction::Serve(serving) => self.serve(session, serving).await?,
+                ServerAction::Serve(serving) => {
+                    session.serving.insert(serving.identity.clone(), position);
+                    self.serve(session, serving).await?;
+                }
             }
         }
         Ok(())

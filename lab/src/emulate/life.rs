@@ -7,7 +7,7 @@ use quartermaster_proto::time::WallClock;
 
 use super::fault::ServerFault;
 use super::record::{FleetEvent, ServerPhase};
-use super::server::{EmulatedServer, PROVISION_MODE, ServerAction, ServerMemory, Serving, after};
+use super::server::{EmulatedServer, ServerAction, ServerMemory, Serving, after};
 
 impl EmulatedServer {
     /// Starts the machine, which sends its startup event after it has subscribed. Has no effect if it was started before.
@@ -21,7 +21,7 @@ impl EmulatedServer {
                 let stranger = "stranger.example.net.choria=stranger".to_owned();
                 self.memory.lock = Some((stranger, after(now, time)));
             }
-            self.announce(EventKind::Startup, PROVISION_MODE, None, now);
+            self.announce(EventKind::Startup, None, now);
             self.vanishes("", now);
         }
         std::mem::take(&mut self.actions)
@@ -50,6 +50,17 @@ impl EmulatedServer {
             ServerPhase::Down | ServerPhase::Vanished | ServerPhase::Stopped => {}
             ServerPhase::Off if down.is_some() => {}
             _ => self.vanish(down, self.own_time(now)),
+        }
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Deletes the configuration and starts the server in provisioning mode, as configuration management would. Has no effect on
+    /// a server without a configuration.
+    pub fn reset(&mut self, now: WallClock) -> Vec<ServerAction> {
+        if self.disk.config.take().is_some() {
+            self.record.resets += 1;
+            self.memory = ServerMemory::default();
+            self.boot(false, self.own_time(now));
         }
         std::mem::take(&mut self.actions)
     }
@@ -102,9 +113,14 @@ impl EmulatedServer {
     fn boot(&mut self, relapses: bool, now: WallClock) {
         self.powered_at = None;
         if let Some(serving) = self.serving().filter(|_| !relapses) {
+            if self.has_dead_brokers() {
+                self.record.last_error = Some("none of the configured brokers exists".to_owned());
+                return self.vanish(None, now);
+            }
+            self.memory.serving = Some(serving.clone());
             self.enter(ServerPhase::Provisioned);
             self.act(ServerAction::Serve(serving));
-            self.announce(EventKind::Startup, "server", None, now);
+            self.announce(EventKind::Startup, None, now);
             return;
         }
         // Only a configured server counts as relapsed. An upgraded one is expected to restart in provisioning mode.
@@ -115,7 +131,14 @@ impl EmulatedServer {
         self.record.first_request = None;
         self.act(ServerAction::ComeBack);
         self.enter(ServerPhase::Provisioning);
-        self.announce(EventKind::Startup, PROVISION_MODE, None, now);
+        self.announce(EventKind::Startup, None, now);
+    }
+
+    /// Whether all configured brokers are in the reserved domain `invalid`. Any other name stands for the emulator's broker.
+    fn has_dead_brokers(&self) -> bool {
+        let is_dead = |url: &str| url.trim().split(':').any(|part| part.ends_with(".invalid"));
+        let urls = self.disk.config.as_ref().and_then(|config| config.get("plugin.choria.middleware_hosts"));
+        urls.is_some_and(|urls| urls.split(',').all(is_dead))
     }
 
     /// Whether its configuration enables provisioning mode; `None` if it doesn't say. Parsed like Choria parses booleans.

@@ -148,9 +148,15 @@ impl NetworkFolder<'_> {
         Ok(NetworkFiles { dir: self.dir, config, choria_config, helper })
     }
 
+    /// Writes the section `fleet` to a file of its own, so that `provisioner.yaml` also works with the Choria Provisioner.
+    fn fleet_login(&self, section: &Value) -> Result<PathBuf, PrepareError> {
+        self.write("fleet.yaml", &format!("fleet: {section}\n"), 0o644)
+    }
+
     fn plain(mut self) -> Result<NetworkFiles, PrepareError> {
         let key = self.key("signer")?;
         self.provisioning_token(false, &key)?;
+        self.fleet_login(&json!({"collectives": ["mcollective"]}))?;
         let helper = self.helpers(&[("plugin.security.provider", "file")])?;
         let choria = format!(
             "identity = provisioner.example.net\nplugin.security.provider = file\n\
@@ -169,7 +175,8 @@ impl NetworkFolder<'_> {
     fn issuer(mut self) -> Result<(NetworkFiles, PathBuf), PrepareError> {
         let issuer = self.key("issuer")?;
         let signer = self.key("signer")?;
-        self.write("signer.jwt", &client_token(&signer, &issuer), 0o600)?;
+        let may = ["election_user", "provisioner", "streams_user"];
+        self.write("signer.jwt", &client_token("provisioner_signer", &may, &signer, &issuer), 0o600)?;
         self.provisioning_token(true, &issuer)?;
         let public = hex::encode(issuer.verifying_key().to_bytes());
         let helper = self.helpers(&[
@@ -180,6 +187,10 @@ impl NetworkFolder<'_> {
             ("plugin.security.provider", "choria"),
         ])?;
         let broker = self.choria_broker(&issuer)?;
+        let fleet = self.key("fleet")?;
+        let may = ["events_viewer", "fleet_management", "governor", "streams_admin", "streams_user"];
+        let token = self.write("fleet.jwt", &client_token("quartermaster", &may, &fleet, &issuer), 0o600)?;
+        self.fleet_login(&json!({"token_file": token, "seed_file": self.dir.join("fleet.seed")}))?;
         let dir = self.dir.display();
         let choria = format!(
             "identity = provisioner_signer\nplugin.choria.middleware_hosts = nats://{}\n\
@@ -200,6 +211,7 @@ impl NetworkFolder<'_> {
     fn x509(mut self) -> Result<NetworkFiles, PrepareError> {
         let key = self.key("signer")?;
         self.provisioning_token(false, &key)?;
+        self.fleet_login(&json!({"collectives": ["mcollective"]}))?;
         // Keep existing certificates: a running broker may already use them.
         if !self.dir.join("ca.key").exists() {
             for (name, certified) in ["ca", "broker", "provisioner"].iter().zip(create_authority()?) {
@@ -289,13 +301,14 @@ impl NetworkFolder<'_> {
     }
 }
 
-/// The token of a provisioner. Its chain data allows it to sign server tokens.
-fn client_token(signer: &SigningKey, issuer: &SigningKey) -> String {
+/// A client token. Its chain data allows it to sign server tokens.
+fn client_token(caller: &str, permissions: &[&str], signer: &SigningKey, issuer: &SigningKey) -> String {
+    let permissions: Value = permissions.iter().map(|name| (*name, true)).collect();
     let public = hex::encode(signer.verifying_key().to_bytes());
     let mut claims = issued(
         json!({
-            "callerid": "choria=provisioner_signer", "purpose": "choria_client_id", "public_key": public,
-            "permissions": {"election_user": true, "provisioner": true, "streams_user": true},
+            "callerid": format!("choria={caller}"), "purpose": "choria_client_id", "public_key": public,
+            "permissions": permissions,
             "iss": format!("I-{}", hex::encode(issuer.verifying_key().to_bytes())),
         }),
         clock::now(),

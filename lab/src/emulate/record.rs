@@ -24,7 +24,7 @@ pub enum ServerPhase {
     Stopping,
     /// Shut down on request.
     Stopped,
-    /// Disappeared without a shutdown request.
+    /// Disappeared without a shutdown request, or configured with dead brokers.
     Vanished,
     /// Without power. It comes back later with what is on its disk.
     Off,
@@ -57,6 +57,8 @@ pub struct ServerRecord {
     pub restarts: u32,
     /// How often it came back in provisioning mode although it was configured.
     pub relapses: u32,
+    /// How often its configuration was deleted, by `reprovision` or [`super::Fleet::reset`].
+    pub resets: u32,
     pub updates: u32,
     /// Requests rejected because another client held the lock.
     pub lock_refusals: u32,
@@ -84,9 +86,14 @@ pub struct ServerRecord {
 }
 
 impl ServerRecord {
+    /// How often it returned to provisioning mode, for any reason.
+    pub(super) fn returns(&self) -> u32 {
+        self.relapses + self.resets
+    }
+
     /// `configure` requests after the first one, except those after a return to provisioning mode.
     pub fn duplicate_configures(&self) -> u32 {
-        self.configures.saturating_sub(1).saturating_sub(self.relapses)
+        self.configures.saturating_sub(1).saturating_sub(self.returns())
     }
 
     /// Pairs of successive `configure` requests without a return to provisioning mode in between, where the first one succeeded
@@ -145,7 +152,7 @@ pub struct FleetStats {
     pub provisioned: u64,
     /// Shutting down or shut down on request.
     pub stopped: u64,
-    /// Disappeared without a shutdown request.
+    /// Disappeared without a shutdown request, or configured with dead brokers.
     pub vanished: u64,
     /// Without power, and coming back later.
     pub off: u64,

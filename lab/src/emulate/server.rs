@@ -27,8 +27,6 @@ use super::wire;
 pub const AGENTS: [&str; 4] = ["discovery", "rpcutil", "choria_util", "choria_provision"];
 /// The only collective of a server in provisioning mode.
 pub const COLLECTIVE: &str = "provisioning";
-/// The component in the events of a server in provisioning mode.
-pub(super) const PROVISION_MODE: &str = "provision_mode_server";
 
 /// An action that the caller must execute for the server, in the given order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +86,8 @@ pub(super) struct ServerMemory {
     /// The owner of the provisioning lock, and when it ends.
     pub(super) lock: Option<(String, WallClock)>,
     pub(super) ecdh: Option<ecdh::KeyPair>,
+    /// `None` in provisioning mode.
+    pub(super) serving: Option<Serving>,
 }
 
 /// Survives a restart.
@@ -130,6 +130,11 @@ impl EmulatedServer {
         &self.identity
     }
 
+    /// The name it answers to. In normal mode it comes from the configuration.
+    pub(super) fn current_identity(&self) -> &str {
+        self.memory.serving.as_ref().map_or(self.identity.as_str(), |serving| &serving.identity)
+    }
+
     pub fn record(&self) -> &ServerRecord {
         &self.record
     }
@@ -145,7 +150,11 @@ impl EmulatedServer {
 
     /// Handles a decoded request that arrived on one of the server's subjects.
     pub fn receive(&mut self, open: &OpenRequest, now: WallClock) -> Vec<ServerAction> {
-        if matches!(self.record.phase, ServerPhase::Provisioning | ServerPhase::Restarting) {
+        let listens = match &self.memory.serving {
+            Some(serving) => serving.collectives.contains(&open.request.collective),
+            None => matches!(self.record.phase, ServerPhase::Provisioning | ServerPhase::Restarting),
+        };
+        if listens {
             if self.accepts(open, self.own_time(now)) {
                 self.note(FleetEvent::Request);
                 self.handle(open, now);
@@ -166,8 +175,8 @@ impl EmulatedServer {
         };
         let ttl = i64::from(request.ttl);
         open.generation == self.settings.network.generation()
-            && request.filter.matches(&AGENTS, self.identity.as_str())
-            && request.collective == COLLECTIVE
+            && request.filter.matches(&AGENTS, self.current_identity())
+            && (self.memory.serving.is_some() || request.collective == COLLECTIVE)
             && now.plus_seconds(-ttl) < request.time
             && request.time < now.plus_seconds(ttl)
             && AGENTS.contains(&request.agent.as_str())
@@ -214,7 +223,7 @@ impl EmulatedServer {
                 at_ms: true_time.nanos() / 1_000_000,
                 reply_lost: lost,
                 complaint: self.record.complaints > complaints,
-                relapses: self.record.relapses,
+                relapses: self.record.returns(),
             });
         }
         if !faults.lost
@@ -323,21 +332,13 @@ impl EmulatedServer {
         self.act(ServerAction::Note(note));
     }
 
-    pub(super) fn announce(
-        &mut self,
-        kind: EventKind,
-        component: &str,
-        new_version: Option<&str>,
-        now: WallClock,
-    ) {
+    pub(super) fn announce(&mut self, kind: EventKind, new_version: Option<&str>, now: WallClock) {
         let versioned = matches!(kind, EventKind::Startup | EventKind::Upgraded);
-        // The configuration can change the server's identity.
-        let configured = self.disk.config.as_ref().and_then(|config| config.get("identity"));
-        let identity = configured.filter(|_| component != PROVISION_MODE).cloned();
+        let component = if self.memory.serving.is_some() { "server" } else { "provision_mode_server" };
         let event = Event {
             kind,
             id: uuid::Builder::from_random_bytes(self.random.random()).into_uuid().to_string(),
-            identity: identity.unwrap_or_else(|| self.identity.to_string()),
+            identity: self.current_identity().to_owned(),
             component: component.to_owned(),
             timestamp: now.seconds(),
             version: versioned.then(|| self.version().to_owned()),

@@ -1,6 +1,8 @@
 //! Encodes the replies of servers, with their malformations.
 
-use quartermaster_proto::choria::envelope::{OpenRequest, Reply, seal_reply};
+use quartermaster_proto::choria::Generation;
+use quartermaster_proto::choria::envelope::{OpenRequest, Reply, seal_reply, seal_signed_reply};
+use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::time::WallClock;
 use serde_json::{Value, json};
 
@@ -38,7 +40,7 @@ pub(super) fn seal(
 ) -> Vec<u8> {
     let mut reply = Reply {
         request: open.request.id.clone(),
-        sender: server.identity().to_string(),
+        sender: server.current_identity().to_owned(),
         agent: open.request.agent.clone(),
         time: now,
         payload,
@@ -57,8 +59,14 @@ pub(super) fn seal(
         Some(ReplyChange::Request(_) | ReplyChange::Frame(_)) | None => {}
     }
     let hop = settings.brokers.first().map_or("", String::as_str);
-    // Protocol 1 can't carry a payload that isn't text. Such a reply is sent empty, which is malformed too.
-    let frame = seal_reply(open.generation, &reply, Some([hop, &reply.sender, hop])).unwrap_or_default();
+    let hop = Some([hop, &reply.sender, hop]);
+    let frame = match server.memory.serving.as_ref().and_then(|serving| serving.login.as_ref()) {
+        Some((token, seed)) if open.generation == Generation::V2 => {
+            seal_signed_reply(&reply, &SigningKey::from_seed(seed), token, hop)
+        }
+        // Protocol 1 can't carry a payload that isn't text. Such a reply is sent empty, which is malformed too.
+        _ => seal_reply(open.generation, &reply, hop).unwrap_or_default(),
+    };
     if let Some(ReplyChange::Frame(change)) = change { change(frame) } else { frame }
 }
 

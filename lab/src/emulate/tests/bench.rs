@@ -26,6 +26,7 @@ pub struct Bench {
     pub now: WallClock,
     asked: u8,
     pub caller: &'static str,
+    pub collective: &'static str,
     /// All actions that the last request returned.
     pub actions: Vec<ServerAction>,
 }
@@ -43,7 +44,15 @@ impl Bench {
         let mut server = EmulatedServer::new(Identity::parse(NAME).unwrap(), Arc::new(settings));
         let now = WallClock::from_seconds(NOW);
         let actions = server.start(now);
-        Self { server, generation, now, asked: 0, caller: "choria=provisioner", actions }
+        Self {
+            server,
+            generation,
+            now,
+            asked: 0,
+            caller: "choria=provisioner",
+            collective: "provisioning",
+            actions,
+        }
     }
 
     pub fn v1() -> Self {
@@ -64,7 +73,7 @@ impl Bench {
             id,
             sender: "provisioner.example.net".to_owned(),
             caller: self.caller.to_owned(),
-            collective: "provisioning".to_owned(),
+            collective: self.collective.to_owned(),
             agent: agent.to_owned(),
             ttl: 60,
             time: self.now,

@@ -322,6 +322,45 @@ fn a_configured_server_comes_back_as_a_server() {
 }
 
 #[test]
+fn a_provisioned_server_answers_in_its_collectives_and_can_be_called_back() {
+    let mut bench = Bench::v1();
+    bench.configure(&plain_config());
+    bench.done("restart", json!({}));
+    bench.wake(12);
+    for (collective, replies) in [("provisioning", 0), ("us", 0), ("eu", 1)] {
+        bench.collective = collective;
+        let ping = bench.request("discovery", discovery::PING);
+        assert_eq!(bench.send(&ping).len(), replies, "{collective}");
+    }
+    bench.refused("reprovision", json!({"token": "guess"}), "Incorrect provision token supplied");
+    bench.done("reprovision", json!({}));
+    assert_eq!(bench.published(), ["shutdown.server", "reply"]);
+    bench.wake(12);
+    assert_eq!(bench.published(), ["startup.provision_mode_server"]);
+    bench.collective = "provisioning";
+    bench.configure(&plain_config());
+    let record = bench.server.record();
+    assert_eq!((record.resets, record.relapses, record.duplicate_configures()), (1, 0, 0));
+}
+
+#[test]
+fn a_server_with_only_dead_brokers_stays_away_until_it_is_reset() {
+    for (brokers, phase) in [
+        ("nats://a.invalid:4222, b.invalid", ServerPhase::Vanished),
+        ("a.invalid:4222,b.example.net:4222", ServerPhase::Provisioned),
+    ] {
+        let (mut bench, mut config) = (Bench::v1(), plain_config());
+        config["plugin.choria.middleware_hosts"] = json!(brokers);
+        bench.configure(&config);
+        bench.done("restart", json!({}));
+        bench.wake(12);
+        assert_eq!(bench.server.record().phase, phase, "{brokers}");
+        bench.actions = bench.server.reset(bench.now);
+        assert_eq!(bench.published(), ["startup.provision_mode_server"]);
+    }
+}
+
+#[test]
 fn a_configuration_that_does_not_end_provisioning_brings_it_back_as_a_node() {
     let mut bench = Bench::v1();
     bench.configure(&json!({"loglevel": "info"}));
