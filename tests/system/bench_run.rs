@@ -31,6 +31,9 @@ fn started(dir: &Path, arguments: &[&str]) -> Option<Child> {
     };
     let mut command = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
     command.args(["bench", "--json", "--warm-up", "2", "--restart-delay", "100ms"]).args(arguments);
+    if !arguments.iter().any(|word| ["--staging", "--soak"].contains(word)) {
+        command.args(["--staging", "on"]);
+    }
     command.env("QM_NATS_SERVER", nats).env("TMPDIR", dir).current_dir(dir);
     Some(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
 }
@@ -92,6 +95,18 @@ fn a_run_has_every_figure() {
         let [min, median, max] = ["min", "median", "max"].map(|which| first[which].as_f64().unwrap());
         assert!(min <= median && median <= max, "{first}");
     });
+}
+
+#[test]
+fn the_speed_is_measured_with_and_without_staging() {
+    measured(
+        &["--servers", "8", "--runs", "1", "--network", "issuer", "--staging", "fleet,off"],
+        |_, report| {
+            assert_eq!([&report["setting"]["staging"], &report["staging"][0]["mode"]], ["fleet", "off"]);
+            check_run(&report["runs"][0], 8);
+            check_run(&report["staging"][0]["runs"][0], 8);
+        },
+    );
 }
 
 #[test]

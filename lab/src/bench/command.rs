@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::figures::RunFigures;
 use super::measure::{BenchPrograms, BenchRun, Children};
-use super::report::{BenchReport, MachineInfo, Versions};
-use super::setting::{BenchSetting, absolute};
+use super::report::{BenchReport, MachineInfo, StagingRuns, Versions};
+use super::setting::{BenchSetting, StagingMode, absolute};
 use super::{chart, helpers};
 use crate::program;
 use crate::stage::{ProgressView, StageError, block_on, nats_server, until_interrupted, work_dir};
@@ -22,6 +22,9 @@ pub struct BenchArgs {
     /// Number of runs, each with newly started processes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
+    /// Compare staged provisioning, no staging, and staging with the fleet login; the first is reported in full [default: on,off,fleet; with --sweep or --broker: on]
+    #[arg(long, value_name = "MODE,...", value_delimiter = ',', conflicts_with = "soak")]
+    staging: Vec<StagingMode>,
     /// Then measure this provisioner in the same way; {config} and {choria_config} are replaced by its files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
@@ -159,15 +162,20 @@ impl BenchRunner<'_> {
         Ok((text, reports.iter().all(BenchReport::complete)))
     }
 
-    fn setting(&self, servers: usize) -> BenchSetting {
+    fn setting(&self, servers: usize, staging: StagingMode) -> BenchSetting {
         let setting = self.args.setting.clone();
-        // With discovery, the warm-up servers would be found together with the measured ones.
-        let warm_up = if setting.discovered() { 0 } else { setting.warm_up.min(servers) };
-        BenchSetting { servers, warm_up, helper: absolute(&setting.helper), ..setting }
+        // With discovery, the warm-up servers would be found together with the measured ones. With the fleet login, they would take
+        // the place of the canary servers, and end before they are confirmed.
+        let warm_up = if setting.discovered() || staging == StagingMode::Fleet {
+            0
+        } else {
+            setting.warm_up.min(servers)
+        };
+        BenchSetting { servers, warm_up, staging, helper: absolute(&setting.helper), ..setting }
     }
 
     async fn soak(&mut self, length: Duration) -> Result<super::soak::Soak, StageError> {
-        let setting = BenchSetting { warm_up: 0, ..self.setting(self.args.setting.servers) };
+        let setting = BenchSetting { warm_up: 0, ..self.setting(self.args.setting.servers, StagingMode::On) };
         let (machine, versions) = (MachineInfo::here(), Versions::of(&self.programs, None));
         let (dir, _temporary) = work_dir(self.args.keep.as_deref())?;
         let mut view = ProgressView::new(length.as_secs());
@@ -181,14 +189,26 @@ impl BenchRunner<'_> {
     }
 
     async fn report(&mut self, servers: usize) -> Result<BenchReport, StageError> {
-        let (setting, machine) = (self.setting(servers), MachineInfo::here());
+        let args = self.args;
+        let (first, others): (_, &[_]) = match args.staging.split_first() {
+            Some((first, others)) => (*first, others),
+            None if args.sweep.is_empty() && args.broker.is_none() => {
+                (StagingMode::On, &[StagingMode::Off, StagingMode::Fleet])
+            }
+            None => (StagingMode::On, &[]),
+        };
+        let (setting, machine) = (self.setting(servers, first), MachineInfo::here());
         let ours = self.runs(&setting, None).await?;
+        let mut staging = Vec::new();
+        for &mode in others {
+            staging.push(StagingRuns { mode, runs: self.runs(&self.setting(servers, mode), None).await? });
+        }
         let theirs = match self.against.clone() {
             Some(against) => self.runs(&setting, Some(&against)).await?,
             None => Vec::new(),
         };
         let versions = Versions::of(&self.programs, self.args.against.clone());
-        Ok(BenchReport::new(machine, versions, setting, ours, theirs))
+        Ok(BenchReport::new(machine, versions, setting, ours, staging, theirs))
     }
 
     /// All runs of one provisioner. Each starts and stops its own processes.
@@ -197,7 +217,12 @@ impl BenchRunner<'_> {
         setting: &BenchSetting,
         other: Option<&[String]>,
     ) -> Result<Vec<RunFigures>, StageError> {
-        let (name, title) = if other.is_none() { ("ours", "quartermaster") } else { ("theirs", "the other") };
+        let (name, title) = if other.is_none() {
+            let mode = setting.staging;
+            (format!("ours-{mode:?}").to_lowercase(), format!("quartermaster {}", mode.label()))
+        } else {
+            ("theirs".to_owned(), "the other".to_owned())
+        };
         let (servers, runs) = (setting.servers, self.args.runs);
         let mut all = Vec::new();
         for number in 1..=runs {

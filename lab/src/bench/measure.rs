@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::figures::{Consumption, RunFigures};
 use super::latency;
 use super::probe::Probe;
-use super::setting::BenchSetting;
+use super::setting::{BenchSetting, StagingMode};
 use crate::emulate::{
     FleetStats, FleetTimes, NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare,
 };
@@ -182,7 +182,19 @@ impl BenchRun<'_> {
         if setting.state && self.other.is_none() {
             set_key(&network.config, "state_dir", &self.dir.join("state").to_string_lossy().into())?;
         }
-        Ok(())
+        match setting.staging {
+            StagingMode::Off if self.other.is_none() => {
+                set_key(&network.config, "staging", &serde_json::json!({"enabled": false}))
+            }
+            StagingMode::Fleet if self.other.is_none() => {
+                std::fs::read_to_string(network.dir.join("fleet.yaml"))
+                    .and_then(|login| {
+                        std::fs::write(&network.config, std::fs::read_to_string(&network.config)? + &login)
+                    })
+                    .map_err(StageError::setup("the configuration"))
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn start_broker(&self, prepared: &PreparedNetworks, port: u16) -> Result<ChildProcess, StageError> {

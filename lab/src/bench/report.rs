@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::figures::{Ratio, RunFigures, Spread, ratios, spreads};
 use super::latency::Latency;
 use super::measure::BenchPrograms;
-use super::setting::BenchSetting;
+use super::setting::{BenchSetting, StagingMode};
 
 /// The machine the measurement ran on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -102,11 +102,20 @@ pub(super) struct BenchReport {
     /// Figures of each run of Quartermaster.
     pub(super) runs: Vec<RunFigures>,
     pub(super) summary: Vec<Summary>,
+    /// The runs in the further modes of `--staging`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) staging: Vec<StagingRuns>,
     /// Figures of each run of the other provisioner.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) against: Vec<RunFigures>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) ratios: Vec<Ratio>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub(super) struct StagingRuns {
+    pub(super) mode: StagingMode,
+    pub(super) runs: Vec<RunFigures>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -122,22 +131,24 @@ impl BenchReport {
         versions: Versions,
         setting: BenchSetting,
         runs: Vec<RunFigures>,
+        staging: Vec<StagingRuns>,
         against: Vec<RunFigures>,
     ) -> Self {
         let summary =
             spreads(&runs).into_iter().map(|(figure, spread, _)| Summary { figure, spread }).collect();
         let ratios = if against.is_empty() { Vec::new() } else { ratios(&runs, &against) };
-        Self { machine, versions, setting, runs, summary, against, ratios }
+        Self { machine, versions, setting, runs, summary, staging, against, ratios }
     }
 
     /// Whether every server of every run was provisioned.
     pub(super) fn complete(&self) -> bool {
-        self.runs.iter().chain(&self.against).all(RunFigures::complete)
+        let further = self.staging.iter().flat_map(|staging| &staging.runs);
+        self.runs.iter().chain(further).chain(&self.against).all(RunFigures::complete)
     }
 
     pub(super) fn text(&self) -> String {
         let mut text = format!(
-            "{}\n{}, {}\n{} servers over {} connections, {} workers, helper {}, {} network, {}{}\n",
+            "{}\n{}, {}\n{} servers over {} connections, {} workers, helper {}, {} network, {}, {}{}\n",
             self.machine.line(),
             self.versions.quartermaster,
             self.versions.broker,
@@ -147,9 +158,13 @@ impl BenchReport {
             self.setting.helper,
             self.setting.network,
             self.setting.announce,
+            self.setting.staging.label(),
             if self.setting.state { ", state on disk" } else { "" },
         );
         let _ = writeln!(text, "{}", self.figures());
+        if !self.staging.is_empty() {
+            let _ = writeln!(text, "{}", self.speeds());
+        }
         if !self.ratios.is_empty() {
             let other = self.versions.against.as_deref().unwrap_or("the other");
             let _ = writeln!(text, "against {other}\n{}", self.comparison());
@@ -181,6 +196,15 @@ impl BenchReport {
         if self.runs.iter().any(|run| run.control_answer.is_some()) {
             let longest = answers(|run| run.control_answer.map_or(0.0, |times| times.max_ms));
             add(&mut table, "slowest response of control, ms", longest);
+        }
+        table
+    }
+
+    fn speeds(&self) -> Table {
+        let mut table = table(&["servers a minute", "min", "median", "max"]);
+        let further = self.staging.iter().map(|staging| (staging.mode, &staging.runs));
+        for (mode, runs) in std::iter::once((self.setting.staging, &self.runs)).chain(further) {
+            add(&mut table, mode.label(), Spread::of(runs.iter().map(|run| run.per_minute)));
         }
         table
     }

@@ -58,10 +58,32 @@ pub struct BenchSetting {
     /// Add one server after all others and measure how long it waits
     #[arg(long)]
     pub(crate) lone: bool,
+    /// One of the modes of `--staging`.
+    #[arg(skip)]
+    pub(crate) staging: StagingMode,
     /// Give up a run after this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_cfg_duration)]
     #[serde(skip)]
     pub(crate) timeout: Duration,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StagingMode {
+    #[default]
+    On,
+    Off,
+    Fleet,
+}
+
+impl StagingMode {
+    pub(super) const fn label(self) -> &'static str {
+        match self {
+            Self::On => "with staging",
+            Self::Off => "without staging",
+            Self::Fleet => "with staging and fleet login",
+        }
+    }
 }
 
 /// For durations and optional ones.
