@@ -26,7 +26,7 @@ fn said(output: &Output) -> Value {
 }
 
 /// Repeats the command until the instance answers.
-fn answered(network: &Network, arguments: &[&str]) -> Value {
+pub fn answered(network: &Network, arguments: &[&str]) -> Value {
     wait_for(&format!("an answer to {arguments:?}"), PATIENCE, || {
         let output = verb(network, arguments);
         output.status.success().then(|| said(&output)["answers"][0].clone())

@@ -18,6 +18,7 @@ mod elected;
 mod emulated;
 mod endings;
 mod networks;
+mod renewal;
 mod samples;
 mod support;
 mod trouble;

@@ -154,7 +154,7 @@ if [ -n "$key" ]; then printf '"key":%s,' "$(quoted "$key")"; fi
 printf '%s' "$rest"
 "#;
 
-fn x509_settings(network: &Network, server: &Server) -> Value {
+pub fn x509_settings(network: &Network, server: &Server) -> Value {
     json!({
         "identity": server.name,
         "loglevel": "info",

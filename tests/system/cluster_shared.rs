@@ -16,13 +16,13 @@ use super::support::{BrokerOptions, eventually, eventually_within};
 
 const SHARED: &str = "cluster: {mode: shared, ttl: 6s}\nin_flight: 24";
 
-fn site() -> Option<(Site, TempDir)> {
+pub fn site() -> Option<(Site, TempDir)> {
     let site = Site::with(BrokerOptions::new().jetstream().extra("max_pending: 256MB"))?;
     Some((site, tempfile::tempdir().unwrap()))
 }
 
 /// Starts all instances and waits until each knows all others. Before that, an instance would also take the others' share.
-async fn share(members: &mut [Member]) {
+pub async fn share(members: &mut [Member]) {
     let all = members.len();
     for member in &mut *members {
         member.start();

@@ -64,6 +64,8 @@ mod prove_flood;
 mod prove_signals;
 mod prove_site;
 mod prove_supervision;
+mod rollout_cluster;
+mod rollout_staging;
 mod steps_builtin;
 mod steps_secret;
 mod steps_site;

@@ -21,6 +21,9 @@ lab server [--disable-tls] DIR/servers/NAME   run a server: provisioning mode un
 lab tap DIR                               print what passes, a JSON object a line, the first being {"ready":true}
 lab stranger DIR NAME                     take NAME's provisioning lock as somebody else (plain networks)
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
+lab reprovision DIR NAME                  call NAME back to provisioning mode as choria=operator (issuer networks)
+lab expire DIR FILE TIME                  let a token or ca.pem of the network expire after TIME
+lab certify DIR INPUT TIME                add a certificate that lasts TIME to the reply on stdin; INPUT is the helper's input
 lab verify DIR NAME                       check NAME's server token and seed, print its claims`
 
 func main() {
@@ -56,6 +59,12 @@ func run(args []string) error {
 		return takeLock(args[0], args[1])
 	case command == "candidate" && len(args) == 2:
 		return runCandidate(untilOrphaned(), args[0], args[1])
+	case command == "reprovision" && len(args) == 2:
+		return reprovision(folder{args[0]}, args[1])
+	case command == "expire" && len(args) == 3:
+		return expire(folder{args[0]}, args[1], args[2])
+	case command == "certify" && len(args) == 3:
+		return certify(folder{args[0]}, args[1], args[2])
 	case command == "verify" && len(args) == 2:
 		return verifyToken(args[0], args[1])
 	}

@@ -174,6 +174,7 @@ func prepareIssuer(f folder, d description) (string, error) {
 		clientToken(f, "signer", "choria=provisioner_signer", signer, issuer, all),
 		// The same login without the permission to provision.
 		clientToken(f, "powerless", "choria=provisioner_signer", signer, issuer, &tokens.ClientPermissions{StreamsUser: true}),
+		fleetTokens(f, issuer),
 		clientToken(f, "tap", "choria=tap", listener, issuer, &tokens.ClientPermissions{OrgAdmin: true}),
 	)
 	if err != nil {
@@ -275,6 +276,25 @@ func brokerToken(f folder, issuer ed25519.PrivateKey) error {
 		return err
 	}
 	return writeToken(f, "broker", claims, issuer)
+}
+
+// fleetTokens writes logins for the account of running servers. They share fleet.seed.
+func fleetTokens(f folder, issuer ed25519.PrivateKey) error {
+	public, _, err := f.keyPair("fleet")
+	if err != nil {
+		return err
+	}
+	single := tokens.ClientPermissions{FleetManagement: true, EventsViewer: true}
+	cluster := single
+	cluster.StreamsUser, cluster.Governor = true, true
+	admin := cluster
+	admin.StreamsAdmin = true
+	return firstError(
+		clientToken(f, "fleet", "choria=quartermaster", public, issuer, &single),
+		clientToken(f, "fleet-cluster", "choria=quartermaster", public, issuer, &cluster),
+		clientToken(f, "fleet-admin", "choria=quartermaster", public, issuer, &admin),
+		clientToken(f, "operator", "choria=operator", public, issuer, &single),
+	)
 }
 
 func clientToken(f folder, file, caller string, public ed25519.PublicKey, issuer ed25519.PrivateKey, may *tokens.ClientPermissions) error {

@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"os"
-	"strings"
 	"sync"
 	"time"
 
@@ -18,6 +17,7 @@ import (
 
 // heard is one line of output. Payload, sender and caller are set for Choria requests and replies.
 type heard struct {
+	At      int64  `json:"at_ms"`
 	Account string `json:"account"`
 	Subject string `json:"subject"`
 	Reply   string `json:"reply"`
@@ -125,10 +125,8 @@ func connect(d description, options []nats.Option) (*nats.Conn, error) {
 }
 
 func listen(account string, m *nats.Msg) heard {
-	h := heard{Account: account, Subject: m.Subject, Reply: m.Reply, Data: string(m.Data)}
-	if strings.HasPrefix(m.Subject, "provisioning.") {
-		h.Payload, h.Sender, h.Caller = open(m.Data)
-	}
+	h := heard{At: time.Now().UnixMilli(), Account: account, Subject: m.Subject, Reply: m.Reply, Data: string(m.Data)}
+	h.Payload, h.Sender, h.Caller = open(m.Data)
 	return h
 }
 

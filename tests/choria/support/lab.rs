@@ -104,6 +104,10 @@ fn last_line(text: &[u8]) -> String {
 }
 
 impl Lab {
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
     /// A command of the lab, with an environment without this machine's Choria settings.
     pub fn command(&self, home: &Path) -> Command {
         Self::run_in(home, &self.program)

@@ -119,6 +119,11 @@ impl Network {
         self.lab.run(self.path(), &[command, self.path().to_str().expect("a path in UTF-8"), server])
     }
 
+    /// Lets a token or the authority's certificate expire after `life`, such as `5m`.
+    pub fn expire(&self, file: &str, life: &str) {
+        self.lab.run(self.path(), &["expire", ".", file, life]);
+    }
+
     /// The network's directory.
     pub fn path(&self) -> &Path {
         self.folder.as_ref().expect("the folder stays until drop").path()

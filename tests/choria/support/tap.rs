@@ -16,6 +16,8 @@ use super::process::Process;
 #[serde(default)]
 pub struct Heard {
     ready: bool,
+    /// When the tap received it, in Unix milliseconds.
+    pub at_ms: i64,
     pub subject: String,
     /// The raw message.
     pub data: String,
@@ -129,7 +131,7 @@ impl Tap {
     /// Waits for the `nth` reply of `server` to `action`.
     pub fn answer(&self, server: &str, action: &str, nth: usize) -> Heard {
         self.wait(&format!("answer {nth} of {server} to {action}"), nth, |h| {
-            h.subject.starts_with("provisioning.reply.") && h.sender == server && h.json()["action"] == action
+            h.subject.contains(".reply.") && h.sender == server && h.json()["action"] == action
         })
     }
 }
@@ -140,5 +142,5 @@ fn is_of(event: &Heard, server: &str) -> bool {
 }
 
 fn is_request(h: &Heard, server: &str, action: &str) -> bool {
-    h.subject.strip_prefix("provisioning.node.") == Some(server) && h.json()["action"] == action
+    h.subject.split_once(".node.").is_some_and(|(_, name)| name == server) && h.json()["action"] == action
 }
