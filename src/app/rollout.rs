@@ -119,3 +119,26 @@ fn helper_file(helper: &HelperCommand) -> PathBuf {
     quartermaster_actors::child::find_program(Path::new(&helper.program), &path)
         .unwrap_or_else(|| helper.program.clone().into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_digest_follows_the_script_and_the_configuration() {
+        let folder = tempfile::tempdir().unwrap();
+        let [script, log] =
+            ["helper.py", "log"].map(|name| folder.path().join(name).to_str().unwrap().to_owned());
+        let helper =
+            HelperCommand { program: "python3".to_owned(), arguments: vec![script.clone(), log.clone()] };
+        let config = Config { helper, ..Config::default() };
+        std::fs::write(&script, "old").unwrap();
+        let current = digest(&config);
+        let first = current();
+        std::fs::write(log, "a line").unwrap();
+        assert_eq!(first, digest(&Config { identity: "prov2".to_owned(), ..config.clone() })());
+        assert_ne!(first, digest(&Config { upgrades_optional: true, ..config })());
+        std::fs::write(script, "corrected").unwrap();
+        assert_ne!(first, current());
+    }
+}

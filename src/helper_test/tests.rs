@@ -303,3 +303,17 @@ fn the_sample_has_exactly_what_the_features_bring() {
     );
     assert!(plain.inventory.contains("9223372036854775807"));
 }
+
+#[test]
+fn a_policy_that_prevents_renewal_is_found() {
+    for (policy, authorization, is_missing) in [
+        ("policy default deny\nallow\tchoria=qm\treprovision\t*\t*", "1", false),
+        ("policy default deny\nallow\tchoria=qm\trestart\t*\t*", "1", true),
+        ("deny\t*\treprovision\t*\t*", "1", true),
+        ("", "0", false),
+    ] {
+        let reply = json!({"configuration": {"rpcauthorization": authorization}, "action_policies": {"choria_provision.policy": policy}});
+        let reply = decode_reply(reply.to_string().as_bytes()).unwrap();
+        assert_eq!(super::outcome::missing_policy(&reply).is_some(), is_missing, "{policy}");
+    }
+}

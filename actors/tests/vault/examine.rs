@@ -231,3 +231,12 @@ fn faults_contain_no_file_content() {
         assert!(faults.len() >= 3 && !format!("{faults:?}").contains("c0ffee"), "{faults:#?}");
     }
 }
+
+#[test]
+fn a_signing_token_that_ends_before_new_server_tokens_is_reported() {
+    let site = Site::new();
+    let left = std::time::Duration::from_secs((EXPIRES - TODAY.seconds()).unsigned_abs());
+    check(&VaultSettings { server_jwt_validity: left, ..site.issuer() }, &[]);
+    let settings = VaultSettings { server_jwt_validity: 2 * left, ..site.issuer() };
+    check(&settings, &[(Warn, "jwt_signing_token", "all new server tokens expire with it")]);
+}
