@@ -74,11 +74,27 @@ impl LinkHandle {
     pub async fn open_bucket(&self, spec: &BucketSpec, limit: Duration) -> Result<BucketFound, BucketFault> {
         let client =
             self.client().ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
-        let clustered = client.server_info().cluster.is_some();
-        let replicas = spec.replicas.unwrap_or(if clustered { 3 } else { 1 });
+        let opened = self
+            .with_replicas(spec.replicas, |replicas| open(jetstream::new(client.clone()), spec, replicas));
         // Opening takes up to three requests. A broker that denies one of them does not reply.
-        let asked = tokio::time::timeout(3 * limit, open(jetstream::new(client), spec, replicas)).await;
+        let asked = tokio::time::timeout(3 * limit, opened).await;
         asked.unwrap_or_else(|_| Err(BucketFault::Asking(format!("no answer within {}", rounded(limit)))))
+    }
+
+    /// Calls `create` with the `wanted` number of replicas, or else with 3 in a cluster of brokers and 1 otherwise.
+    pub(super) async fn with_replicas<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
+        &self,
+        wanted: Option<usize>,
+        create: impl Fn(usize) -> F,
+    ) -> Result<T, E> {
+        if wanted.is_none() && self.client().is_some_and(|client| client.server_info().cluster.is_some()) {
+            match create(3).await {
+                // A Choria broker names a cluster even if it has no peers.
+                Err(error) if error.to_string().contains("non-clustered mode") => {}
+                result => return result,
+            }
+        }
+        create(wanted.unwrap_or(1)).await
     }
 }
 

@@ -71,19 +71,20 @@ impl LinkHandle {
             Err(CasFault::NoBucket { .. }) => {}
             usage => return usage.map_err(|fault| spec.error(&fault)),
         }
-        let is_cluster = self.client().is_some_and(|client| client.server_info().cluster.is_some());
-        let replicas = spec.replicas.unwrap_or(if is_cluster { 3 } else { 1 });
         let seconds = max_age.as_secs();
-        let config = json!({
-            "name": format!("GOVERNOR_{name}"), "subjects": [spec.subject()], "max_msgs": slots, "discard": "new",
-            "max_age": seconds.saturating_mul(1_000_000_000), "storage": "file", "num_replicas": replicas,
-        });
-        ask("CREATE", config).await.map_err(|fault| {
+        let create = |replicas: usize| async move {
+            let config = json!({
+                "name": format!("GOVERNOR_{name}"), "subjects": [spec.subject()], "max_msgs": slots, "discard": "new",
+                "max_age": seconds.saturating_mul(1_000_000_000), "storage": "file", "num_replicas": replicas,
+            });
+            ask("CREATE", config).await.map_err(|fault| {
             let error = spec.error(&fault);
             format!(
                 "{error}; enable JetStream and run `choria governor add {name} {slots} {seconds}s {replicas}`"
             )
         })
+        };
+        self.with_replicas(spec.replicas, create).await
     }
 
     /// Takes the slot after number `last`. Returns false if somebody else has taken it, or the governor is full.
