@@ -51,6 +51,9 @@ pub(super) struct PendingChange {
     /// Digest of the token that the server's replies must carry.
     pub token: Option<String>,
     pub is_renewal: bool,
+    /// The process ended during the cycle, so the server may never have been changed.
+    #[serde(skip)]
+    pub is_interrupted: bool,
     /// Start of the phase.
     #[serde(skip, default = "Instant::now")]
     pub since: Instant,
@@ -61,7 +64,16 @@ pub(super) struct PendingChange {
 impl PendingChange {
     pub fn new(phase: ChangePhase, revision: String, credential: Credential) -> Self {
         let now = Instant::now();
-        Self { phase, revision, credential, token: None, is_renewal: false, since: now, next_check: now }
+        Self {
+            phase,
+            revision,
+            credential,
+            token: None,
+            is_renewal: false,
+            is_interrupted: false,
+            since: now,
+            next_check: now,
+        }
     }
 
     fn deadline(&self, confirm_within: Duration) -> Instant {
@@ -162,7 +174,7 @@ impl Rollout {
 
     pub(super) fn set_phase(&self, state: &mut RolloutState, host: &Identity, phase: ChangePhase) {
         let Some(change) = state.pending.get_mut(host) else { return };
-        (change.phase, change.since) = (phase, Instant::now());
+        (change.phase, change.since, change.is_interrupted) = (phase, Instant::now(), false);
         change.schedule_check(self.settings.staging.confirm_within);
         if self.settings.servers.is_some() {
             self.settings.journal.put(format!("{PENDING}{host}"), change);
@@ -268,6 +280,7 @@ impl Rollout {
             }
             _ if !is_late => {}
             ChangePhase::Configuring | ChangePhase::Lost => self.abandon(state, host),
+            ChangePhase::Restarting if change.is_interrupted => self.abandon(state, host),
             ChangePhase::Restarting => self.finish(state, host, Some("no answer after the restart")),
             // Nobody looks for it during a pause.
             ChangePhase::Returning if self.settings.control.state().paused.is_some() => {

@@ -126,7 +126,7 @@ impl Rollout {
         let mut pending: HashMap<Identity, PendingChange> =
             by_host(journal, PENDING).filter(|_| settings.servers.is_some()).collect();
         for change in pending.values_mut().filter(|change| change.phase == ChangePhase::Configuring) {
-            change.phase = ChangePhase::Restarting;
+            (change.phase, change.is_interrupted) = (ChangePhase::Restarting, true);
         }
         let stages: Stages = journal.values(STAGES).pop().map(|(_, stages)| stages).unwrap_or_default();
         let slots = pending.values().filter_map(|change| Some(change.credential.slot?.number));
