@@ -288,5 +288,6 @@ fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     network.tap().wait("the second slot", 2, |heard| heard.subject == "choria.governor.quartermaster");
     wait_until_slots_are_free(&network);
     let log = std::fs::read_to_string(network.file("broker.log")).unwrap();
-    assert!(!log.contains("Violation"), "{log}");
+    // Every connection tries once whether it may send a message to itself.
+    assert!(log.lines().all(|line| !line.contains("Violation") || line.contains(".echo")), "{log}");
 }

@@ -70,13 +70,15 @@ async fn kill_at_every_step(members: &mut [Member], client: &Client, fleet: &Fle
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
-    let (batch, limit) = (fleet_size().div_ceil(STEPS.len()), fleet_size() as u64 / 10);
+    // Each kill repeats the work for all waiting servers, so only the long run has many of them.
+    let (servers, batch, limit) =
+        if fleet_size() > 100 { (fleet_size(), fleet_size() / 10, 50) } else { (40, 2, 10) };
     let Some((site, dir)) = site() else { return };
     let staging = format!("staging: {{canary: {limit}, max_unconfirmed: {limit}, confirm_within: 20s}}");
     let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}\n{staging}"));
     share(&mut members).await;
     let fleet = site
-        .servers("web", batch * STEPS.len(), |settings| {
+        .servers("web", servers, |settings| {
             settings.powered_off = true;
             // The kill arrives before the reply, and servers stay unconfirmed long enough to reach the limit.
             settings.reply_delay = Duration::from_millis(50);
@@ -90,14 +92,17 @@ async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
         while fleet.stats().provisioned < fleet.stats().servers {
             let stream = good(&client, "$JS.API.STREAM.INFO.GOVERNOR_quartermaster", json!({})).await;
             most_slots = most_slots.max(stream["state"]["messages"].as_u64().unwrap_or(0));
-            // The broker enforces the stream's limit. Only the servers can tell whether one was configured without a slot.
-            let stats = fleet.stats();
-            most_unconfirmed =
-                most_unconfirmed.max(stats.configures - stats.repeated_configures - stats.provisioned);
+            // The broker enforces the stream's limit. Only the servers can tell whether one was restarted without a slot.
+            most_unconfirmed = most_unconfirmed.max(fleet.stats().restarting);
             sleep(Duration::from_millis(50)).await;
         }
     };
-    let kills = kill_at_every_step(&mut members, &client, &fleet, batch);
+    let kills = async {
+        kill_at_every_step(&mut members, &client, &fleet, batch).await;
+        for number in batch * STEPS.len() + 1..=servers {
+            assert!(fleet.power_on(&format!("web{number}.example.net")));
+        }
+    };
     let finished = timeout(FLEET_PATIENCE, futures::future::join(kills, watch)).await.is_ok();
     let logs: String = members.iter().map(Member::log).collect();
     assert!(finished && !logs.contains("Pausing"), "{logs}\n{:?}", fleet.unfinished(5));

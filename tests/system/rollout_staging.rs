@@ -25,6 +25,7 @@ fn site(max_unconfirmed: usize, lines: &str) -> Option<Site> {
     site.yaml(&format!(
         "{FLEET_LOGIN}\nstaging: {{confirm_within: 15s, max_unconfirmed: {max_unconfirmed}}}"
     ));
+    site.yaml("retry: {first: 1s, cap: 2s}");
     let broker = format!("127.0.0.1:{}", site.broker.port());
     replace(&site.files.helper, &broker, "$broker");
     site.helper_also(&format!("broker={broker}\n{lines}"));
