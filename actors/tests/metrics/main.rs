@@ -354,7 +354,7 @@ async fn a_dropped_sighting_counts_by_stage() {
 
 #[actix::test]
 async fn a_call_outside_the_list_makes_no_series() {
-    check_counts(|recorder| recorder.call_ended("web1", "rpcutil", "ping", SOON, None), &[]).await;
+    check_counts(|recorder| recorder.call_ended("web1", "rpcutil", "none", SOON, None), &[]).await;
 }
 
 #[actix::test]
