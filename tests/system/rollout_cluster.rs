@@ -17,7 +17,8 @@ use super::prove_site::Site;
 use super::rollout_staging::{FLEET_LOGIN, FLEET_PATIENCE, fleet_size};
 use super::support::{BrokerOptions, eventually, eventually_within};
 
-const SHARED: &str = "cluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state\nretry: {first: 1s, cap: 2s}";
+const SHARED: &str =
+    "cluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state\nretry: {first: 1s, cap: 2s}\nin_flight: 16";
 
 /// The messages that instances send for a server, in their order: subject, and action if there is one.
 const STEPS: [(&str, Option<&str>); 9] = [
@@ -82,7 +83,7 @@ async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
             settings.powered_off = true;
             // The kill arrives before the reply, and servers stay unconfirmed long enough to reach the limit.
             settings.reply_delay = Duration::from_millis(50);
-            settings.restart_delay = Some(Duration::from_secs(1));
+            settings.restart_delay = Some(Duration::from_secs(3));
             settings.lock_time = Duration::from_secs(2);
         })
         .await;

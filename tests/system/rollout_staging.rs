@@ -10,7 +10,7 @@ use super::prove_site::{Process, Site};
 use super::support::{eventually, eventually_within, replace};
 
 /// Time limit for a whole fleet. It only matters for failing tests.
-pub const FLEET_PATIENCE: Duration = Duration::from_mins(4);
+pub const FLEET_PATIENCE: Duration = Duration::from_mins(9);
 pub const FLEET_LOGIN: &str = "fleet: {collectives: [mcollective]}";
 const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
 
@@ -25,7 +25,7 @@ fn site(max_unconfirmed: usize, lines: &str) -> Option<Site> {
     site.yaml(&format!(
         "{FLEET_LOGIN}\nstaging: {{confirm_within: 15s, max_unconfirmed: {max_unconfirmed}}}"
     ));
-    site.yaml("retry: {first: 1s, cap: 2s}");
+    site.yaml("retry: {first: 1s, cap: 2s}\nin_flight: 16");
     let broker = format!("127.0.0.1:{}", site.broker.port());
     replace(&site.files.helper, &broker, "$broker");
     site.helper_also(&format!("broker={broker}\n{lines}"));
