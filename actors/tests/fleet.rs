@@ -458,7 +458,7 @@ async fn a_server_serves_once_it_was_seen_and_is_unconfirmed_until_then() {
             site.fleet.noticed(SeenHost::Serves(id.clone())).unwrap();
         }
         site.until(MINUTE, |site| site.fleet.snapshot().counts.serving == 2).await;
-        assert!(note(&ids[0]).await.unwrap().contains("while others were"));
+        assert!(note(&ids[0]).await.unwrap().contains("can reach its broker"));
         assert_eq!(site.fleet.snapshot().failed, 0);
     })
     .await;

@@ -208,7 +208,7 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
 
     let (mut roster, now, cycle) = in_cycle();
     roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
-    roster.notice(&id(), Sighting::Started { event: 8, stamp: 0, now: 0 }, now + MINUTE / 2, 0.5);
+    roster.notice(&id(), Sighting::Started { event: 8, stamp: 0, now: 0 }, now + MINUTE / 20, 0.5);
     let back = roster.notice(&id(), Sighting::Answered, now + MINUTE / 2, 0.5);
     assert!(matches!(back, SightingOutcome::CameBack { .. }));
     let later = now + 3 * MINUTE;

@@ -150,7 +150,7 @@ impl Rollout {
         };
         match outcome {
             CycleOutcome::ShutDown { .. } => {
-                self.finish(state, host, Some("shut down by the helper after its return"))
+                self.finish(state, host, Some("shut down by the helper after its return"));
             }
             // A pause would keep the server out of service after the helper has recovered.
             CycleOutcome::Deferred { .. }

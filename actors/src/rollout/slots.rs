@@ -148,7 +148,10 @@ impl Rollout {
     }
 
     pub(super) async fn manage_slots(&self) {
-        while self.settings.staging.enabled {
+        if !self.settings.staging.enabled {
+            return;
+        }
+        loop {
             let trouble = self.update_slots().await.err();
             if std::mem::replace(&mut self.lock().trouble, trouble.clone()) != trouble {
                 self.settings.recorder.governor_changed(trouble.as_deref());

@@ -91,7 +91,10 @@ impl Roster {
                 self.enqueue(identity, since, Priority::Answered);
                 return None;
             }
-            _ if was_serving => Priority::Answered,
+            _ if was_serving => {
+                entry.drop_resume();
+                Priority::Answered
+            }
             ServerState::Restarting { command: LastCommand::Reprovision, .. } => Priority::Returned,
             ServerState::Restarting { command: LastCommand::Restart, .. } if announced_return => {
                 return Some(self.came_back(identity, now, random));
