@@ -93,11 +93,12 @@ pub(super) fn digest(config: &Config) -> Box<dyn Fn() -> String + Send + Sync> {
             let mut digest = base.clone();
             match meta {
                 Some(meta) if meta.len() > MAX_HASHED => {
-                    digest.update(format!("{} {}", meta.len(), meta.mtime()).as_bytes())
+                    digest.update(format!("{} {}", meta.len(), meta.mtime()).as_bytes());
                 }
                 // A helper that only another user may read is recognized by its metadata.
                 _ => {
-                    digest.update(&std::fs::read(&file).unwrap_or_else(|_| format!("{stamp:?}").into_bytes()))
+                    digest
+                        .update(&std::fs::read(&file).unwrap_or_else(|_| format!("{stamp:?}").into_bytes()));
                 }
             }
             (stamp, hex::encode(digest.finish()).chars().take(8).collect::<String>())

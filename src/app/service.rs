@@ -101,10 +101,10 @@ fn service(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> 
 pub(super) fn log_changes(component: &'static str) -> LinkObserver {
     Arc::new(move |event| match event {
         LinkEvent::ConnectionChanged { connected: true, detail } => {
-            tracing::info!(component, "Login `{component}`: {detail}")
+            tracing::info!(component, "Login `{component}`: {detail}");
         }
         LinkEvent::ConnectionChanged { detail, .. } => {
-            tracing::warn!(component, "Login `{component}`: {detail}")
+            tracing::warn!(component, "Login `{component}`: {detail}");
         }
         _ => {}
     })

@@ -53,6 +53,8 @@ async fn paused(process: &Process, fleet: &Fleet, most_lost: usize) -> Vec<Strin
     assert_eq!(pause["who"], "staged provisioning");
     let why = pause["why"].as_str().unwrap();
     assert!(why.contains("revision") && lost.iter().any(|name| why.contains(name)), "{why}");
+    let (_, page) = process.get("/").unwrap();
+    assert!(page.contains("Not serving:") && page.contains("Stranded"), "{page}");
     eprintln!("{} of {} servers got the bad configuration: {why}", lost.len(), fleet.stats().servers);
     lost
 }
@@ -70,11 +72,11 @@ async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after
         assert!(fleet.reset(name));
     }
     good(&client(&site).await, "quartermaster.resume", by("ann", "the helper is corrected")).await;
-    let stats = fleet.wait_until_all_provisioned(FLEET_PATIENCE).await;
-    let stats = stats.unwrap_or_else(|error| panic!("{error}\n{}", process.log()));
-    assert_eq!(stats.configures, stats.servers + lost.len() as u64);
+    let totals = fleet.wait_until_all_provisioned(FLEET_PATIENCE).await;
+    let totals = totals.unwrap_or_else(|error| panic!("{error}\n{}", process.log()));
+    assert_eq!(totals.configures, totals.servers + lost.len() as u64);
     eventually("all are confirmed", || {
-        process.metric("quartermaster_hosts_confirmed_total") == stats.servers
+        process.metric("quartermaster_hosts_confirmed_total") == totals.servers
     })
     .await;
     let status = process.status();
