@@ -18,6 +18,8 @@ fn verb(network: &Network, arguments: &[&str]) -> Output {
     command.arg("--choria-config").arg(network.file("choria.cfg")).current_dir(network.path()).env_clear();
     command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.env("HOME", network.path()).env("USER", "root").stdin(Stdio::null());
+    // Loading the system's root certificates, which aren't needed, can exceed the timeout on a busy machine.
+    command.env("SSL_CERT_FILE", "/dev/null").args(["--timeout", "10s"]);
     command.output().expect("the verb runs")
 }
 

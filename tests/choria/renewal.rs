@@ -237,6 +237,7 @@ fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dr
     provision(&mut network, "").stop();
     std::fs::remove_dir_all(network.file("state")).unwrap();
     let mut provisioner = start(&network, |yaml| yaml + &login(&network, "fleet.jwt"));
+    provisioner.says(&["The control service listens"]);
     assert_eq!(credential(&network, "expires"), expiry(&network, 1));
     assert_eq!(answered(&network, &["hosts", "--expires-within", "1m"])["hosts"], json!([]));
 
@@ -283,6 +284,7 @@ fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     provisioner.stop();
 
     let mut provisioner = shared("fleet-cluster.jwt");
+    provisioner.says(&["The control service listens"]);
     assert_eq!(reprovision(&network, &[WEB])["hosts"], 1);
     provisioner.shows(&renewals("renewed"), 1.0);
     network.tap().wait("the second slot", 2, |heard| heard.subject == "choria.governor.quartermaster");

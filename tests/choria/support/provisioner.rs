@@ -38,6 +38,8 @@ impl Provisioner {
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
             .env("HOME", network.path())
+            // Otherwise every connection loads the system's root certificates, which is slow.
+            .env("SSL_CERT_FILE", "/dev/null")
             .env("USER", "root");
         let log = network.file(&format!("{yaml}.log"));
         Self { process: Process::start(&mut command, &log), monitor_port: network.monitor_port() }
