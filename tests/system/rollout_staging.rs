@@ -77,10 +77,10 @@ async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after
         process.metric("quartermaster_hosts_confirmed_total") == stats.servers
     })
     .await;
-    let status = process.status();
+    let shown = process.status();
     assert!(
-        status["run_state"]["paused"].is_null() && status["rollout"]["limit"].as_u64() > Some(5),
-        "{status}"
+        shown["run_state"]["paused"].is_null() && shown["rollout"]["limit"].as_u64() > Some(5),
+        "{shown}"
     );
 }
 
