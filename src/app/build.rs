@@ -228,7 +228,7 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
 /// Restores an operator's pause from before the restart.
 fn restored_pause(stored: Option<StoredPause>) -> Option<Arc<PausedBy>> {
     let StoredPause { who, why, since } = stored?;
-    tracing::warn!(who, why, since, "still paused by an operator");
+    tracing::warn!(who, why, since, "still paused");
     Some(Arc::new(PausedBy { who, why, since }))
 }
 

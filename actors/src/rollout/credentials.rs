@@ -101,7 +101,7 @@ pub(super) enum RenewalObstacle {
     #[error("the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision` for it once")]
     ProvisioningUnknown,
     #[error(
-        "a new token would not last longer; renew `jwt_signing_token`, or increase `server_jwt_validity`"
+        "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
     )]
     SignerEndsFirst,
     #[error("a new certificate would not last longer, because the CA expires; give the helper a new CA")]

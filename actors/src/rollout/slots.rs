@@ -151,6 +151,10 @@ impl Rollout {
         if !self.settings.staging.enabled {
             return;
         }
+        if let Some(shared) = &self.settings.shared {
+            // Not being connected yet is no reason for a warning.
+            shared.link.ready(Duration::from_secs(5)).await;
+        }
         loop {
             let trouble = self.update_slots().await.err();
             if std::mem::replace(&mut self.lock().trouble, trouble.clone()) != trouble {

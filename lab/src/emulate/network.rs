@@ -158,7 +158,7 @@ pub(super) fn issued(mut claims: Value, now: WallClock) -> Value {
     let seconds = now.seconds();
     let common = json!({
         "ou": "choria", "iss": "quartermaster-lab emulate", "iat": seconds, "nbf": seconds,
-        "exp": seconds + 365 * 86_400, "jti": Ksuid::new(seconds, rand::random()).to_string(),
+        "exp": seconds + 3650 * 86_400, "jti": Ksuid::new(seconds, rand::random()).to_string(),
     });
     if let (Value::Object(claims), Value::Object(common)) = (&mut claims, common) {
         for (name, value) in common {
