@@ -85,7 +85,12 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
     let end = Instant::now() + Duration::from_mins(8);
     while fleet.stats().provisioned < servers as u64 {
         assert!(Instant::now() < end, "{:?} {:?}", fleet.stats(), fleet.unfinished(10));
+        let before = fleet.stats().provisioned;
         tokio::time::sleep(Duration::from_secs(4)).await;
+        // Each start sends a discovery to all servers. On a slow machine, they would do nothing but answer those.
+        if fleet.stats().provisioned == before {
+            continue;
+        }
         let next = kills.len() % members.len();
         members[next].kill();
         kills.push((members[next].identity.clone(), quartermaster::clock::now().nanos() / 1_000_000));
