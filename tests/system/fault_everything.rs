@@ -14,7 +14,8 @@ const FAULTY: &str = "late:400ms=0.1,lose_reply:1/configure=0.1,lose_reply:2/res
 async fn everything_at_once_loses_no_server() {
     let row = Row {
         faults: FAULTY,
-        yaml: "helper_timeout: 1s",
+        // Servers that return to provisioning mode must cause no pause, and be noticed soon even if their event is lost.
+        yaml: "helper_timeout: 1s\nstaging: {pause_at: 100%, canary: 20, confirm_within: 30s}",
         helper: "if [ -e DIR/storm ]; then . DIR/storm; fi",
         ..Row::new("everything")
     };

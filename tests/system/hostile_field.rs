@@ -98,7 +98,6 @@ impl Field {
         let fleet = |servers: usize| {
             let mut settings = EmulatorSettings::new(network.clone(), broker.url(), servers);
             settings.tls = kind == Kind::Issuer;
-            settings.restart_delay = Some(Duration::from_millis(50));
             settings
         };
         let mut settings = fleet(rows.len() + GOOD);

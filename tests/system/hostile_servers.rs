@@ -11,7 +11,8 @@ const ROWS: &[Row] = &[
     // No reply, or an invalid one.
     ("silence", Quiet),
     ("silence/inventory", Refused("inventory", "failed after 5 attempts: no reply within")),
-    ("facts:2MiB", Refused("inventory", "failed after 5 attempts: no reply within")),
+    // In base64, this exceeds the broker's limit of 1 MiB.
+    ("facts:800KiB", Refused("inventory", "failed after 5 attempts: no reply within")),
     ("facts:300KiB", Provisioned),
     ("duplicate", Provisioned),
     ("late:1500ms", Provisioned),

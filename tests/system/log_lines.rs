@@ -75,7 +75,8 @@ async fn every_line_of_a_cycle_carries_its_host_and_attempt() {
         again.filter_map(|line| line["attempt"].as_u64()).max() >= Some(2)
     })
     .await;
-    fleet.stop().await;
+    // The stop would wait for cycles whose servers are gone.
+    eventually("the others are provisioned", || fleet.stats().provisioned == 5).await;
     daemon.signal(Signal::TERM);
     assert_eq!(daemon.ended().await.code(), Some(0));
     let lines = daemon.lines();

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 
 use super::actor::{CommitPort, CycleStart};
 use super::messages::{CycleEnd, CycleEvent, CycleReport};
-use super::outcome::{CycleError, CycleOutcome};
+use super::outcome::{CycleError, CycleOutcome, REFUSED};
 use super::ports::{ClaimEnd, ClaimedHost};
 use super::progress::CycleProgress;
 use super::provision::{ServerData, Step};
@@ -439,7 +439,7 @@ impl Cycle {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
-                (format!("the server refused: {message}"), !message.contains(WRONG_TOKEN))
+                (format!("{REFUSED}: {message}"), !message.contains(WRONG_TOKEN))
             }
             error => (format!("invalid reply: {}", chain(error)), true),
         };

@@ -8,6 +8,8 @@ use crate::supervise::ExitCause;
 
 /// Maximum length of an error message, in characters.
 const MAX_ERROR: usize = 500;
+/// Starts the reason of a call that the server answered with an error.
+pub(super) const REFUSED: &str = "the server refused";
 
 /// How a cycle ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -266,6 +268,11 @@ impl CycleError {
                 RetryRule::Operator
             }
         }
+    }
+
+    /// Servers refuse to restart if their new configuration is invalid.
+    pub fn is_refused_restart(&self) -> bool {
+        matches!(self, Self::Call { step: Step::Restart, reason, .. } if reason.starts_with(REFUSED))
     }
 
     /// The error message, truncated and without control characters.

@@ -16,7 +16,7 @@ use super::renew::RenewalResult;
 use super::servers::PingResult;
 use super::stages::ServerResult;
 use crate::discovery::SeenHost;
-use crate::host::{CycleError, CycleOutcome, Step};
+use crate::host::{CycleError, CycleOutcome};
 
 /// How often to look for servers that need a ping.
 const TICK: Duration = Duration::from_millis(100);
@@ -128,8 +128,7 @@ impl Rollout {
             self.save_credential(state, host, &credential);
         }
         match outcome {
-            // Servers check their new configuration before they restart.
-            CycleOutcome::Failed(CycleError::Call { step: Step::Restart, silent: false, .. }) => {
+            CycleOutcome::Failed(error) if error.is_refused_restart() => {
                 self.finish(state, host, Some("refused to restart"));
             }
             CycleOutcome::Provisioned if !can_confirm => self.finish(state, host, None),

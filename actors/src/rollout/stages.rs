@@ -184,9 +184,16 @@ impl Stages {
         problem: &str,
         at: Percent,
     ) {
-        let is_near =
-            |bad: &&BadResult| bad.revision == stage.revision && bad.slot.abs_diff(slot) < WINDOW as u64;
-        let hosts: Vec<_> = self.bad.iter().rev().filter(is_near).map(|bad| bad.host.as_str()).collect();
+        // Of the windows that contain this slot, the one with the most bad results.
+        let window = |first: u64| -> Vec<_> {
+            let slots = first..first.saturating_add(WINDOW as u64);
+            let is_inside = |bad: &&BadResult| slots.contains(&bad.slot) && bad.revision == stage.revision;
+            self.bad.iter().rev().filter(is_inside).map(|bad| bad.host.as_str()).collect()
+        };
+        let hosts = (slot.saturating_sub(WINDOW as u64 - 1)..=slot)
+            .map(window)
+            .max_by_key(Vec::len)
+            .unwrap_or_default();
         let is_too_many = |(bad, all): (usize, usize)| {
             bad >= 2 && bad.saturating_mul(100) > all.saturating_mul(at.0.into())
         };

@@ -15,7 +15,7 @@ use super::handle::seconds;
 use super::servers::PingResult;
 use super::*;
 use crate::control::{ControlHandle, RunState};
-use crate::host::CycleOutcome;
+use crate::host::{CycleError, CycleOutcome, Step};
 use crate::journal::{HistoryLimits, JournalHandle};
 use crate::link::LinkError;
 use crate::metrics::Recorder;
@@ -422,6 +422,25 @@ fn calls_stop_if_the_helper_does_not_configure_returned_servers() {
             let calls = site.world().calls.len();
             assert_eq!((calls, site.is_paused()), (most, is_paused));
             assert_eq!(site.rollout().expiring(Duration::ZERO).len(), most);
+        });
+    }
+}
+
+#[test]
+fn a_failed_restart_only_counts_if_the_server_refused_it() {
+    for (reason, is_paused) in [("the server refused: invalid", true), ("too many open requests", false)] {
+        simulate(async {
+            let site = Site::start(|settings| settings.servers = None);
+            let error =
+                CycleError::Call { step: Step::Restart, tries: 3, reason: reason.into(), silent: false };
+            for host in (0..2).map(host) {
+                let change =
+                    PlannedChange { revision: String::new(), credential: credential(START), token: None };
+                assert!(site.rollout().take_slot(&host, change).await);
+                site.rollout().cycle_ended(&host, &CycleOutcome::Failed(error.clone()), false);
+            }
+            sleep(MINUTE).await;
+            assert_eq!(site.is_paused(), is_paused);
         });
     }
 }
