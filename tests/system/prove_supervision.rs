@@ -98,14 +98,20 @@ async fn every_server_is_provisioned_however_any_actor_ends() {
 async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_later() {
     let Some(site) = Site::new() else { return };
     site.yaml("workers: 4");
-    site.helper_also("sleep 0.2");
+    // Printing a backtrace can block a thread for so long that its other actors count as stuck.
+    std::panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
+    // No cycle may end before one is forced to.
+    let hold = site.path("hold");
+    site.helper_also(&format!("while [ -e '{}' ]; do sleep 0.1; done; sleep 0.2", hold.display()));
     let inside = site.inside(|_| ()).await;
     for ending in Ending::ALL {
+        std::fs::write(&hold, "").unwrap();
         let fleet = site.servers(&format!("host-{ending:?}-").to_lowercase(), SERVERS, |_| ()).await;
         in_flight(&inside).await;
         let failed = inside.fleet.snapshot().failed;
         let keeper = inside.positions.fleet.addr().unwrap();
         assert_eq!(keeper.send(ForceHosts { ending, most: 1 }).await.unwrap(), 1);
+        std::fs::remove_file(&hold).unwrap();
         fleet
             .wait_until_all_provisioned(PATIENCE)
             .await
@@ -117,6 +123,10 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
         assert!((failed + 1..=failed + most).contains(&now), "{ending:?}: {failed} failures became {now}");
         let report = fleet.report();
         assert_eq!(report.duplicate_configures, 0, "{ending:?}: {report:?}");
+        super::support::eventually("all cycles have ended", || {
+            inside.fleet.snapshot().counts.provisioning == 0
+        })
+        .await;
         fleet.stop().await;
     }
     let snapshot = inside.overseer.snapshot();

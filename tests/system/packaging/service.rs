@@ -107,7 +107,7 @@ async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotat
 
     // Rotate the log with the shipped rules: it is renamed, created again, and the service is notified.
     let Some(logrotate) = debian_tool("logrotate", "logrotate", &["libpopt0"]) else { return };
-    machine.must(&format!("{logrotate} --force --state /run/rotate.state /etc/logrotate.d/quartermaster"));
+    machine.must(&format!("'{logrotate}' --force --state /run/rotate.state /etc/logrotate.d/quartermaster"));
     machine.until(
         "it goes on in the new file",
         "grep -q 'Reopened the log file' /var/log/quartermaster/quartermaster.log",
