@@ -40,11 +40,12 @@ fuzz:
 	@tools/fuzz $(FUZZ)
 
 # All tests that can run on this machine. Each of the others prints why it can't; with QM_REQUIRE_ALL=1 it fails instead.
+# Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 test:
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || QM_NATS_SERVER=; export QM_NATS_SERVER; \
 	  nextest="$$(tools/get-nextest)" && \
 	  $(CARGO) build --workspace --features quartermaster/otel --bins --examples && \
-	  "$$nextest" nextest run --workspace --all-targets --features quartermaster/otel $(TEST_ARGS) && \
+	  RUST_BACKTRACE=0 "$$nextest" nextest run --workspace --all-targets --features quartermaster/otel $(TEST_ARGS) && \
 	  $(CARGO) test --workspace --features quartermaster/otel --doc
 
 # Takes hours: the same tests with many more rounds, and tests that are ignored because they are long. Failures print the seed of their run.

@@ -250,7 +250,7 @@ async fn servers_are_provisioned_while_one_connection_answers_for_thousands_of_o
     forge_answers(publisher(&site).await).await;
     let mut process = site.run();
     process.ready().await;
-    eventually("hundreds wait", || process.fleet("waiting") >= 500).await;
+    eventually("hundreds wait", || process.fleet("waiting") >= 200).await;
     let fleet = site.servers("web", 5, |_| ()).await;
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
 }

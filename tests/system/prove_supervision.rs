@@ -98,8 +98,6 @@ async fn every_server_is_provisioned_however_any_actor_ends() {
 async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_later() {
     let Some(site) = Site::new() else { return };
     site.yaml("workers: 4");
-    // Printing a backtrace can block a thread for so long that its other actors count as stuck.
-    std::panic::set_hook(Box::new(|panic| eprintln!("{panic}")));
     // No cycle may end before one is forced to.
     let hold = site.path("hold");
     site.helper_also(&format!("while [ -e '{}' ]; do sleep 0.1; done; sleep 0.2", hold.display()));
