@@ -1,6 +1,8 @@
 # Two commands matter: `make demo` and `make test`. Both set up what they need.
 CARGO ?= cargo
 export CARGO_TERM_COLOR ?= auto
+# Faster from nothing. While you change code, `export CARGO_INCREMENTAL=1` or use cargo directly.
+export CARGO_INCREMENTAL ?= 0
 
 .PHONY: demo demo-node bench test test-long check build package docs fuzz
 
@@ -41,17 +43,19 @@ fuzz:
 
 # All tests that can run on this machine. Each of the others prints why it can't; with QM_REQUIRE_ALL=1 it fails instead.
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
+# They start Python hundreds of times, which is slow through the wrapper of pyenv.
 test:
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || QM_NATS_SERVER=; export QM_NATS_SERVER; \
+	  python="$$(pyenv which python3 2>/dev/null)" && case $$python in */versions/*) PATH="$${python%/*}:$$PATH" ;; esac; \
 	  nextest="$$(tools/get-nextest)" && \
 	  $(CARGO) build --workspace --features quartermaster/otel --bins --examples && \
-	  RUST_BACKTRACE=0 "$$nextest" nextest run --workspace --all-targets --features quartermaster/otel $(TEST_ARGS) && \
+	  RUST_BACKTRACE=0 "$$nextest" nextest run --workspace --features quartermaster/otel $(TEST_ARGS) && \
 	  $(CARGO) test --workspace --features quartermaster/otel --doc
 
-# Takes hours: the same tests with many more rounds, and tests that are ignored because they are long. Failures print the seed of their run.
+# The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long:
 	$(CARGO) check --quiet --locked --manifest-path proto/fuzz/Cargo.toml --target-dir target/fuzz
-	@QM_FAULT_ROUNDS=50 QM_FAULT_SERVERS=500 QM_NODE_KILLS=200 QM_BOUNCES=50 $(MAKE) test TEST_ARGS="--profile long --run-ignored all $(TEST_ARGS)"
+	@QM_LONG=1 QM_NODE_KILLS=200 $(MAKE) test TEST_ARGS="--profile long --all-targets --run-ignored all $(TEST_ARGS)"
 
 # What a change must pass before it is read: format, lints, documentation, licences and advisories.
 check:

@@ -1,6 +1,5 @@
 //! Tests the behaviour of actix 0.13 that our supervision relies on when an actor ends. If a new version changes it, these tests
 //! fail first. Times are exact, because Tokio's clock is paused.
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,5 @@
 //! Tests changes of the run state, and what is stored and reported about them.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
-
 use std::sync::Arc;
 
 use quartermaster_actors::control::{ControlHandle, PausedBy, RunState};

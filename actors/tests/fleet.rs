@@ -1,5 +1,4 @@
 //! Tests the fleet with simulated hosts and paused time: no host is lost or provisioned twice, and none waits for dead ones.
-#![cfg(test)]
 
 use std::sync::Arc;
 use std::time::Duration;

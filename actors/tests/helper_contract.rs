@@ -1,13 +1,10 @@
 //! Tests every rule of the helper contract with real processes: what a helper receives, what it may do, and how its errors are
 //! reported.
 
-#[cfg(test)]
-mod helper_support;
-
 use std::fs;
 use std::time::Duration;
 
-use helper_support::{Seen, alive_in, eventually, script, write_program};
+use crate::helper_support::{Seen, alive_in, eventually, script, write_program};
 use quartermaster_actors::helper::{HelperError, HelperSettings, Orphans, RunEnding, execute};
 
 const SHORT: Duration = Duration::from_secs(3);
@@ -329,7 +326,7 @@ async fn dropping_a_run_stops_it() {
         () = eventually("it has started", || started.exists()) => {}
     }
     eventually("the group has gone", || alive_in(script.dir.path()).is_empty()).await;
-    eventually("it was reaped", || helper_support::defunct_children() == 0).await;
+    eventually("it was reaped", || crate::helper_support::defunct_children() == 0).await;
 }
 
 #[test]

@@ -1,14 +1,11 @@
 //! Tests the helper runner with small shell scripts: slots, queue, pause, and what its endings mean for waiting callers.
 
-#[cfg(test)]
-mod helper_support;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use helper_support::{Script, alive_in, eventually, script};
+use crate::helper_support::{Script, alive_in, eventually, script};
 use quartermaster_actors::control::{PausedBy, RunState};
 use quartermaster_actors::helper::{
     FailedRun, HelperError, HelperHandle, HelperParts, HelperRun, Orphans, PanicInRun, RunHelper,

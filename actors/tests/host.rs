@@ -1,6 +1,5 @@
 //! Tests the cycle of one host with a simulated host and paused time: how it ends, what remains, and that it never configures a
 //! host it no longer owns.
-#![cfg(test)]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,5 @@
 //! Tests the journal with all kinds of endings of the actor that writes it.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

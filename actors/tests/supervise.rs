@@ -1,6 +1,5 @@
 //! Forces every kind of ending of a supervised actor and checks the owner's reaction. These tests use several threads and
 //! therefore real time. They wait for published states, never for a fixed time.
-#![expect(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

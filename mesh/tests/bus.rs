@@ -1,10 +1,8 @@
 //! Tests our bucket watchers with a real broker whose users have exactly the permissions of the mesh's accounts.
-#![cfg(test)]
-
-mod support;
 
 use std::time::Duration;
 
+use crate::support::{Broker, vault_site::machine_key};
 use async_nats::{Client, jetstream};
 use base64::Engine as _;
 use bytes::Bytes;
@@ -27,7 +25,6 @@ use quartermaster_proto::mesh::{
     signature::next_serial,
     vault::{GetReply, GetRequest},
 };
-use support::{Broker, vault_site::machine_key};
 use tokio::sync::mpsc;
 
 /// Time limit for expected messages.

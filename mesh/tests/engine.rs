@@ -1,8 +1,6 @@
 //! Tests the engine in its own process, with declarations in a folder: its socket and status file, removals, rejected requests,
 //! and targets that aren't regular files.
 
-#![cfg(test)]
-
 use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -14,6 +12,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
+use crate::support::engine::{Engine, config, run_if_asked, until};
 use quartermaster_mesh::engine::service::{EngineStatus, run};
 use quartermaster_proto::mesh::{
     fill::{Body, FileCode, Reply, RequestCode, Written},
@@ -24,11 +23,8 @@ use rustix::{
     fs::{CWD, FileType, RenameFlags, mknodat},
     process::Signal,
 };
-use support::engine::{Engine, config, run_if_asked, until};
 
-mod support;
-
-const ENGINE: &str = "is_an_engine_where_it_is_started_as_one";
+const ENGINE: &str = "engine::is_an_engine_where_it_is_started_as_one";
 const OWNED: &str = r#""owner-at-runtime":"owned""#;
 
 #[test]

@@ -1,22 +1,18 @@
 //! Tests the vault's client for key-value stores with a simulated store that gives recorded replies, with HashiCorp Vault itself
 //! (`QM_KV_LAB=1`), and with a store given by `QM_KV_ADDRESS` and `QM_KV_TOKEN`.
 
-#![cfg(test)]
-
 use std::{fs, path::PathBuf, time::Duration};
 
+use crate::support::{
+    kv::{FakeKv, ROLE, SECRET_ID, TOKEN},
+    kv_lab::{KvLab, MOUNT, private},
+    web::fixture,
+};
 use quartermaster_mesh::vault::{
     ExternalError, ExternalMetadata, ExternalStore as _, ExternalValue, SecretValue,
     kv::{KvAuth, KvClient, KvSettings},
 };
 use serde_json::json;
-use support::{
-    kv::{FakeKv, ROLE, SECRET_ID, TOKEN},
-    kv_lab::{KvLab, MOUNT, private},
-    web::fixture,
-};
-
-mod support;
 
 const NAME: &str = "own/forge/pw";
 

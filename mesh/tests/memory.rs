@@ -1,8 +1,6 @@
 //! Tests that memory is wiped after it has contained a secret, and that no core files are written. The engine runs in its own
 //! process, whose memory is searched from outside.
 
-#![cfg(test)]
-
 use std::{
     env, fs,
     os::unix::process::ExitStatusExt as _,
@@ -11,22 +9,20 @@ use std::{
     time::Duration,
 };
 
+use crate::support::{
+    engine::{Engine, count_in_memory, run_if_asked},
+    vault_site::{NAME, Site},
+};
 use quartermaster::clock::now;
 use quartermaster_mesh::vault::{
     SecretValue,
     service::{AdminReply, AdminRequest, run},
 };
 use rustix::process::Signal;
-use support::{
-    engine::{Engine, count_in_memory, run_if_asked},
-    vault_site::{NAME, Site},
-};
 
-mod support;
+const ENGINE: &str = "memory::is_an_engine_where_it_is_started_as_one";
 
-const ENGINE: &str = "is_an_engine_where_it_is_started_as_one";
-
-const VAULT: &str = "is_a_vault_where_it_is_started_as_one";
+const VAULT: &str = "memory::is_a_vault_where_it_is_started_as_one";
 /// Set in the child process that runs a vault: its directory and the broker's port.
 const SITE: &str = "QM_TEST_VAULT";
 

@@ -1,9 +1,8 @@
 //! Tests the operator's commands on a real broker, each with the account of the program that it acts for.
 
-#![cfg(test)]
-
 use std::sync::Arc;
 
+use crate::support::Broker;
 use async_nats::HeaderMap;
 use quartermaster_mesh::archive::{self, Templates};
 use quartermaster_mesh::client::bus::Bus;
@@ -18,9 +17,6 @@ use quartermaster_proto::mesh::plan::{Digest, Placement, read_assignment, read_m
 use quartermaster_proto::mesh::report::{Outcome, Report};
 use quartermaster_proto::mesh::{Kind, key};
 use quartermaster_proto::time::WallClock;
-use support::Broker;
-
-mod support;
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 

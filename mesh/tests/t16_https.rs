@@ -1,14 +1,10 @@
 //! Tests archives over HTTPS with the system's root certificates: valid and invalid certificates, redirects, and plain HTTP.
 
-#![cfg(test)]
-
 use std::{env, process::Command, sync::Arc};
 
+use crate::support::web::{Asked, Web, fixture};
 use quartermaster_mesh::client::templates::{FetchError, Fetcher};
 use quartermaster_proto::mesh::plan::Reference;
-use support::web::{Asked, Web, fixture};
-
-mod support;
 
 /// Set in a child process: the address to fetch.
 const FETCH: &str = "QM_TEST_FETCH";
@@ -28,7 +24,7 @@ async fn fetches_where_it_is_started_for_that() {
 /// The result of a child process with these root certificates.
 fn fetched(address: &str, roots: &str) -> String {
     let ran = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "fetches_where_it_is_started_for_that", "--nocapture"])
+        .args(["--exact", "t16_https::fetches_where_it_is_started_for_that", "--nocapture"])
         .env(FETCH, address)
         .env("SSL_CERT_FILE", fixture(roots))
         .env_remove("SSL_CERT_DIR")

@@ -1,8 +1,6 @@
 //! Tests that programs are notified once of changes, with a real systemd if possible, and that pending notifications survive a
 //! restart of the engine.
 
-#![cfg(test)]
-
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt as _,
@@ -10,15 +8,13 @@ use std::{
     process::{Command, Stdio},
 };
 
+use crate::support::engine::{Engine, run_if_asked, until};
 use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::report::{Action, ProgramResult};
 use rustix::process::Signal;
-use support::engine::{Engine, run_if_asked, until};
 
-mod support;
-
-const ENGINE: &str = "is_an_engine_where_it_is_started_as_one";
+const ENGINE: &str = "t45_programs::is_an_engine_where_it_is_started_as_one";
 /// Set in the process that runs next to its own systemd: the directory of the units.
 const UNITS: &str = "QM_TEST_UNITS";
 
@@ -85,16 +81,14 @@ fn t45_two_files_of_one_program_tell_it_once_and_a_failure_is_tried_again() {
     assert!(written.programs.is_empty() && told() == 2, "{written:?}");
 }
 
-/// Starts a separate systemd with its own D-Bus, namespaces and control group, and this program next to it. Exit code 99 means
+/// Starts a separate systemd with its own namespaces and control group, and this program next to it. Exit code 99 means
 /// that this isn't possible here.
 const BESIDE: &str = r#"
 set -u
 dir=$1 program=$2 test=$3
 mount -t tmpfs tmpfs /run 2>"$dir/why" && mkdir -p /run/systemd/system || exit 99
-export XDG_RUNTIME_DIR=$dir/run DBUS_SESSION_BUS_ADDRESS=unix:path=$dir/run/bus SYSTEMD_LOG_TARGET=console
+export XDG_RUNTIME_DIR=$dir/run SYSTEMD_LOG_TARGET=console
 export XDG_CONFIG_HOME=$dir/config HOME=$dir
-dbus-daemon --session --address="$DBUS_SESSION_BUS_ADDRESS" --nofork --nopidfile --nosyslog 2>/dev/null &
-at=0; while [ ! -S "$dir/run/bus" ]; do at=$((at + 1)); [ $at -lt 200 ] || exit 99; sleep 0.05; done
 /usr/lib/systemd/systemd --user --unit=basic.target >"$dir/why" 2>&1 &
 at=0
 while [ "$(systemctl --user is-active basic.target 2>/dev/null)" != active ]; do
@@ -102,8 +96,6 @@ while [ "$(systemctl --user is-active basic.target 2>/dev/null)" != active ]; do
 done
 systemctl --user start qm-runs.service || exit 99
 "$program" --exact "$test" --nocapture || exit 1
-# And where the bus is away: systemctl finds the manager's own socket.
-DBUS_SESSION_BUS_ADDRESS=unix:path=$dir/nobody "$program" --exact "$test" --nocapture || exit 1
 "#;
 
 /// The control groups of this process, in each hierarchy that systemd uses for its units.
@@ -186,7 +178,7 @@ fn t45_units_of_a_real_service_manager_are_told() {
         .args(["--mount", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", "sh", "-c", &script, "sh"])
         .arg(dir.path())
         .arg(env::current_exe().unwrap())
-        .arg("units_are_told_beside_a_service_manager")
+        .arg("t45_programs::units_are_told_beside_a_service_manager")
         .env(UNITS, dir.path())
         .stdin(Stdio::null())
         .output();
@@ -194,7 +186,7 @@ fn t45_units_of_a_real_service_manager_are_told() {
     let said = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
     let why = fs::read_to_string(dir.path().join("why")).unwrap_or_default();
     match ran.status.code() {
-        Some(0) => assert_eq!(said.matches("1 passed").count(), 2, "{said}"),
+        Some(0) => assert_eq!(said.matches("1 passed").count(), 1, "{said}"),
         Some(99) => skip(why.lines().chain(said.lines()).last().unwrap_or("it does not come up")),
         // Namespaces or mounts may not be allowed here.
         _ if !said.contains("running 1 test") => skip(said.lines().last().unwrap_or("no namespaces")),

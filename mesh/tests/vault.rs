@@ -1,8 +1,6 @@
 //! Tests the vault on a real broker: announcements and replies, an audit log that can't be written, and values in a key-value
 //! store. Also tests the exit codes and messages of `quartermaster-mesh vault …` when a request can't be sent.
 
-#![cfg(test)]
-
 use std::{
     fs::{self, File},
     io::Write as _,
@@ -13,6 +11,10 @@ use std::{
     time::Duration,
 };
 
+use crate::support::{
+    kv::FakeKv,
+    vault_site::{CANARY, NAME, Site},
+};
 use quartermaster::clock::now;
 use quartermaster_mesh::vault::{
     kv::KvSettings,
@@ -20,12 +22,6 @@ use quartermaster_mesh::vault::{
 };
 use quartermaster_proto::mesh::{key, vault::GetReply};
 use serde_json::json;
-use support::{
-    kv::FakeKv,
-    vault_site::{CANARY, NAME, Site},
-};
-
-mod support;
 
 /// A change that couldn't be published is published after a restart.
 #[actix::test]

@@ -1,10 +1,12 @@
 //! Runs every fuzz target over the recorded messages, over malformed inputs, and over malformed inputs in valid envelopes.
-#![cfg(test)]
-
-mod support;
 
 use std::{fs, path::PathBuf};
 
+use crate::support::{
+    Kind, RECORDINGS,
+    forged::{REPLY_V1, REPLY_V2, reply_v1, reply_v2, request_v1, request_v2, transport_v1, transport_v2},
+    recording, replies, requests, vector,
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_proto::{
     choria::{
@@ -13,11 +15,6 @@ use quartermaster_proto::{
         event, rpc,
     },
     fuzzing::{self, BODIES},
-};
-use support::{
-    Kind, RECORDINGS,
-    forged::{REPLY_V1, REPLY_V2, reply_v1, reply_v2, request_v1, request_v2, transport_v1, transport_v2},
-    recording, replies, requests, vector,
 };
 
 /// Recorded messages and their payloads.

@@ -1,8 +1,6 @@
 //! Checks that helpers get the same input as from the Choria Provisioner in the recorded runs.
-#![cfg(test)]
 
-mod support;
-
+use crate::support::{replies, vector};
 use quartermaster_proto::{
     choria::{
         agents::{CsrReply, Gen25519Reply, InventoryReply, JwtReply, decode_output},
@@ -12,7 +10,6 @@ use quartermaster_proto::{
     json,
 };
 use serde_json::{Value, value::RawValue};
-use support::{replies, vector};
 
 fn answer(name: &str, action: &str) -> Option<RpcReply> {
     replies(name)

@@ -1,5 +1,4 @@
 //! Property tests of the keys and values of the mesh.
-#![cfg(test)]
 
 use std::collections::BTreeMap;
 

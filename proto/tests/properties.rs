@@ -1,10 +1,8 @@
 //! Property tests of all messages: decoding returns what was encoded, and no input makes a decoder panic.
-#![cfg(test)]
-
-mod support;
 
 use std::collections::BTreeMap;
 
+use crate::support::{RECORDINGS, recording, replies};
 use proptest::prelude::*;
 use quartermaster_proto::{
     choria::{
@@ -26,7 +24,6 @@ use quartermaster_proto::{
     time::WallClock,
 };
 use serde_json::{Value, value::RawValue};
-use support::{RECORDINGS, recording, replies};
 use zeroize::Zeroizing;
 
 fn generations() -> impl Strategy<Value = Generation> {

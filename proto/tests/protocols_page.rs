@@ -1,6 +1,5 @@
 //! Checks that docs/protocols.md lists every module that defines a wire format, with a fingerprint of the format. So a change of
 //! a format can't be forgotten in the documentation.
-#![cfg(test)]
 
 use std::{
     collections::BTreeMap,

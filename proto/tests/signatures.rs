@@ -1,8 +1,6 @@
 //! Checks that the recorded signatures are valid for the bytes that we build.
-#![cfg(test)]
 
-mod support;
-
+use crate::support::{RECORDINGS, replies, requests, vector};
 use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use ed25519_dalek::{Signer as _, SigningKey, Verifier as _, VerifyingKey};
 use quartermaster_proto::choria::{
@@ -11,7 +9,6 @@ use quartermaster_proto::choria::{
     envelope::{OpenRequest, Proof, Reply, open_reply, request_body, seal_signed_reply},
     rpc, sign,
 };
-use support::{RECORDINGS, replies, requests, vector};
 
 fn key32(name: &str) -> [u8; 32] {
     hex::decode(vector(name).trim()).unwrap().try_into().unwrap()

@@ -1,8 +1,6 @@
 //! Checks that every recorded message is the same, byte for byte, after decoding and encoding it.
-#![cfg(test)]
 
-mod support;
-
+use crate::support::{Kind, Line, RECORDINGS, recording, replies, requests, vector};
 use quartermaster_proto::choria::{
     Generation, Identity,
     agents::{
@@ -16,7 +14,6 @@ use quartermaster_proto::choria::{
     rpc, subject,
 };
 use quartermaster_proto::time::WallClock;
-use support::{Kind, Line, RECORDINGS, recording, replies, requests, vector};
 
 const PROVISIONING: &str = "provisioning";
 

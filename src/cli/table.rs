@@ -3,7 +3,7 @@
 use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, Width, presets};
 
 use crate::check::Style;
-use crate::machine;
+use crate::config::system::ProcessEnvironment;
 
 /// Creates an empty table with these columns. On a terminal it is limited to the terminal's width.
 pub fn table(columns: &[&str]) -> Table {
@@ -16,7 +16,7 @@ pub fn table(columns: &[&str]) -> Table {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    if Style::of_terminal(true, machine::system_context().env) != (Style::Excerpts { color: true })
+    if Style::of_terminal(true, &ProcessEnvironment) != (Style::Excerpts { color: true })
         && let Some(width) = table.width()
     {
         table.set_width(width).force_no_tty();

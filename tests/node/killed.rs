@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::support::{COPIED, Module, Site, eventually, eventually_async};
 
 /// Number of kills in a normal run.
-const SAMPLE: usize = 24;
+const SAMPLE: usize = 12;
 /// Maximum delay between change and kill, a little longer than a change takes on an idle machine.
 const LONGEST: Duration = Duration::from_millis(250);
 

@@ -10,7 +10,7 @@ use super::cluster_election::{ACCOUNTS, make_bucket, with_login};
 use super::cluster_shared::{repeated, shares};
 use super::cluster_site::{Member, members};
 use super::prove_site::{PATIENCE, Site};
-use super::support::{Broker, BrokerOptions, eventually_within};
+use super::support::{Broker, BrokerOptions, eventually_within, sized};
 
 /// A site at the first of three brokers, and the other two.
 fn site(extra: &str) -> Option<(Site, Vec<Broker>, TempDir)> {
@@ -115,7 +115,7 @@ async fn eventually_key(url: &str, value: &str) {
 
 #[tokio::test]
 async fn shared_work_goes_on_when_one_of_three_brokers_dies() {
-    const SERVERS: usize = 300;
+    let servers = sized(120, 300);
     let Some((site, mut others, dir)) = site("max_pending: 256MB") else { return };
     let yaml = "cluster: {mode: shared, ttl: 15s}\nin_flight: 24";
     let mut members = prepare(&site, &others, &dir, 3, yaml);
@@ -129,7 +129,7 @@ async fn shared_work_goes_on_when_one_of_three_brokers_dies() {
         .await;
     }
     let all = urls(&site, &others);
-    let fleet = site.servers("web", SERVERS, |settings| settings.brokers = all).await;
+    let fleet = site.servers("web", servers, |settings| settings.brokers = all).await;
     fleet.wait_until(PATIENCE, |stats| stats.configures >= 30).await.unwrap();
     let killed = quartermaster::clock::now().nanos() / 1_000_000;
     others[0].stop();

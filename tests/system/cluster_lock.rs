@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::cluster_shared::{repeated, shares};
 use super::cluster_site::{Member, members};
 use super::prove_site::{PATIENCE, Site};
-use super::support::{BrokerOptions, eventually};
+use super::support::{BrokerOptions, eventually, sized};
 
 #[tokio::test]
 async fn a_server_that_somebody_else_has_is_busy_and_no_error_and_both_make_progress() {
-    const SERVERS: usize = 200;
+    let servers = sized(100, 200);
     let Some(site) = Site::with(BrokerOptions::new().extra("max_pending: 256MB")) else { return };
     let dir = tempfile::tempdir().unwrap();
     let runs = site.path("runs");
@@ -21,12 +21,12 @@ async fn a_server_that_somebody_else_has_is_busy_and_no_error_and_both_make_prog
         member.process().ready().await;
     }
     let fleet =
-        site.servers("web", SERVERS, |settings| settings.reply_delay = Duration::from_millis(10)).await;
+        site.servers("web", servers, |settings| settings.reply_delay = Duration::from_millis(10)).await;
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
     assert_eq!(repeated(&fleet, &[]), Vec::<String>::new());
-    assert_eq!(fs::read_to_string(&runs).unwrap().lines().count(), SERVERS, "no helper run was wasted");
+    assert_eq!(fs::read_to_string(&runs).unwrap().lines().count(), servers, "no helper run was wasted");
     let shares = shares(&fleet);
-    assert!(shares.len() == 2 && shares.values().all(|share| *share >= SERVERS / 20), "{shares:?}");
+    assert!(shares.len() == 2 && shares.values().all(|share| *share >= servers / 20), "{shares:?}");
     let refused = fleet.stats().lock_refusals;
     assert!(refused > 0, "they never met");
     // The rejected instance counts it at the end of its cycle.

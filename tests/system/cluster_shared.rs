@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quartermaster_lab::emulate::Fleet;
 use rustix::process::Signal;
@@ -10,9 +10,9 @@ use tempfile::TempDir;
 
 use super::cluster_site::{Member, members};
 use super::fault_record;
-use super::fault_stage::asked;
+
 use super::prove_site::{PATIENCE, Site};
-use super::support::{BrokerOptions, eventually, eventually_within};
+use super::support::{BrokerOptions, eventually, eventually_within, sized};
 
 const SHARED: &str = "cluster: {mode: shared, ttl: 6s}\nin_flight: 24";
 
@@ -76,21 +76,16 @@ fn assert_even(shares: &BTreeMap<String, usize>, members: usize, percent: usize)
 
 #[tokio::test]
 async fn three_instances_share_the_servers_while_one_after_the_other_is_killed() {
-    let servers = 6 * asked("QM_FAULT_SERVERS").unwrap_or(100);
+    let servers = sized(150, 3000);
     let Some((site, dir)) = site() else { return };
     let mut members = members(&site, &dir, 3, &format!("{SHARED}\nstate_dir: OWN.state"));
     share(&mut members).await;
     let fleet = site.servers("web", servers, |_| ()).await;
     let mut kills = Vec::new();
-    let end = Instant::now() + Duration::from_mins(8);
     while fleet.stats().provisioned < servers as u64 {
-        assert!(Instant::now() < end, "{:?} {:?}", fleet.stats(), fleet.unfinished(10));
-        let before = fleet.stats().provisioned;
-        tokio::time::sleep(Duration::from_secs(4)).await;
-        // Each start sends a discovery to all servers. On a slow machine, they would do nothing but answer those.
-        if fleet.stats().provisioned == before {
-            continue;
-        }
+        // Kill by progress, not by time. Each start sends a discovery to all servers, and a slow machine would do nothing else.
+        let goal = (fleet.stats().provisioned + sized(30, 150)).min(servers as u64);
+        fleet.wait_until(2 * PATIENCE, |stats| stats.provisioned >= goal).await.unwrap();
         let next = kills.len() % members.len();
         members[next].kill();
         kills.push((members[next].identity.clone(), quartermaster::clock::now().nanos() / 1_000_000));
@@ -100,7 +95,7 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
     assert_eq!(repeated(&fleet, &kills), Vec::<String>::new());
     let shares = shares(&fleet);
     println!("{} kills, {:?}, {shares:?}, {:?}", kills.len(), fleet.times().worked_ms, fleet.stats());
-    assert_even(&shares, 3, 40);
+    assert_even(&shares, 3, sized(90, 40));
     let mut journals = Vec::new();
     for (member, number) in members.iter_mut().zip(1..) {
         assert!(member.log().contains("Provisioning"), "{}", member.identity);
@@ -116,22 +111,22 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
 
 #[tokio::test]
 async fn without_trouble_no_server_is_configured_twice_and_no_helper_runs_twice() {
-    const SERVERS: usize = 300;
+    let servers = sized(120, 300);
     let Some((site, dir)) = site() else { return };
     let runs = site.path("runs");
     site.helper_also(&format!("echo \"$identity\" >> {}", runs.display()));
     let mut members = members(&site, &dir, 3, SHARED);
     share(&mut members).await;
-    let fleet = site.servers("web", SERVERS, |_| ()).await;
+    let fleet = site.servers("web", servers, |_| ()).await;
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
     assert_eq!(repeated(&fleet, &[]), Vec::<String>::new());
     let mut helped: Vec<_> = fs::read_to_string(&runs).unwrap().lines().map(str::to_owned).collect();
     helped.sort_unstable();
     let before = helped.len();
     helped.dedup();
-    assert_eq!((before, helped.len()), (SERVERS, SERVERS));
+    assert_eq!((before, helped.len()), (servers, servers));
     assert_eq!(fleet.stats().lock_refusals, 0);
-    // With only 300 servers, a stall of three seconds moves a dozen of them to another instance.
+    // With so few servers, a stall of three seconds moves a dozen of them to another instance.
     assert_even(&shares(&fleet), 3, 50);
 }
 

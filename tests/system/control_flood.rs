@@ -1,6 +1,6 @@
 //! Measures how long a pause takes while 50,000 servers are announced at once. The time is printed, not asserted.
 //!
-//! `cargo test --test system control_flood -- --nocapture` prints the figure of docs/performance.md.
+//! `cargo test --test system control_flood -- --ignored --nocapture` prints the figure of docs/performance.md.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -54,6 +54,7 @@ async fn announce(client: &async_nats::Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a measurement with 50,000 servers"]
 async fn a_pause_overtakes_fifty_thousand_servers() {
     let Some(site) = Site::new() else { return };
     site.yaml(&format!("queue: {SERVERS}\ninterval: 1h\nloglevel: warn"));

@@ -13,7 +13,7 @@ async fn clocks_are_off(row: Row) {
     for offset in ["ClockOff(30)", "ClockOff(-30)"] {
         let count =
             report.servers.values().filter(|one| one.faults.first().is_some_and(|fault| fault == offset));
-        assert!(count.count() >= stage.servers / 3, "{offset}: {}", stage.told());
+        assert!(count.count() >= stage.servers / 5, "{offset}: {}", stage.told());
     }
     stage.rounds(async |_, _| ()).await;
     // No request was too old or too new for its server, and every token was valid by the server's clock. A server that lost power

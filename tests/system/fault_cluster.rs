@@ -17,7 +17,7 @@ use super::fault_child::{ENDINGS, PARTS, Program, Provisioner};
 use super::fault_record;
 use super::fault_stage::{CALM, asked, server};
 use super::support::proxy::{Proxy, Witness, now_ms};
-use super::support::{Broker, BrokerOptions, append, eventually, free_port, replace};
+use super::support::{Broker, BrokerOptions, append, eventually, free_port, replace, sized};
 
 const INSTANCES: usize = 3;
 /// Servers switched on in each round.
@@ -50,7 +50,7 @@ accounts {
 
 /// Number of rounds, like in [`super::fault_stage`].
 fn rounds() -> usize {
-    asked("QM_FAULT_ROUNDS").unwrap_or(10)
+    asked("QM_FAULT_ROUNDS").unwrap_or(sized(5, 50))
 }
 
 /// How the instances share the work.

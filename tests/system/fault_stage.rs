@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::fault_child::{ENDINGS, Held, PARTS, Program, Provisioner};
 use super::support::proxy::{Proxy, Witness, now_ms};
-use super::support::{Broker, BrokerOptions, append, eventually, free_port};
+use super::support::{Broker, BrokerOptions, append, eventually, free_port, sized};
 
 /// Time limit for provisioning all servers after the last round.
 pub const CALM: Duration = Duration::from_mins(3);
@@ -131,8 +131,10 @@ impl Stage {
     /// Starts everything and provisions [`WARM`] servers; `None` without a broker.
     pub async fn start(row: Row) -> Option<Self> {
         let seed = asked("QM_FAULT_SEED").unwrap_or_else(rand::random);
-        let (rounds, servers) =
-            (asked("QM_FAULT_ROUNDS").unwrap_or(10), asked("QM_FAULT_SERVERS").unwrap_or(100));
+        let (rounds, servers) = (
+            asked("QM_FAULT_ROUNDS").unwrap_or(sized(4, 50)),
+            asked("QM_FAULT_SERVERS").unwrap_or(sized(40, 500)),
+        );
         eprintln!("{}: QM_FAULT_SEED={seed}, {rounds} rounds, {servers} servers", row.name);
         let mut brokers = Vec::new();
         for options in &row.brokers {

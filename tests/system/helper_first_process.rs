@@ -8,9 +8,7 @@ use std::time::Duration;
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::support::{BrokerOptions, append, eventually, replace, skip};
-
-const SERVERS: usize = 500;
+use super::support::{BrokerOptions, append, eventually, replace, sized, skip};
 
 /// The kind of helper depends on the last digit of the server's number. All but the last kind end quickly.
 const KINDS: &str = r#"
@@ -100,7 +98,8 @@ fn may_be_first() -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_hundred_helper_runs_under_process_one_leave_nothing() {
+async fn helper_runs_under_process_one_leave_nothing() {
+    let servers = sized(100, 500);
     if let Err(why) = may_be_first() {
         skip("life as process 1", &why);
         return;
@@ -117,12 +116,12 @@ async fn five_hundred_helper_runs_under_process_one_leave_nothing() {
     replace(&files.helper, "printf '%s\\n' \"{", &format!("{kinds}printf '%s\\n' \"{{"));
 
     let mut world = World::start(&files);
-    let mut fleet = EmulatorSettings::new(Network::load(&files.dir).unwrap(), broker.url(), SERVERS);
+    let mut fleet = EmulatorSettings::new(Network::load(&files.dir).unwrap(), broker.url(), servers);
     fleet.tls = false;
     fleet.restart_delay = Some(Duration::from_millis(50));
     let fleet = Fleet::start(fleet).await.unwrap();
 
-    for count in (100..=SERVERS).step_by(100) {
+    for count in (100..=servers).step_by(100) {
         eventually("a hundred more servers had their run", || runs(&ran) >= count).await;
     }
     eventually("only the init and the provisioner are left", || world.processes().len() == 2).await;
@@ -132,6 +131,6 @@ async fn five_hundred_helper_runs_under_process_one_leave_nothing() {
     kill_process(world.first(), Signal::TERM).unwrap();
     let log = || std::fs::read_to_string(files.dir.join("stderr")).unwrap();
     assert_eq!(world.ended().await.code(), Some(0), "{}", log());
-    assert_eq!(runs(&ran), SERVERS, "no server was asked about twice");
+    assert_eq!(runs(&ran), servers, "no server was asked about twice");
     drop(fleet);
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::control_site::{Instance, by, client, good};
 use super::helper_provider_site::Provided;
 use super::prove_site::PATIENCE;
-use super::support::eventually;
+use super::support::{eventually, sized};
 
 fn there(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -100,12 +100,13 @@ serve(dict(SCHEMA, x_extensions={'max_in_flight': 8}), slow, threads=True)";
     let Some(provided) = Provided::new(body) else { return };
     let state = provided.site.path("state");
     provided.site.yaml(&format!("workers: 8\nin_flight: 16\nstate_dir: {}", state.display()));
-    let fleet = provided.site.servers("web", 300, |_| ()).await;
-    for round in 0..5 {
+    let servers = sized(80, 300);
+    let fleet = provided.site.servers("web", servers, |_| ()).await;
+    for round in 0..sized(2, 5) {
         let before = provided.noted("asked").len();
         let mut process = provided.site.run();
         let asked = || provided.noted("asked").len();
-        eventually("it is at work", || asked() >= before + 20 + round * 7 || asked() >= 300).await;
+        eventually("it is at work", || asked() >= before + 20 + round * 7 || asked() >= servers).await;
         process.signal(Signal::KILL);
         process.wait(PATIENCE).await;
         // Its standard input was closed.

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::fault_stage::asked;
 use super::prove_site::{PATIENCE, Site};
-use super::support::{BrokerOptions, eventually_within};
+use super::support::{BrokerOptions, eventually_within, sized};
 
 /// What an instance uses at its broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,9 +33,9 @@ fn at_broker(site: &Site) -> AtBroker {
 
 #[tokio::test]
 async fn a_broker_that_is_bounced_again_and_again_leaves_nothing_behind() {
-    let nodes = asked("QM_BOUNCE_NODES").unwrap_or(1000);
-    let connections = asked("QM_BOUNCE_CONNECTIONS").unwrap_or(100);
-    let bounces: u64 = asked("QM_BOUNCES").unwrap_or(10);
+    let nodes = asked("QM_BOUNCE_NODES").unwrap_or(sized(200, 1000));
+    let connections = asked("QM_BOUNCE_CONNECTIONS").unwrap_or(sized(20, 100));
+    let bounces: u64 = asked("QM_BOUNCES").unwrap_or(sized(4, 50));
     let patience = PATIENCE + Duration::from_millis(20) * u32::try_from(nodes).unwrap();
     let options = BrokerOptions::new().jetstream().extra("max_pending: 256MB");
     let Some(mut site) = Site::with(options) else { return };

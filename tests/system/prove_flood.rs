@@ -11,7 +11,7 @@ use quartermaster_proto::choria::{Identity, discovery, envelope};
 use serde_json::json;
 
 use super::prove_site::{PATIENCE, Process, Site};
-use super::support::{BrokerOptions, eventually};
+use super::support::{BrokerOptions, eventually, sized};
 
 const SUBJECT: &str = "choria.lifecycle.event.startup.provision_mode_server";
 const SERVERS: &str = "choria.lifecycle.event.startup.server";
@@ -146,6 +146,7 @@ async fn five_thousand_events_a_second_and_hostile_ones_lose_no_server_and_get_n
 }
 
 #[tokio::test]
+#[ignore = "long: 50,000 servers"]
 async fn fifty_thousand_identities_make_no_new_series_and_memory_stays_bounded() {
     let Some(site) = Site::new() else { return };
     // Each server fails with a different message.
@@ -182,14 +183,14 @@ async fn fifty_thousand_identities_make_no_new_series_and_memory_stays_bounded()
     assert!(process.exited().is_none());
 }
 
-/// Publishes startup events of servers that don't exist: first a burst, then 2,500 per second.
+/// Publishes startup events of servers that don't exist: first a burst, then 500 or 2,500 per second.
 fn make_up_servers(client: async_nats::Client) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         let mut tick = tokio::time::interval(Duration::from_millis(100));
         for number in 0..300_000 {
             let event = started(&format!("forged{number}.example.net"));
             client.publish(SUBJECT, event.into()).await.unwrap();
-            if number > 30_000 && number % 250 == 0 {
+            if number > sized(6_000, 30_000) && number % sized(50, 250) == 0 {
                 tick.tick().await;
             }
         }
@@ -203,7 +204,7 @@ async fn servers_are_provisioned_while_one_connection_makes_up_thousands_of_othe
     let mut process = site.run();
     process.ready().await;
     let flood = make_up_servers(publisher(&site).await);
-    eventually("thousands wait", || process.fleet("waiting") >= 20_000).await;
+    eventually("thousands wait", || process.fleet("waiting") >= sized(4_000, 20_000)).await;
     let fleet = site.servers("web", 5, |_| ()).await;
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
     eventually("they serve", || process.fleet("serving") == 5).await;

@@ -12,9 +12,12 @@ use quartermaster_actors::fleet::ForceHosts;
 use quartermaster_actors::supervise::{ChildState, Ending, ExitCause, Force, Slot, SupervisionSnapshot};
 
 use super::prove_site::{Inside, PATIENCE, Site, watched_closely};
+use super::support::sized;
 
 /// Servers whose cycles are in progress when an actor ends.
-const SERVERS: usize = 30;
+fn servers() -> usize {
+    sized(10, 30)
+}
 
 const fn cause(ending: Ending) -> ExitCause {
     match ending {
@@ -43,7 +46,7 @@ where
     let inside = site.inside(|_| ()).await;
     let slot = slot(&inside.positions);
     for ending in Ending::ALL {
-        let fleet = site.servers(&format!("{name}-{ending:?}-").to_lowercase(), SERVERS, |_| ()).await;
+        let fleet = site.servers(&format!("{name}-{ending:?}-").to_lowercase(), servers(), |_| ()).await;
         in_flight(&inside).await;
         let before = inside.overseer.snapshot().child(name).unwrap().clone();
         let lives = || {
@@ -104,7 +107,7 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
     let inside = site.inside(|_| ()).await;
     for ending in Ending::ALL {
         std::fs::write(&hold, "").unwrap();
-        let fleet = site.servers(&format!("host-{ending:?}-").to_lowercase(), SERVERS, |_| ()).await;
+        let fleet = site.servers(&format!("host-{ending:?}-").to_lowercase(), servers(), |_| ()).await;
         in_flight(&inside).await;
         let failed = inside.fleet.snapshot().failed;
         let keeper = inside.positions.fleet.addr().unwrap();
@@ -117,7 +120,7 @@ async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_lat
         inside.release_threads();
         let now = inside.fleet.snapshot().failed;
         // All actors on a blocked thread fail with it; a hanging actor fails alone.
-        let most = if ending == Ending::BlockThread { SERVERS as u64 } else { 1 };
+        let most = if ending == Ending::BlockThread { servers() as u64 } else { 1 };
         assert!((failed + 1..=failed + most).contains(&now), "{ending:?}: {failed} failures became {now}");
         let report = fleet.report();
         assert_eq!(report.duplicate_configures, 0, "{ending:?}: {report:?}");

@@ -7,7 +7,7 @@ use quartermaster_lab::emulate::{Fleet, ServerPhase};
 use super::control_site::{by, client, good};
 use super::fault_stage::asked;
 use super::prove_site::{Process, Site};
-use super::support::{eventually, eventually_within, replace};
+use super::support::{eventually, eventually_within, replace, sized};
 
 /// Time limit for a whole fleet. It only matters for failing tests.
 pub const FLEET_PATIENCE: Duration = Duration::from_mins(9);
@@ -16,7 +16,7 @@ const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
 
 /// 100, or 1,000 in `make test-long`.
 pub fn fleet_size() -> usize {
-    2 * asked("QM_FAULT_SERVERS").unwrap_or(50)
+    2 * asked("QM_FAULT_SERVERS").unwrap_or(sized(50, 500))
 }
 
 /// A site whose helper runs `lines`, which may change the `$broker` that servers get.

@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::{Auth, Client, ConnectOptions, Event};
@@ -88,6 +89,7 @@ impl Connector {
             };
             done.map_err(FleetConnectError::Flush)?;
         }
+        self.totals.add(FleetEvent::Connected);
         Ok((client, subscribers))
     }
 
@@ -111,8 +113,11 @@ impl Connector {
                 options.require_tls(true).tls_client_config(unverified().map_err(FleetConnectError::Tls)?);
         }
         let totals = Arc::clone(&self.totals);
+        let is_first = AtomicBool::new(true);
         options = options.event_callback(move |event| {
             match event {
+                // Events arrive late, so `connect` counts the first connection itself.
+                Event::Connected if is_first.swap(false, Ordering::Relaxed) => {}
                 Event::Connected => totals.add(FleetEvent::Connected),
                 Event::Disconnected => totals.add(FleetEvent::Disconnected),
                 Event::SlowConsumer(_) => tracing::warn!("a subscription of the emulated fleet is full"),

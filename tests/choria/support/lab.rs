@@ -53,26 +53,40 @@ fn required() -> bool {
 fn build() -> Result<Lab, String> {
     has("openssl", &["version"])?;
     has("go", &["version"])?;
-    let listed = go(&["list", "-deps", "."]);
-    if !listed.status.success() {
-        return Err(format!(
-            "the modules of the Go program tests/choria/lab are not to be had: {}",
-            last_line(&listed.stderr)
-        ));
-    }
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("choria-lab");
     std::fs::create_dir_all(&folder).expect("a folder for the lab");
     let program = folder.join("lab");
-    // Every test runs in its own process. Go doesn't rebuild a program that is up to date, so only the first test waits for the
-    // build.
+    // Every test runs in its own process. The first one builds the program, and the others wait.
     let lock = File::create(folder.join("lock")).expect("a lock file for the lab");
     lock.lock().expect("the lock of the lab");
-    let built = go(&["build", "-buildvcs=false", "-o", program.to_str().expect("a path in UTF-8"), "."]);
+    let run = env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+    if std::fs::read_to_string(folder.join("run")).is_ok_and(|built_by| built_by == run) {
+        return Ok(Lab { program });
+    }
+    let listed = go(&["list", "-deps", "."]);
+    if !listed.status.success() {
+        return Err(format!(
+            "could not download the modules of tests/choria/lab: {}",
+            last_line(&listed.stderr)
+        ));
+    }
+    // Optimising Choria takes longer than it saves.
+    let flags = "-gcflags=github.com/...=-N -l -dwarf=false";
+    let built = go(&[
+        "build",
+        flags,
+        "-ldflags=-s -w",
+        "-buildvcs=false",
+        "-o",
+        program.to_str().expect("a path in UTF-8"),
+        ".",
+    ]);
     assert!(
         built.status.success(),
         "tests/choria/lab does not build:\n{}",
         String::from_utf8_lossy(&built.stderr)
     );
+    std::fs::write(folder.join("run"), run).expect("a file for the lab");
     Ok(Lab { program })
 }
 
@@ -93,6 +107,7 @@ fn has(program: &str, arguments: &[&str]) -> Result<(), String> {
 fn go(arguments: &[&str]) -> Output {
     Command::new("go")
         .args(arguments)
+        .env("GOGC", "400")
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/choria/lab"))
         .stdin(Stdio::null())
         .output()

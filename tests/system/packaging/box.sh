@@ -61,6 +61,8 @@ UNIT
 for unit in systemd-sysctl systemd-modules-load systemd-udevd systemd-remount-fs systemd-random-seed systemd-binfmt; do
     ln -sf /dev/null "$root/etc/systemd/system/$unit.service"
 done
+# Otherwise, each installation rebuilds the index of all man pages.
+rm -f "$root/var/lib/man-db/auto-update"
 : > "$root/etc/fstab"
 # Like on a normal machine. systemd needs it to pass credentials.
 mount --make-rshared "$root"

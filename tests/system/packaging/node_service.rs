@@ -199,6 +199,7 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
 
 /// Without configuration, each unit reports what is missing and is not restarted.
 #[test]
+#[ignore = "long: installs the package"]
 fn units_that_nobody_has_configured_say_so_once() {
     let Some(package) = package() else { return };
     let Some(machine) = Machine::boot() else { return };

@@ -125,6 +125,7 @@ async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: installs the package"]
 async fn a_restart_with_ten_helpers_at_work_leaves_no_server_half_done() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -171,6 +172,7 @@ async fn a_restart_with_ten_helpers_at_work_leaves_no_server_half_done() {
 }
 
 #[test]
+#[ignore = "long: installs the package"]
 fn what_may_not_be_written_is_named_and_not_tried_again() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -213,6 +215,7 @@ fn what_may_not_be_written_is_named_and_not_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: installs the package"]
 async fn a_helper_that_may_not_write_names_the_path_in_the_log() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -227,6 +230,7 @@ async fn a_helper_that_may_not_write_names_the_path_in_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: installs the package"]
 async fn helpers_run_as_another_user_with_what_the_guide_adds_to_the_unit() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -256,6 +260,7 @@ async fn helpers_run_as_another_user_with_what_the_guide_adds_to_the_unit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: installs the package"]
 async fn an_overseer_that_hangs_is_ended_and_started_again() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -283,6 +288,7 @@ async fn an_overseer_that_hangs_is_ended_and_started_again() {
 }
 
 #[test]
+#[ignore = "long: installs the package"]
 fn a_token_made_and_modes_set_as_documented_work_and_are_not_warned_about() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -314,6 +320,7 @@ fn a_token_made_and_modes_set_as_documented_work_and_are_not_warned_about() {
 }
 
 #[test]
+#[ignore = "long: installs the package"]
 fn a_drained_service_is_started_again_and_a_stopped_one_stays_down() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;
@@ -331,6 +338,7 @@ fn a_drained_service_is_started_again_and_a_stopped_one_stays_down() {
 }
 
 #[test]
+#[ignore = "long: installs the package"]
 fn the_package_goes_and_takes_what_a_purge_may_take() {
     let Some(installed) = Installed::new() else { return };
     let machine = &installed.machine;

@@ -13,5 +13,5 @@ pub use authority::{Authority, Issued};
 pub use broker::{Broker, BrokerOptions, free_port};
 pub use daemon::{Daemon, append, replace};
 pub use processes::mentions;
-pub use require::{nats_server, skip};
+pub use require::{nats_server, sized, skip};
 pub use wait::{eventually, eventually_within};

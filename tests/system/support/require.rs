@@ -30,3 +30,8 @@ pub fn nats_server() -> Result<&'static Path, &'static str> {
     });
     found.as_deref().map_err(String::as_str)
 }
+
+/// The size of a test: `long` in `make test-long`, which sets `QM_LONG`.
+pub fn sized<T>(short: T, long: T) -> T {
+    if std::env::var_os("QM_LONG").is_some() { long } else { short }
+}

@@ -308,7 +308,7 @@ fn search(folder: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize,
             let (kind, path) = (entry.file_type()?, entry.path());
             if kind.is_dir() {
                 folders.push(path);
-            } else if kind.is_file() {
+            } else if kind.is_file() && entry.file_name() != "quartermaster-mesh" {
                 // Skip files that were deleted meanwhile.
                 let Ok(content) = std::fs::read(&path) else { continue };
                 files += 1;

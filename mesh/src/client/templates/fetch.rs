@@ -1,6 +1,6 @@
 //! Fetches archives from the location in a plan.
 
-use std::{io, path::Path, time::Duration};
+use std::{io, path::Path, sync::LazyLock, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use quartermaster_proto::mesh::{plan::Reference, report::MissingReason};
@@ -35,7 +35,8 @@ pub enum FetchError {
 #[derive(Debug)]
 pub struct Fetcher {
     bus: Option<Bus>,
-    web: Option<Client>,
+    /// Created when it is first needed, because it loads all root certificates.
+    web: LazyLock<Option<Client>>,
     /// Ensures that only one object is read at a time, because an account can't read more.
     object: Mutex<()>,
 }
@@ -45,10 +46,11 @@ impl Fetcher {
     pub fn new(bus: Option<Bus>) -> Self {
         // This fails if another part of the process has already installed a provider, which does no harm.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-        let redirects = redirect::Policy::limited(MAX_REDIRECTS);
-        let web =
-            Client::builder().https_only(true).redirect(redirects).referer(false).timeout(LIMIT).build();
-        Self { bus, web: web.ok(), object: Mutex::default() }
+        let web = || {
+            let redirects = redirect::Policy::limited(MAX_REDIRECTS);
+            Client::builder().https_only(true).redirect(redirects).referer(false).timeout(LIMIT).build().ok()
+        };
+        Self { bus, web: LazyLock::new(web), object: Mutex::default() }
     }
 
     pub async fn fetch(&self, reference: &Reference) -> Result<Vec<u8>, FetchError> {
@@ -74,7 +76,7 @@ impl Fetcher {
             tracing::debug!(error = %error.without_url(), "could not fetch an archive");
             FetchError::Waiting(MissingReason::NoAnswer)
         };
-        let Some(web) = &self.web else { return Err(FetchError::Waiting(MissingReason::NoAnswer)) };
+        let Some(web) = &*self.web else { return Err(FetchError::Waiting(MissingReason::NoAnswer)) };
         let mut answer = web.get(address).send().await.map_err(silent)?;
         match answer.status() {
             StatusCode::OK => {}

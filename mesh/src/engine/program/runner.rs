@@ -47,7 +47,7 @@ impl SystemRunner {
         if !self.is_user && !Path::new(BOOTED).exists() {
             return Err(ActionError::Skipped("this machine does not run systemd".to_owned()));
         }
-        systemd::UnitAction { unit, is_restart, start, is_user: self.is_user }.run().await
+        systemd::Unit { name: &unit, is_user: self.is_user }.notify(is_restart, start).await
     }
 }
 

@@ -1,0 +1,12 @@
+//! Tests the actors through their handles. One program for all files is much faster to build.
+#![cfg(test)]
+
+mod actix_facts;
+mod control;
+mod fleet;
+mod helper_contract;
+mod helper_runner;
+mod helper_support;
+mod host;
+mod journal;
+mod supervise;

@@ -1,0 +1,12 @@
+//! Tests the parts of the mesh with a real broker and real processes. One program for all files is much faster to build.
+#![cfg(test)]
+
+mod bus;
+mod engine;
+mod kv_client;
+mod memory;
+mod mesh;
+mod support;
+mod t16_https;
+mod t45_programs;
+mod vault;

@@ -1,0 +1,12 @@
+//! Tests parsers and encoders with recorded messages and random input. One program for all files is much faster to build.
+#![cfg(test)]
+
+mod fuzz_bodies;
+mod helper_vectors;
+mod hostile;
+mod mesh_properties;
+mod properties;
+mod protocols_page;
+mod signatures;
+mod support;
+mod wire_vectors;
