@@ -37,6 +37,7 @@ nav:
       - steps.md
       - differences.md
   - Fill files on machines:
+      - mesh.md
       - node.md
       - modules.md
       - vault.md

@@ -33,6 +33,7 @@ contents:
   - {src: target/package/doc, dst: /usr/share/doc/quartermaster, type: tree}
   - {src: target/package/LICENSE, dst: /usr/share/doc/quartermaster/copyright}
   - {src: target/package/packaging/systemd/*.service, dst: /usr/lib/systemd/system/}
+  - {src: target/package/packaging/systemd/*.path, dst: /usr/lib/systemd/system/}
   - {src: target/package/packaging/systemd/quartermaster.sysusers, dst: /usr/lib/sysusers.d/quartermaster.conf}
   - {src: target/package/packaging/systemd/quartermaster.tmpfiles, dst: /usr/lib/tmpfiles.d/quartermaster.conf}
   # Upgrades keep what a site has changed in these.

@@ -22,6 +22,9 @@ pub enum Command {
     /// Measure a machine with many modules: broker, vault, engine and client
     #[cfg(feature = "mesh")]
     BenchNode(mesh::bench::NodeBenchArgs),
+    /// Measure a mesh with many emulated machines
+    #[cfg(feature = "mesh")]
+    BenchMesh(mesh::bench::MeshBenchArgs),
 }
 
 impl Program for Command {
@@ -40,6 +43,8 @@ impl Program for Command {
             Self::DemoNode(args) => mesh::demo::demo(args),
             #[cfg(feature = "mesh")]
             Self::BenchNode(args) => mesh::bench::bench(args),
+            #[cfg(feature = "mesh")]
+            Self::BenchMesh(args) => mesh::bench::bench_mesh(args),
         }
     }
 }

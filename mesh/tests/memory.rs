@@ -79,7 +79,7 @@ async fn nothing_of_a_secret_is_left_in_the_vaults_memory_when_it_was_stored_and
     for round in ["first", "second"] {
         let secret = canary(round);
         let value = SecretValue::new(secret.clone().into_bytes());
-        let set = site.admin(AdminRequest::Set { name: NAME.to_owned(), value }).await;
+        let set = site.admin(AdminRequest::Set { name: NAME.to_owned(), value, at_once: true }).await;
         assert!(matches!(set, AdminReply::Version(_)), "{set:?}");
         assert_eq!(site.open(&site.answer(revision).await).0, secret);
     }

@@ -213,6 +213,14 @@ async fn units_are_told_beside_a_service_manager() {
     assert_eq!(log(), ["started"]);
     assert_eq!(machine.run(reload("qm-runs", false)).await, Ok(()));
     assert_eq!(log(), ["started", "reloaded"]);
+    // A rollout notices restarts and stopped units.
+    let units =
+        async || machine.check(&[restart("qm-runs", false), reload("qm-stopped", false)], &[]).await.units;
+    let before = units().await;
+    assert!(before["qm-runs.service"].is_some() && before["qm-stopped.service"].is_none(), "{before:?}");
+    assert_eq!(units().await, before);
+    assert_eq!(machine.run(restart("qm-runs", false)).await, Ok(()));
+    assert_ne!(units().await, before);
     // A stopped unit isn't started, unless requested.
     assert_eq!(machine.run(restart("qm-stopped", false)).await, Ok(()));
     assert_eq!(machine.run(reload("qm-stopped", false)).await, Ok(()));

@@ -70,7 +70,7 @@ async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
     for _ in 0..3 {
         assert!(site.is_silent(revision).await);
     }
-    let set = AdminRequest::Rotate { name: NAME.to_owned(), random: 8 };
+    let set = AdminRequest::Rotate { name: NAME.to_owned(), random: 8, at_once: true };
     let AdminReply::Error(why) = site.admin(set).await else { panic!() };
     assert!(why.contains("could not write the audit file"), "{why}");
     vault.stop().await;
@@ -156,7 +156,7 @@ async fn a_change_that_somebody_else_makes_in_the_key_value_store_is_numbered_an
     assert_eq!(site.open(&site.answer(revision).await), ("three".to_owned(), fifth));
     let listed = site.admin(AdminRequest::List).await;
     assert_eq!(listed, AdminReply::Values(vec![(NAME.to_owned(), fifth)]));
-    let rotated = site.admin(AdminRequest::Rotate { name: NAME.to_owned(), random: 9 }).await;
+    let rotated = site.admin(AdminRequest::Rotate { name: NAME.to_owned(), random: 9, at_once: true }).await;
     assert!(matches!(rotated, AdminReply::Version(version) if version > fifth));
     let deleted = site.admin(AdminRequest::Delete { name: NAME.to_owned() }).await;
     assert_eq!(deleted, AdminReply::Deleted(NAME.to_owned()));

@@ -17,6 +17,10 @@ mod control;
 mod elected;
 mod emulated;
 mod endings;
+mod mesh;
+#[path = "../../mesh/tests/support/nats_server.rs"]
+#[allow(dead_code, reason = "shared with the tests of the mesh")]
+mod nats_server;
 mod networks;
 mod renewal;
 mod samples;

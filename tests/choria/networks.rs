@@ -144,7 +144,7 @@ fn servers_of_a_plain_network_rejoin_with_the_configuration_the_helper_gave() {
 
 /// Signs the certificate request in `$csr` with the network's authority and prints a reply with the certificate. If `$key` names
 /// a file, the reply includes this private key.
-const SIGN: &str = r#"
+pub const SIGN: &str = r#"
 printf 'subjectAltName=DNS:%s\nextendedKeyUsage=clientAuth,serverAuth\n' "$identity" > "$1.ext"
 openssl x509 -req -in "$csr" -CA "$net/ca.pem" -CAkey "$net/ca.key" -set_serial "0x$(openssl rand -hex 8)" \
   -days 1 -sha256 -extfile "$1.ext" -out "$net/issued/$identity.pem" 2>/dev/null
@@ -152,6 +152,12 @@ quoted() { awk 'BEGIN { printf "\"" } { printf "%s\\n", $0 } END { printf "\"" }
 printf '{"certificate":%s,"ca":%s,' "$(quoted "$net/issued/$identity.pem")" "$(quoted "$net/ca.pem")"
 if [ -n "$key" ]; then printf '"key":%s,' "$(quoted "$key")"; fi
 printf '%s' "$rest"
+"#;
+
+/// Writes the server's own certificate request to `$csr`.
+pub const SERVERS_REQUEST: &str = r#"
+csr="$1.csr"
+sed -n 's/.*"csr": *"\(-----BEGIN CERTIFICATE REQUEST[^"]*\)".*/\1/p' "$1" | awk '{ gsub(/\\n/, "\n"); print }' > "$csr"
 "#;
 
 pub fn x509_settings(network: &Network, server: &Server) -> Value {
@@ -221,11 +227,7 @@ fn x509(request: &str) -> Option<(Network, Site)> {
 
 #[test]
 fn servers_of_an_x509_network_rejoin_with_a_certificate_for_their_own_key() {
-    let request = r#"
-csr="$1.csr"
-sed -n 's/.*"csr": *"\(-----BEGIN CERTIFICATE REQUEST[^"]*\)".*/\1/p' "$1" | awk '{ gsub(/\\n/, "\n"); print }' > "$csr"
-"#;
-    let Some((network, site)) = x509(request) else { return };
+    let Some((network, site)) = x509(SERVERS_REQUEST) else { return };
     for name in SERVERS {
         let server = network.server(name);
         assert!(server.has("ssl/csr.pem"), "the request of {name} is gone");

@@ -114,7 +114,7 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
             last = format!("t24-value-{attempt}-{change}");
             site.canary.watch("rotated", last.as_bytes());
             let value = SecretValue::new(last.clone().into_bytes());
-            site.admin(&AdminRequest::Set { name: "own/forge/pw".to_owned(), value });
+            site.admin(&AdminRequest::Set { name: "own/forge/pw".to_owned(), value, at_once: true });
             if change < 9 {
                 // Rotate at fixed times, so that the duration of storing doesn't add up.
                 let due = began + Duration::from_millis(90) * (change + 1);

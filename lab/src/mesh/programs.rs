@@ -86,6 +86,27 @@ impl Programs {
         Ok(port)
     }
 
+    /// Starts the broker with the configuration that `init --broker` has written.
+    pub(super) async fn own_broker(
+        &mut self,
+        nats: &Path,
+        dir: &Path,
+        port: u16,
+        more: &[&str],
+    ) -> Result<(), StageError> {
+        let mut command = Command::new(nats);
+        command.arg("--config").arg(dir.join("mesh/nats.conf")).args(more);
+        self.0.push(start_broker(command, dir, port).await?);
+        Ok(())
+    }
+
+    /// Kills a program and waits for its end.
+    pub(super) async fn kill(&mut self, name: &str) {
+        for mut program in self.0.extract_if(.., |program| program.name == name) {
+            program.kill().await;
+        }
+    }
+
     /// Starts the vault and waits until its admin socket exists.
     pub(super) async fn vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
         let folder = mesh.dir.join("vault");
@@ -100,12 +121,12 @@ impl Programs {
         &mut self,
         mesh: &LocalMesh,
         machine: &str,
+        credentials: &Path,
         client: &str,
         user_units: bool,
     ) -> Result<(), StageError> {
         let folder = mesh.dir.join(machine);
-        let account = Account::Engine { node: machine.to_owned() };
-        let mut command = mesh.command("engine", &mesh.site.path_of(&account));
+        let mut command = mesh.command("engine", credentials);
         command.args(["--node", machine, "--client", client]).arg("--root").arg(folder.join("root"));
         command.arg("--commands").arg(folder.join("commands"));
         command.arg("--state-dir").arg(folder.join("engine"));

@@ -16,7 +16,7 @@ use quartermaster::exit::Exit;
 
 /// Why a demo or measurement failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StageError {
+pub enum StageError {
     #[error("nats-server not found: install it in the PATH, use --nats-server, or run tools/get-nats-server")]
     NoBroker,
     #[error("could not find a Quartermaster program")]

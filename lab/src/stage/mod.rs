@@ -7,7 +7,8 @@ mod process;
 mod view;
 
 pub(crate) use broker::{free_port, nats_server, quiet_port, start_broker};
-pub(crate) use command::{StageError, block_on, complain, interrupted, until_interrupted, work_dir};
+pub use command::StageError;
+pub(crate) use command::{block_on, complain, interrupted, until_interrupted, work_dir};
 pub(crate) use metrics::Samples;
 #[cfg(feature = "mesh")]
 pub(crate) use metrics::http_get;

@@ -94,8 +94,12 @@ impl ChildProcess {
         // Fails if it has just ended by itself.
         let _ = kill_process(pid, Signal::TERM);
         if tokio::time::timeout(grace, self.child.wait()).await.is_err() {
-            let _ = self.child.kill().await;
+            self.kill().await;
         }
+    }
+
+    pub(crate) async fn kill(&mut self) {
+        let _ = self.child.kill().await;
     }
 
     /// Its resource usage so far; `None` after it has ended.

@@ -10,55 +10,117 @@ use quartermaster_proto::mesh::{
 
 use super::{
     bus::Bus,
-    consumers::{Consumers, OfferedProvision},
+    consumers::Consumers,
     node::{Node, OwnAssignment},
+    seen::Seen,
 };
 use crate::{
     assigned::{Assigned, AssignmentWatcher},
     check::Want,
+    join::Membership,
 };
 
 /// How often the last seen versions are saved, if they have changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Follows the assignments. If keys are pinned, only those signed with one of them count.
+/// Follows the assignments. If keys are pinned, only those signed with one of them count. A machine that has joined reads only its
+/// own; see [`follow_consumers`].
 pub(super) async fn follow_assignments(
     node: Arc<Node>,
     bus: Bus,
     pins: Vec<PublicNkey>,
+    membership: Option<Arc<Membership>>,
 ) -> Result<(), String> {
-    let is_pinned = !pins.is_empty();
-    let mut watcher = AssignmentWatcher::new(bus, None, pins, node.seen.clone());
-    let mut updater = AssignmentUpdater { node, is_pinned, loading: Some(Loading::default()) };
+    let (is_pinned, reads_all) = (!pins.is_empty(), membership.is_none());
+    let mut watcher =
+        AssignmentWatcher::new(bus, (!reads_all).then_some(&node.name), pins, node.seen.clone());
+    let mut updater =
+        AssignmentUpdater { node: Arc::clone(&node), is_pinned, loading: Some(BTreeSet::new()) };
+    let mut consumers = Some(Consumers::default());
     let mut save = tokio::time::interval(SAVE_EVERY);
     loop {
-        tokio::select! {
-            changes = watcher.next() => changes.into_iter().for_each(|change| updater.apply(change)),
-            _ = save.tick() => updater.node.seen.save(),
+        let changes = tokio::select! {
+            changes = watcher.next() => changes,
+            _ = save.tick() => {
+                node.seen.save();
+                continue;
+            }
+        };
+        for change in changes {
+            if reads_all {
+                update_consumers(&node, &mut consumers, &change);
+            }
+            updater.apply(change);
         }
+        if let Some(membership) = &membership {
+            let is_provider = |planned: &Planned| matches!(planned, Planned::Plan(plan) if !plan.contents.provides.is_empty());
+            let state = node.state();
+            let provider = state.assigned().find(|(_, assigned)| is_provider(&assigned.planned));
+            membership.provider.send_replace(provider.map(|(module, _)| module.clone()));
+        }
+    }
+}
+
+/// On a machine that has joined: follows all assignments while it has a provider.
+pub(super) async fn follow_consumers(
+    node: Arc<Node>,
+    bus: Bus,
+    pins: Vec<PublicNkey>,
+    membership: Arc<Membership>,
+    seen: Seen,
+) -> Result<(), String> {
+    let mut provider = membership.provider.subscribe();
+    while provider.wait_for(Option::is_some).await.is_ok() {
+        membership.wait_for_provider_login().await;
+        let mut watcher = AssignmentWatcher::new(bus.clone(), None, pins.clone(), seen.clone());
+        let mut consumers = Some(Consumers::default());
+        loop {
+            tokio::select! {
+                changes = watcher.next() => for change in &changes {
+                    update_consumers(&node, &mut consumers, change);
+                },
+                _ = provider.wait_for(Option::is_none) => break,
+            }
+        }
+        node.state().consumers = None;
+    }
+    Ok(())
+}
+
+/// Updates the index of consumers, which is in `loading` until it is complete, and wakes the providers whose consumers have changed.
+fn update_consumers(node: &Node, loading: &mut Option<Consumers>, change: &Assigned) {
+    let mut state = node.state();
+    if let Assigned::Put { revision, .. } = change {
+        state.revision = *revision;
+    }
+    let Some(consumers) = loading.as_mut().or(state.consumers.as_mut()) else { return };
+    let changed = match change {
+        Assigned::Put { key, assignment, .. } => consumers.put(key, assignment),
+        Assigned::Gone(key) => consumers.gone(key),
+        _ => BTreeSet::new(),
+    };
+    if loading.is_some() && *change == Assigned::Loaded {
+        state.consumers = loading.take();
+        state.wake_readers(|_, want| matches!(want, Want::Consumers(_)));
+    } else if loading.is_none() && !changed.is_empty() {
+        state.wake_readers(|module, want| match want {
+            Want::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
+            _ => false,
+        });
     }
 }
 
 struct AssignmentUpdater {
     node: Arc<Node>,
     is_pinned: bool,
-    /// Set until all assignments were received.
-    loading: Option<Loading>,
-}
-
-#[derive(Default)]
-struct Loading {
-    /// Modules of this node that have an entry in the bucket.
-    own: BTreeSet<String>,
-    consumers: Consumers,
+    /// Until all assignments were received: the modules of this node that have an entry in the bucket.
+    loading: Option<BTreeSet<String>>,
 }
 
 impl AssignmentUpdater {
     fn apply(&mut self, change: Assigned) {
         match change {
             Assigned::Put { key, assignment, value, revision } => {
-                self.node.state().revision = revision;
-                self.change_consumers(|consumers| consumers.put(&key, &assignment));
                 if let Some(module) = self.own(&key) {
                     let Assignment { planned, .. } = *assignment;
                     self.node.assign(
@@ -74,14 +136,13 @@ impl AssignmentUpdater {
                 }
             }
             Assigned::Gone(key) => {
-                self.change_consumers(|consumers| consumers.gone(&key));
                 if let Some(module) = self.own(&key) {
                     self.node.assign(&module, None);
                 }
             }
             Assigned::Loaded => {
                 if let Some(loading) = self.loading.take() {
-                    self.loaded(loading);
+                    self.loaded(&loading);
                 }
             }
             Assigned::Restored { .. } => self.report_missing(),
@@ -96,31 +157,13 @@ impl AssignmentUpdater {
 
     fn received(&mut self, module: String) {
         if let Some(loading) = &mut self.loading {
-            loading.own.insert(module);
+            loading.insert(module);
         }
     }
 
-    /// Changes the index of consumers and wakes the providers on this node whose consumers have changed.
-    fn change_consumers(&mut self, change: impl FnOnce(&mut Consumers) -> BTreeSet<OfferedProvision>) {
-        if let Some(loading) = &mut self.loading {
-            change(&mut loading.consumers);
-            return;
-        }
-        let mut state = self.node.state();
-        let changed = state.consumers.as_mut().map(change).unwrap_or_default();
-        if !changed.is_empty() {
-            state.wake_readers(|module, want| match want {
-                Want::Consumers(provision) => changed.contains(&(module.to_owned(), provision.clone())),
-                _ => false,
-            });
-        }
-    }
-
-    fn loaded(&self, Loading { own, consumers }: Loading) {
+    fn loaded(&self, own: &BTreeSet<String>) {
         let left: Vec<String> = {
-            let mut state = self.node.state();
-            state.consumers = Some(consumers);
-            state.wake_readers(|_, want| matches!(want, Want::Consumers(_)));
+            let state = self.node.state();
             state
                 .assigned()
                 .map(|(module, _)| module)

@@ -11,6 +11,7 @@ use std::{
 use quartermaster_proto::mesh::fill::{
     Body, Failure, Op, PROTOCOL, Reply, Request, RequestCode, Write, Written,
 };
+use quartermaster_proto::mesh::rollout::ProgramHealth;
 use tokio::{
     io::AsyncWriteExt as _,
     net::{
@@ -99,6 +100,14 @@ impl EngineClient {
             }
         }
     }
+}
+
+/// Asks for the state of a module's programs. It uses a connection of its own, so that a slow check doesn't delay files.
+pub(super) async fn check_programs(socket: &Path, node: &str, module: String) -> Option<ProgramHealth> {
+    let mut session = EngineSession::open(socket, node).await.ok()?;
+    session.send(Op::Check { module }).await.ok()?;
+    let reply = timeout(REPLY_LIMIT, session.receive()).await.ok()?.ok()?;
+    if let Body::Checked(health) = reply.body { Some(health) } else { None }
 }
 
 /// Why a connection ended.
@@ -200,6 +209,7 @@ fn hand_over(open: &mut OpenRequests, reply: Reply) -> Result<(), SessionError> 
     let reply = match reply.body {
         Body::Written(written) => EngineReply::Written(written),
         Body::Failed(failure) => EngineReply::Failed(failure),
+        Body::Checked(_) => return Err(SessionError::Invalid("the result of a check".to_owned())),
         Body::Hello(_) => return Err(SessionError::Invalid("a second greeting".to_owned())),
     };
     // The caller may no longer wait.

@@ -6,7 +6,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use quartermaster_proto::mesh::{
@@ -89,9 +92,18 @@ pub(super) struct ModuleSignals {
     value: Notify,
     /// A list has changed, to which many modules contribute.
     list: Notify,
+    /// Counts the changes of values and lists.
+    pub(super) changes: AtomicU64,
+    /// The number of changes that the last report takes into account.
+    pub(super) reconciled: AtomicU64,
 }
 
 impl ModuleSignals {
+    fn wake(&self, is_list: bool) {
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        if is_list { self.list.notify_one() } else { self.value.notify_one() }
+    }
+
     /// Waits until a value that the module reads has changed. Returns true for a list to which many modules contribute.
     pub(super) async fn changed(&self) -> bool {
         tokio::select! {
@@ -125,8 +137,8 @@ impl NodeState {
     pub(super) fn wake_readers(&self, is_changed: impl Fn(&str, &Want) -> bool) {
         for (module, reader) in &self.readers {
             match reader.wants.iter().find(|want| is_changed(module, want)) {
-                Some(Want::Collection(_) | Want::Consumers(_)) => reader.signals.list.notify_one(),
-                Some(_) => reader.signals.value.notify_one(),
+                Some(Want::Collection(_) | Want::Consumers(_)) => reader.signals.wake(true),
+                Some(_) => reader.signals.wake(false),
                 None => {}
             }
         }
@@ -135,8 +147,14 @@ impl NodeState {
     /// Wakes a module if it reads such a value.
     pub(super) fn wake_reader(&self, module: &str, is_changed: impl Fn(&Want) -> bool) {
         if let Some(reader) = self.readers.get(module).filter(|reader| reader.wants.iter().any(is_changed)) {
-            reader.signals.value.notify_one();
+            reader.signals.wake(false);
         }
+    }
+
+    /// Returns the values that a module reads, or `None` if it hasn't processed all their changes yet.
+    pub(super) fn reconciled_wants(&self, module: &str) -> Option<&BTreeSet<Want>> {
+        let ModuleReader { signals, wants, .. } = self.readers.get(module)?;
+        (signals.reconciled.load(Ordering::SeqCst) == signals.changes.load(Ordering::SeqCst)).then_some(wants)
     }
 
     pub(super) fn is_assigned(&self, module: &str) -> bool {
@@ -329,7 +347,7 @@ impl Node {
         let is_vault_known = state.vault().is_some();
         state.secrets.set_ready(now, is_vault_known);
         for reader in state.readers.values() {
-            reader.signals.value.notify_one();
+            reader.signals.wake(false);
         }
         drop(state);
         self.wake.mirrors.notify_one();

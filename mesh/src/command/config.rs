@@ -1,11 +1,13 @@
 //! `quartermaster-mesh config …`: manages config values, which `mesh-config` resolves.
 
-use crate::mesh::{Selection, needs, set_config, unset_config};
+use crate::mesh::{Declared, MeshError, Selection, Setting, get, needs, set_config, unset_config};
 use crate::near::near;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::value::Json;
+use serde_json::json;
 
-use super::site::{SiteArgs, escaped, run_async};
+use super::groups::{ChangeArgs, change_value, is_declared};
+use super::site::{SiteArgs, escaped, print, run_async};
 use quartermaster::cli::out::{Out, say};
 use quartermaster::exit::Exit;
 
@@ -21,12 +23,24 @@ pub enum ConfigCommand {
     },
     /// Remove a value
     Unset(ConfigArgs),
+    /// Show where a machine's value comes from
+    Why {
+        /// The machine
+        node: String,
+        /// The module
+        module: String,
+        /// The key
+        key: String,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConfigArgs {
-    /// The machine
-    #[arg(value_name = "NODE")]
+    /// The machine or the group
+    #[arg(value_name = "NODE|@GROUP")]
     node: String,
     /// The module
     #[arg(value_name = "MODULE")]
@@ -34,9 +48,8 @@ pub struct ConfigArgs {
     /// The key
     #[arg(value_name = "KEY")]
     key: String,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Returns the config key that was probably meant, if the module needs a similar key but not this one. Returns `None` if its
@@ -65,25 +78,29 @@ struct ChangedConfig<'a> {
 }
 
 pub(super) fn config(place: &SiteArgs, command: &ConfigCommand, out: &mut Out) -> Exit {
-    let (ConfigCommand::Set { args, .. } | ConfigCommand::Unset(args)) = command;
-    let ConfigArgs { node, module, key, json } = args;
-    let value = match command {
-        ConfigCommand::Set { value, .. } => {
-            Some(Json::read(value.trim()).unwrap_or_else(|| Json::string(value)))
+    let (args, value) = match command {
+        ConfigCommand::Set { args, value } => {
+            (args, Some(Json::read(value.trim()).unwrap_or_else(|| Json::string(value))))
         }
-        ConfigCommand::Unset(_) => None,
+        ConfigCommand::Unset(args) => (args, None),
+        ConfigCommand::Why { node, module, key, json } => {
+            return run_async(why(
+                place,
+                node,
+                Setting { module: module.clone(), config: Some(key.clone()) },
+                *json,
+                out,
+            ));
+        }
     };
+    let ConfigArgs { node, module, key, change } = args;
     if value.as_ref().is_some_and(|value| value.get() == "null") {
         say("refused: null is not a valid value; to remove a value, run `quartermaster-mesh config unset`\n");
         return Exit::Failure;
     }
     run_async(async {
-        let (_, bus) = place.connect(&Account::Config).await?;
-        let revision = match &value {
-            Some(value) => set_config(&bus, node, module, key, value).await?,
-            None => unset_config(&bus, node, module, key).await?,
-        };
         if value.is_some()
+            && !node.starts_with('@')
             && let Some(needed) = similar_key(place, args).await
         {
             say(&format!(
@@ -94,7 +111,24 @@ pub(super) fn config(place: &SiteArgs, command: &ConfigCommand, out: &mut Out) -
                 escaped(key)
             ));
         }
-        if *json {
+        if is_declared(place, node)? {
+            let setting = Setting { module: module.clone(), config: Some(key.clone()) };
+            return change_value(
+                place,
+                node,
+                setting,
+                value.map(|value| value.get().to_owned()),
+                change,
+                out,
+            )
+            .await;
+        }
+        let (_, bus) = place.connect(&Account::Config).await?;
+        let revision = match &value {
+            Some(value) => set_config(&bus, node, module, key, value).await?,
+            None => unset_config(&bus, node, module, key).await?,
+        };
+        if change.json {
             let done = ChangedConfig { node, module, key, value: value.as_ref(), revision };
             out.text(&format!("{}\n", serde_json::to_string(&done).unwrap_or_default()));
         } else {
@@ -103,4 +137,35 @@ pub(super) fn config(place: &SiteArgs, command: &ConfigCommand, out: &mut Out) -
         }
         Ok(Exit::Success)
     })
+}
+
+async fn why(
+    place: &SiteArgs,
+    node: &str,
+    setting: Setting,
+    json: bool,
+    out: &mut Out,
+) -> Result<Exit, MeshError> {
+    let (broker, connections) = place.connect_service().await?;
+    let declared = Declared::load(&connections.state, &broker.controller.public()).await?;
+    let targets = declared.targets(node);
+    let sources: Vec<_> = declared.sources(&targets, &setting).collect();
+    let (current, _) = get(&connections.mesh, setting.bucket(), &setting.key(node)?).await?;
+    let current = current.as_deref().map(String::from_utf8_lossy);
+    let mut lines: Vec<_> = sources.iter().map(|(target, value)| format!("{value} from {target}")).collect();
+    lines.iter_mut().skip(1).for_each(|line| line.insert_str(0, "overrides "));
+    if sources.is_empty() {
+        lines.push(format!("not set for {}", targets.join(", ")));
+    }
+    if current.as_deref() != sources.first().map(|(_, value)| *value) {
+        lines.push(format!(
+            "{node} currently has {}: see `quartermaster-mesh rollout status`",
+            current.as_deref().unwrap_or("no value")
+        ));
+    }
+    let listed: Vec<_> =
+        sources.iter().map(|(target, value)| json!({"target": target, "value": Json::read(value)})).collect();
+    let value = json!({"sources": listed, "current": current.as_deref().and_then(Json::read)});
+    print(out, json, &value, &lines.iter().map(|line| escaped(line) + "\n").collect::<String>());
+    Ok(if sources.is_empty() { Exit::Failure } else { Exit::Success })
 }

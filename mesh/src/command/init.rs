@@ -1,6 +1,7 @@
 //! `quartermaster-mesh init`: creates the keys, the NATS configuration, buckets, streams and the registry.
 
-use crate::mesh::{MeshError, PreparedStore, Site, prepare, register};
+use crate::join::Trust;
+use crate::mesh::{BrokerSettings, MeshError, PreparedStore, Site, prepare, prepare_service, register};
 use quartermaster_proto::mesh::accounts::Account;
 use serde_json::{Value, json};
 
@@ -10,6 +11,14 @@ use quartermaster::exit::Exit;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
+    /// Give the mesh its own broker, which machines reach at this address, and write its nats.conf. Needed for joining, groups and rollouts
+    #[arg(long, value_name = "[tls://]HOST:PORT,...")]
+    broker: Option<String>,
+    #[command(flatten)]
+    trust: Trust,
+    /// Replace the keys in service.json; all machines get new logins by themselves
+    #[arg(long)]
+    replace_service_keys: bool,
     /// Public key for deposits into the vault, as printed by `quartermaster-mesh vault init`
     #[arg(long, value_name = "BASE64")]
     box_key: Option<String>,
@@ -27,8 +36,24 @@ pub struct InitArgs {
 pub(super) fn init(place: &SiteArgs, args: &InitArgs, out: &mut Out) -> Exit {
     run_async(async {
         let site = Site::create(&place.site)?;
+        let _lock = site.lock()?;
         let mut settings = site.settings()?;
-        settings.servers = place.servers.clone().or(settings.servers);
+        let is_first = args.broker.is_some() && settings.broker.is_none();
+        if is_first {
+            settings.broker = Some(BrokerSettings::default());
+        }
+        if let Some(own) = &mut settings.broker {
+            settings.servers = args.broker.clone().or(settings.servers);
+            own.replicas = own.replicas.max(args.replicas.into());
+            own.generation += u32::from(args.replace_service_keys);
+            if args.trust != Trust::default() {
+                own.trust = args.trust.clone();
+            }
+        } else if args.trust != Trust::default() || args.replace_service_keys {
+            return Err(MeshError::NoOwnBroker);
+        } else {
+            settings.servers = place.servers.clone().or(settings.servers);
+        }
         settings.box_key = args.box_key.clone().or(settings.box_key);
         site.remember(&settings)?;
         let broker = site.write_broker()?;
@@ -38,15 +63,23 @@ pub(super) fn init(place: &SiteArgs, args: &InitArgs, out: &mut Out) -> Exit {
             "the keys of the mesh are in {}\npublic key of the controller, for --pin: {pin}\n",
             place.site.display()
         );
-        if settings.servers.is_none() {
-            let next = format!(
-                "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
+        if settings.servers.is_none() || is_first {
+            let next = if is_first {
+                format!("next: start `nats-server -c {}` and `quartermaster-mesh serve`\n", broker.display())
+            } else {
+                format!(
+                    "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
                  HOST:PORT` to create the buckets\n",
-                broker.display()
-            );
+                    broker.display()
+                )
+            };
             let value = json!({"site": place.site, "pin": pin, "broker": broker});
             print(out, args.json, &value, &(keys + &next));
             return Ok(Exit::Success);
+        }
+        if let Some(mut own) = place.own_broker()? {
+            own.update().await?;
+            prepare_service(&own.service().connect(false).await?, own.settings.replicas).await?;
         }
         let (_, bus) = place.connect(&Account::Controller).await.inspect_err(|error| {
             // On the first run, the broker's configuration doesn't include the new keys yet.

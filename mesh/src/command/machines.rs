@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::mesh::{MeshError, Site};
+use crate::mesh::{MeshError, Site, remove_member};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminClient, AdminReply, AdminRequest};
 use quartermaster_proto::mesh::accounts::Account;
@@ -20,7 +20,7 @@ const CREDENTIAL: &str = "provisioner-broker";
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum MachineCommand {
-    /// Create the missing keys of a machine's client, engine and tool runner
+    /// Create the missing keys of a machine's client, engine and tool runner, instead of letting it join
     Add {
         /// Also for the helper of this provider on the machine; may be given more than once
         #[arg(long = "provider", value_name = "MODULE")]
@@ -32,6 +32,12 @@ pub enum MachineCommand {
     Rotate(MachineArgs),
     /// Delete every key of a machine, so that the broker refuses its logins
     Remove(MachineArgs),
+    /// List the machines that have joined, wait to be accepted, or are only named in a group
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -48,22 +54,45 @@ pub struct MachineArgs {
 }
 
 pub(super) fn machine(place: &SiteArgs, command: &MachineCommand, out: &mut Out) -> Exit {
-    let (MachineCommand::Add { args, .. } | MachineCommand::Rotate(args) | MachineCommand::Remove(args)) =
-        command;
+    let args = match command {
+        MachineCommand::Add { args, .. } | MachineCommand::Rotate(args) | MachineCommand::Remove(args) => {
+            args
+        }
+        MachineCommand::List { json } => return run_async(super::joining::list_machines(place, *json, out)),
+    };
     if let Err(why) = check_names(command, &args.node) {
         say(&format!("error: {why}\n"));
         return Exit::Usage;
     }
     run_async(async {
         let site = Site::open(&place.site)?;
+        let _lock = site.lock()?;
         let changed = change_accounts(&site, &args.node, command)?;
         let broker = site.write_broker()?;
-        if changed.is_empty() {
+        let (is_own, mut was_member) = (place.own_broker()?.is_some(), false);
+        if is_own && !matches!(command, MachineCommand::Add { .. }) {
+            let (mut own, connections) = place.connect_service().await?;
+            was_member = matches!(command, MachineCommand::Remove(_))
+                && remove_member(&mut own, &connections, &args.node).await?;
+            if !was_member {
+                own.update().await?;
+            }
+        }
+        if was_member && !args.json {
+            out.text(&format!("{} was removed from the mesh and disconnected\n", args.node));
+        }
+        if changed.is_empty() && !was_member {
             say(&format!("error: {} has no accounts\n", escaped(&args.node)));
             return Ok(Exit::Failure);
         }
         let stored = store_credentials(&site, args, command);
         show(&site, args, &changed, &broker, out);
+        if !is_own && !args.json {
+            out.text(&format!(
+                "next: reload {} in the broker (nats-server --signal reload)\n",
+                broker.display()
+            ));
+        }
         if let Err(why) = stored {
             say(&format!("error: {why}\n"));
             return Ok(Exit::Failure);
@@ -125,7 +154,7 @@ fn store_credentials(site: &Site, args: &MachineArgs, command: &MachineCommand) 
         let path = site.path_of(&Account::Provisioner { node: node.clone() });
         let seed =
             std::fs::read(&path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
-        AdminRequest::Set { name, value: SecretValue::new(seed) }
+        AdminRequest::Set { name, value: SecretValue::new(seed), at_once: true }
     };
     match AdminClient::connect(socket).and_then(|client| client.ask(&request)) {
         Ok(AdminReply::Error(why)) => Err(format!("the vault refused: {}", escaped(&why))),
@@ -152,6 +181,7 @@ fn show(site: &Site, args: &MachineArgs, changed: &[(Account, &str)], broker: &P
     for (account, what) in changed {
         out.text(&format!("{}: {what} ({})\n", account.name(), site.path_of(account).display()));
     }
-    out.text(&format!("public key of the controller, for --pin: {pin}\n"));
-    out.text(&format!("next: reload {} in the broker (nats-server --signal reload)\n", broker.display()));
+    if !changed.is_empty() {
+        out.text(&format!("public key of the controller, for --pin: {pin}\n"));
+    }
 }

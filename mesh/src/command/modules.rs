@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::mesh::{
-    MeshError, NewAssignment, Published, assign as put_on, bundle, object_name, plan_faults, plan_for,
-    publish_archive, unassign as take_off,
+    AssignResult, MeshError, NewAssignment, Published, Setting, assign as put_on, bundle, check_assignment,
+    object_name, plan_faults, plan_for, prepare_service, publish_archive, register, unassign as take_off,
 };
 use crate::offline::{read_file, read_templates};
 use quartermaster_proto::mesh::accounts::Account;
@@ -13,6 +13,7 @@ use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::{Kind, key};
 use serde_json::json;
 
+use super::groups::{ChangeArgs, change_value, is_declared};
 use super::site::{SiteArgs, escaped, print, run_async};
 use quartermaster::cli::out::{Out, say};
 use quartermaster::exit::Exit;
@@ -32,8 +33,8 @@ pub struct PublishArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct AssignArgs {
-    /// The machine
-    #[arg(value_name = "NODE")]
+    /// The machine or the group
+    #[arg(value_name = "NODE|@GROUP")]
     node: String,
     /// The module
     #[arg(value_name = "MODULE")]
@@ -47,22 +48,20 @@ pub struct AssignArgs {
     /// A placement value for this machine: `port.http=3000`, `dir.data=/var/lib/forge`; may be given more than once
     #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = placed, requires = "file")]
     placement: Vec<(Kind, String, Json)>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct UnassignArgs {
-    /// The machine
-    #[arg(value_name = "NODE")]
+    /// The machine or the group
+    #[arg(value_name = "NODE|@GROUP")]
     node: String,
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    change: ChangeArgs,
 }
 
 /// Parses `KIND.NAME=VALUE`. A value that isn't valid JSON is a string.
@@ -121,23 +120,30 @@ pub(super) fn assign(place: &SiteArgs, args: &AssignArgs, out: &mut Out) -> Exit
         let folder = args.templates.as_deref().filter(|_| reference.is_none());
         let packed = folder.map(|folder| checked(args, file.as_ref(), &placement, Path::new(folder)));
         let packed = packed.transpose()?;
+        let service =
+            if is_declared(place, &args.node)? { Some(place.connect_service().await?) } else { None };
+        if service.is_none() && file.as_ref().is_some_and(|file| file.contents.rollout.is_some()) {
+            return Err(MeshError::NoOwnBroker);
+        }
         let (site, bus) = place.connect(&Account::Controller).await?;
         if let Some((name, bytes)) = packed {
             reference = Some(publish_archive(&bus, &name, bytes).await?.reference);
         }
         let (node, module) = (args.node.clone(), args.module.clone());
         let order = NewAssignment { node, module, file, placement, reference };
+        if let Some((broker, connections)) = service {
+            let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
+            warn(&checked);
+            register(&bus, &broker.controller, site.settings()?.box_key.as_deref(), false).await?;
+            prepare_service(&connections, broker.settings.replicas).await?;
+            let (setting, value) = (
+                Setting { module: order.module, config: None },
+                String::from_utf8_lossy(&value).into_owned(),
+            );
+            return change_value(place, &args.node, setting, Some(value), &args.change, out).await;
+        }
         let done = put_on(&bus, &site.signer()?, &order).await?;
-        for (path, other) in &done.shared {
-            say(&format!(
-                "warning: {} also belongs to {}; the engine uses the module whose name sorts first\n",
-                escaped(path),
-                escaped(other)
-            ));
-        }
-        for what in &done.unserved {
-            say(&format!("warning: {}\n", escaped(what)));
-        }
+        warn(&done);
         let digest = done.digest.map(|digest| digest.to_string());
         let (serial, revision) = (done.serial, done.revision);
         let value = json!({
@@ -149,9 +155,22 @@ pub(super) fn assign(place: &SiteArgs, args: &AssignArgs, out: &mut Out) -> Exit
         );
         let (node, module) = (escaped(&args.node), escaped(&args.module));
         let text = format!("{module} is assigned to {node}, serial {serial}, revision {revision}, {what}\n");
-        print(out, args.json, &value, &text);
+        print(out, args.change.json, &value, &text);
         Ok(Exit::Success)
     })
+}
+
+fn warn(done: &AssignResult) {
+    for (path, other) in &done.shared {
+        say(&format!(
+            "warning: {} also belongs to {}; the engine uses the module whose name sorts first\n",
+            escaped(path),
+            escaped(other)
+        ));
+    }
+    for what in &done.unserved {
+        say(&format!("warning: {}\n", escaped(what)));
+    }
 }
 
 /// Packs a folder of templates and checks the plan with them, so that templates of an invalid plan aren't published.
@@ -192,6 +211,10 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
 
 pub(super) fn unassign(place: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> Exit {
     run_async(async {
+        if is_declared(place, &args.node)? {
+            let setting = Setting { module: args.module.clone(), config: None };
+            return change_value(place, &args.node, setting, None, &args.change, out).await;
+        }
         let (site, bus) = place.connect(&Account::Controller).await?;
         let revision = take_off(&bus, &site.signer()?, &args.node, &args.module).await?;
         let (node, module) = (escaped(&args.node), escaped(&args.module));
@@ -199,7 +222,7 @@ pub(super) fn unassign(place: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> 
         let value =
             json!({"node": args.node, "module": args.module, "removed": is_removed, "revision": revision});
         let text = if is_removed { format!("{module} was removed from {node}\n") } else { String::new() };
-        print(out, args.json, &value, &text);
+        print(out, args.change.json, &value, &text);
         if is_removed {
             return Ok(Exit::Success);
         }

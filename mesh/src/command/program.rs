@@ -10,10 +10,13 @@ use super::check::{CheckModulesArgs, check};
 use super::client::{NodeArgs, node};
 use super::config::{ConfigCommand, config};
 use super::engine::{EngineArgs, engine};
+use super::groups::{GroupCommand, group};
 use super::init::{InitArgs, init};
-use super::machines::{MachineCommand, machine};
+use super::joining::{AcceptArgs, InviteArgs, JoinArgs, ServeArgs, accept, invite, join, run_service};
+use super::machines::{MachineArgs, MachineCommand, machine};
 use super::modules::{AssignArgs, PublishArgs, UnassignArgs, assign, publish, unassign};
 use super::reports::{NeedsArgs, ReportArgs, needs, report};
+use super::rollout::{RolloutCommand, rollout};
 use super::show::{ShowArgs, show};
 use super::site::{SiteArgs, WithSite};
 use super::vault::{VaultArgs, vault};
@@ -23,9 +26,13 @@ pub enum MeshCommand {
     /// Keep this machine's files up to date
     Node(Box<NodeArgs>),
     /// Write this machine's files for the client, with the necessary rights
-    Engine(EngineArgs),
+    Engine(Box<EngineArgs>),
     /// Store the mesh's secrets and give each to the machines that need it
-    Vault(VaultArgs),
+    Vault(Box<VaultArgs>),
+    /// Let machines join, and run rollouts
+    Serve(WithSite<ServeArgs>),
+    /// Make this machine a member of a mesh
+    Join(JoinArgs),
     #[command(flatten)]
     Operator(Box<OperatorCommand>),
 }
@@ -34,7 +41,27 @@ pub enum MeshCommand {
 pub enum OperatorCommand {
     /// Create keys and the broker's configuration; with --server also buckets and streams
     Init(WithSite<InitArgs>),
-    /// Add and remove machines, replace their keys
+    /// Print a token with which machines can join
+    Invite(WithSite<InviteArgs>),
+    /// Accept the new keys of a machine that has joined before
+    Accept(WithSite<AcceptArgs>),
+    /// Disconnect a machine and revoke its keys; the same as `machine remove`
+    Remove(WithSite<MachineArgs>),
+    /// Manage groups of machines
+    Group {
+        #[command(flatten)]
+        site: SiteArgs,
+        #[command(subcommand)]
+        command: GroupCommand,
+    },
+    /// Show, pause and undo rollouts
+    Rollout {
+        #[command(flatten)]
+        site: SiteArgs,
+        #[command(subcommand)]
+        command: RolloutCommand,
+    },
+    /// List, add and remove machines, replace their keys
     Machine {
         #[command(flatten)]
         site: SiteArgs,
@@ -43,11 +70,11 @@ pub enum OperatorCommand {
     },
     /// Upload templates and print their reference for plans
     Publish(WithSite<PublishArgs>),
-    /// Assign a module to a machine: check, sign and publish it
+    /// Assign a module to a machine or a group: check, sign and publish it
     Assign(WithSite<AssignArgs>),
-    /// Remove a module from a machine
+    /// Remove a module from a machine or a group
     Unassign(WithSite<UnassignArgs>),
-    /// Set and remove config values
+    /// Set, remove and explain config values
     Config {
         #[command(flatten)]
         site: SiteArgs,
@@ -81,6 +108,8 @@ impl Program for MeshCommand {
             Self::Node(args) => node(args, log, &mut out),
             Self::Engine(args) => engine(args, log, &mut out),
             Self::Vault(args) => vault(args, log, &mut out),
+            Self::Serve(WithSite { site, args }) => run_service(site, args, log),
+            Self::Join(args) => join(args, log, &mut out),
             Self::Operator(command) => {
                 log_to_stderr(log);
                 command.run(&mut out)
@@ -93,6 +122,13 @@ impl OperatorCommand {
     fn run(&self, out: &mut Out) -> Exit {
         match self {
             Self::Init(WithSite { site, args }) => init(site, args, out),
+            Self::Invite(WithSite { site, args }) => invite(site, args, out),
+            Self::Accept(WithSite { site, args }) => accept(site, args, out),
+            Self::Remove(WithSite { site, args }) => {
+                machine(site, &MachineCommand::Remove(args.clone()), out)
+            }
+            Self::Group { site, command } => group(site, command, out),
+            Self::Rollout { site, command } => rollout(site, command, out),
             Self::Machine { site, command } => machine(site, command, out),
             Self::Publish(WithSite { site, args }) => publish(site, args, out),
             Self::Assign(WithSite { site, args }) => assign(site, args, out),

@@ -1,16 +1,23 @@
 //! Options and helpers shared by the operator commands: the folder with the mesh's keys, the NATS server, and output.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use crate::client::bus::Bus;
-use crate::mesh::{MeshError, Site};
+use crate::mesh::{MeshError, OwnBroker, Site, api, prepare_service};
+use crate::service::Connections;
+use futures::FutureExt as _;
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_proto::mesh::key;
 use serde_json::Value;
 
 use super::serve::failed;
 use quartermaster::cli::out::{Out, say};
 use quartermaster::exit::Exit;
 use quartermaster::telemetry::plain_text;
+
+/// Default of `--site`.
+pub(super) const SITE: &str = "/etc/quartermaster/mesh";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct SiteArgs {
@@ -20,7 +27,7 @@ pub struct SiteArgs {
         global = true,
         value_name = "DIR",
         env = "QM_MESH_SITE",
-        default_value = "/etc/quartermaster/mesh"
+        default_value = SITE
     )]
     pub site: PathBuf,
     /// Brokers [default: those given to `init --server`]
@@ -45,13 +52,34 @@ impl SiteArgs {
             None => site.settings()?.servers.ok_or(MeshError::NoServers)?,
         };
         let login = site.login(account, &servers)?;
-        let bus = Bus::connect_once(login).await.map_err(|source| match source.kind() {
-            async_nats::ConnectErrorKind::AuthorizationViolation => {
-                MeshError::Login { account: account.name() }
-            }
-            _ => MeshError::Away { servers, source },
-        })?;
+        let bus =
+            Bus::connect_once(login).await.map_err(|source| MeshError::connect(&servers, account, source))?;
         Ok((site, bus))
+    }
+
+    /// Returns `None` if the mesh uses a broker with a fixed list of users.
+    pub(super) fn own_broker(&self) -> Result<Option<OwnBroker>, MeshError> {
+        let broker = OwnBroker::open(&Site::open(&self.site)?)?;
+        Ok(broker
+            .map(|broker| OwnBroker { servers: self.servers.clone().unwrap_or(broker.servers), ..broker }))
+    }
+
+    /// Connects to the mesh's own broker, which may have just been started for the first time.
+    pub(super) async fn connect_service(&self) -> Result<(OwnBroker, Connections), MeshError> {
+        let broker = self.own_broker()?.ok_or(MeshError::NoOwnBroker)?;
+        let (service, began) = (broker.service(), Instant::now());
+        let connections = loop {
+            match service.connect(false).await {
+                Err(MeshError::Away { .. }) if began.elapsed() < Duration::from_secs(3) => {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                connected => break connected?,
+            }
+        };
+        if api(&connections.mesh, format!("STREAM.INFO.{}", key::MACHINES), Value::Null).await?.is_none() {
+            prepare_service(&connections, service.replicas).await?;
+        }
+        Ok((broker, connections))
     }
 }
 
@@ -64,7 +92,7 @@ pub(super) fn run_async(command: impl Future<Output = Result<Exit, MeshError>>) 
             return Exit::Failure;
         }
     };
-    runtime.block_on(command).unwrap_or_else(|error| print_error(&error))
+    runtime.block_on(command.boxed_local()).unwrap_or_else(|error| print_error(&error))
 }
 
 /// Prints an error and returns the exit code.

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::client::bus::BusSettings;
+use crate::join::Trust;
+use crate::mesh::{MeshError, OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service::{
     self, AdminClient, AdminReply, AdminRequest, RunningVault, SOCKET, ServiceError, VaultConfig,
@@ -18,6 +20,7 @@ use zeroize::Zeroizing;
 
 use super::metrics::MetricsServer;
 use super::serve::{failed, serve, systemd_credential, watched};
+use super::site::SITE;
 use quartermaster::cli::out::{Out, say};
 use quartermaster::cli::{LogArgs, list, table};
 use quartermaster::exit::Exit;
@@ -28,13 +31,21 @@ const TOKEN: &str = "vault-kv-token";
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(group = clap::ArgGroup::new("own-settings")
+    .args(["store", "key_file", "credentials", "pins", "audit", "socket", "issuers", "authorities"])
+    .multiple(true).requires("servers"))]
 pub struct VaultArgs {
     #[command(subcommand)]
     pub command: Option<VaultCommand>,
     #[command(flatten)]
     pub store: StoreArgs,
+    /// Without --server: the operator's folder. All settings come from there, and the vault's files are in DIR/vault
+    #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
+    pub site: PathBuf,
+    #[command(flatten)]
+    pub trust: Trust,
     /// Brokers
-    #[arg(long = "server", value_name = "HOST:PORT,...", required = true)]
+    #[arg(long = "server", value_name = "HOST:PORT,...")]
     pub servers: Option<String>,
     /// Credentials file of the account mesh-vault, read again for every connection
     #[arg(long = "creds", value_name = "FILE")]
@@ -62,9 +73,19 @@ pub struct StoreArgs {
 /// How a running vault is reached.
 #[derive(Debug, Clone, clap::Args)]
 pub struct SocketArgs {
-    /// Socket of the running vault
-    #[arg(long, value_name = "PATH", default_value = SOCKET)]
-    pub socket: PathBuf,
+    /// Socket of the running vault [default: vault/admin.sock in --site if it exists, or /run/quartermaster-vault/admin.sock]
+    #[arg(long, value_name = "PATH")]
+    socket: Option<PathBuf>,
+    /// The operator's folder
+    #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
+    site: PathBuf,
+}
+
+impl SocketArgs {
+    fn path(&self) -> PathBuf {
+        let in_site = Some(self.site.join("vault/admin.sock")).filter(|path| path.exists());
+        self.socket.clone().or(in_site).unwrap_or_else(|| SOCKET.into())
+    }
 }
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -83,6 +104,9 @@ pub enum VaultCommand {
     Set {
         /// Its name: own/MODULE/NAME[/MACHINE], provision/... or pair/...
         name: String,
+        /// Give it to all machines at once, without a rollout
+        #[arg(long)]
+        now: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
@@ -93,6 +117,9 @@ pub enum VaultCommand {
         /// How many random bytes
         #[arg(long, value_name = "BYTES", default_value_t = 32)]
         random: usize,
+        /// Give it to all machines at once, without a rollout
+        #[arg(long)]
+        now: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
@@ -182,6 +209,15 @@ impl KvArgs {
 
 pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     let (socket, request, json) = match &args.command {
+        None if args.servers.is_none() => {
+            return from_site(args).map_or_else(
+                |error| {
+                    failed(&error);
+                    Exit::Config
+                },
+                |args| run(&args, log),
+            );
+        }
         None => return run(args, log),
         Some(VaultCommand::Init(store)) => {
             return offline(store, out, |store, key| Ok(format!("{}\n", service::init(store, key)?)));
@@ -193,12 +229,12 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
                 Ok("encrypted with the new key\n".to_owned())
             });
         }
-        Some(VaultCommand::Set { name, socket }) => match read_value(io::stdin().lock()) {
-            Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value }, false),
+        Some(VaultCommand::Set { name, now, socket }) => match read_value(io::stdin().lock()) {
+            Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
             Err(error) => return fail(&error),
         },
-        Some(VaultCommand::Rotate { name, random, socket }) => {
-            (socket, AdminRequest::Rotate { name: name.clone(), random: *random }, false)
+        Some(VaultCommand::Rotate { name, random, now, socket }) => {
+            (socket, AdminRequest::Rotate { name: name.clone(), random: *random, at_once: *now }, false)
         }
         Some(VaultCommand::Delete { name, socket }) => {
             (socket, AdminRequest::Delete { name: name.clone() }, false)
@@ -212,7 +248,7 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Keys { json, socket }) => (socket, AdminRequest::Keys, *json),
         Some(VaultCommand::List { json, socket }) => (socket, AdminRequest::List, *json),
     };
-    match ask(&socket.socket, &request) {
+    match ask(&socket.path(), &request) {
         Ok(reply) => {
             out.text(&shown(reply, json));
             Exit::Success
@@ -224,6 +260,27 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
 fn fail(error: &str) -> Exit {
     say(&format!("error: {error}\n"));
     Exit::Failure
+}
+
+/// Completes the arguments from the operator's folder.
+fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
+    let site = Site::open(&args.site)?;
+    let broker = OwnBroker::open(&site)?
+        .ok_or_else(|| MeshError::refused("this mesh has no broker of its own: use --server"))?;
+    let file = |name| args.site.join("vault").join(name);
+    Ok(VaultArgs {
+        store: StoreArgs { store: file("store"), key_file: Some(file("key")) },
+        options: VaultOptions {
+            pins: vec![broker.controller.public()],
+            audit: file("audit.jsonl"),
+            socket: file("admin.sock"),
+            ..args.options.clone()
+        },
+        servers: Some(broker.servers),
+        credentials: Some(site.path_of(&Account::Vault)),
+        trust: broker.settings.trust,
+        ..args.clone()
+    })
 }
 
 fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
@@ -247,6 +304,7 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         bus: BusSettings { servers, account: Account::Vault, credentials: args.credentials.clone() },
         external,
         metrics,
+        trust: args.trust.clone(),
     };
     let exit = |error: &ServiceError| if error.is_configuration() { Exit::Config } else { Exit::Failure };
     let mut reporter = None;
@@ -307,6 +365,10 @@ fn ask(socket: &Path, request: &AdminRequest) -> Result<AdminReply, String> {
 fn shown(reply: AdminReply, json: bool) -> String {
     match reply {
         AdminReply::Version(version) => format!("version {version}\n"),
+        AdminReply::Staged(name) => format!(
+            "rolling out: see `quartermaster-mesh rollout status {} --watch`\n",
+            name.split('/').nth(1).unwrap_or_default()
+        ),
         AdminReply::Deleted(name) => format!("{name} was deleted\n"),
         AdminReply::BoxKey(key) => format!("{key}\n"),
         AdminReply::Registered(account) => format!("the key of {account} was registered\n"),

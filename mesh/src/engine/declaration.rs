@@ -32,6 +32,8 @@ pub struct Declaration {
     pub revision: u64,
     /// `None` if the plan can't be read. The module's files are then kept, not removed.
     pub files: Option<Vec<DeclaredFile>>,
+    /// The check command of its rollout policy; may be empty.
+    pub check: Vec<String>,
 }
 
 impl Declaration {
@@ -46,6 +48,8 @@ impl Declaration {
 
     /// Converts an assignment. `value` is its encoded form, from which the digest is computed.
     pub fn new(assignment: Assignment, value: &[u8], revision: u64) -> Self {
+        let policy = assignment.plan().and_then(|plan| plan.contents.rollout.as_ref());
+        let check = policy.map(|policy| policy.check.clone()).unwrap_or_default();
         let module = assignment.module;
         let files = match assignment.planned {
             Planned::Nothing => Ok(Vec::new()),
@@ -55,12 +59,21 @@ impl Declaration {
         if let Err(error) = &files {
             tracing::warn!(module, error, "could not read the plan of a module; its files stay unchanged");
         }
-        Self { module, plan: Digest::of(value), revision, files: files.ok() }
+        Self { module, plan: Digest::of(value), revision, files: files.ok(), check }
+    }
+
+    /// Moves all files below a folder.
+    #[must_use]
+    pub fn below(self, prefix: &str) -> Self {
+        let moved = |file: DeclaredFile| {
+            Some(DeclaredFile { path: FilePath::parse(&format!("{prefix}{}", file.path)).ok()?, ..file })
+        };
+        Self { files: self.files.and_then(|files| files.into_iter().map(moved).collect()), ..self }
     }
 
     /// Stands for a module whose assignment was never valid, so that its files aren't removed.
     pub fn unreadable(module: String) -> Self {
-        Self { module, plan: Digest::of(b""), revision: 0, files: None }
+        Self { module, plan: Digest::of(b""), revision: 0, files: None, check: Vec::new() }
     }
 }
 

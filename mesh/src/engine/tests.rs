@@ -139,7 +139,13 @@ fn owner(user: u32) -> Attributes {
 
 /// A declaration without a valid plan.
 fn declaration(module: &str, plan: &str, revision: u64) -> Declaration {
-    Declaration { module: module.to_owned(), plan: Digest::of(plan.as_bytes()), revision, files: None }
+    Declaration {
+        module: module.to_owned(),
+        plan: Digest::of(plan.as_bytes()),
+        revision,
+        files: None,
+        check: vec![],
+    }
 }
 
 #[test]

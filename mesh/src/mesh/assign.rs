@@ -50,6 +50,20 @@ pub async fn assign(
     signer: &SigningNkey,
     order: &NewAssignment,
 ) -> Result<AssignResult, MeshError> {
+    let (value, checked) = check_assignment(bus, signer, order).await?;
+    let own = key::module_key(&order.node, &order.module)?;
+    let revision =
+        put(bus, key::ASSIGNMENTS, &own, value, Some((signer, checked.serial)), Some(checked.revision))
+            .await?;
+    Ok(AssignResult { revision, ..checked })
+}
+
+/// Like [`assign`], but returns the assignment instead of writing it. The revision is that of the current one.
+pub(crate) async fn check_assignment(
+    bus: &Bus,
+    signer: &SigningNkey,
+    order: &NewAssignment,
+) -> Result<(Vec<u8>, AssignResult), MeshError> {
     let (node, module) = (order.node.as_str(), order.module.as_str());
     names(node, module)?;
     let own = key::module_key(node, module)?;
@@ -91,8 +105,7 @@ pub async fn assign(
     if is_provider {
         prepare_bound(bus, module).await?;
     }
-    let revision = put(bus, key::ASSIGNMENTS, &own, value, Some((signer, serial)), Some(before)).await?;
-    Ok(AssignResult { revision, serial, digest, shared, unserved })
+    Ok((value, AssignResult { revision: before, serial, digest, shared, unserved }))
 }
 
 /// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle invalid assignments.

@@ -1,14 +1,19 @@
 //! Reads and writes bucket entries for an operator. Writes are acknowledged and, if requested, signed.
 
 use async_nats::HeaderMap;
-use async_nats::jetstream::{self, context::PublishErrorKind};
+use async_nats::jetstream::{self, context::PublishErrorKind, response::Response};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use quartermaster_proto::mesh::accounts::kv_stream;
 use quartermaster_proto::mesh::bound::Bound;
+use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError, next_serial, verify};
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::vault::Binding;
 use quartermaster_proto::mesh::{FieldError, is_bucket_name, is_name, key};
 use quartermaster_proto::time::WallClock;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::checks::names;
@@ -16,6 +21,8 @@ use super::error::MeshError;
 use super::signer::SigningNkey;
 use crate::client::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 
+/// Timeout of a request.
+const REPLY_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Most data that is read from a bucket, in bytes.
 const MAX_READ: usize = 1024 * 1024 * 1024;
 
@@ -70,8 +77,99 @@ pub(super) type Signing<'a> = (&'a SigningNkey, u64);
 
 /// Returns the serial number that follows `last`.
 pub(super) fn serial_after(last: u64) -> u64 {
-    let now = i64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos()).unwrap_or_default();
-    next_serial(last, WallClock::from_nanos(now))
+    next_serial(last, now())
+}
+
+pub(crate) fn now() -> WallClock {
+    WallClock::from_nanos(i64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos()).unwrap_or_default())
+}
+
+/// Sends a request and decodes its reply.
+pub(crate) async fn request<T: DeserializeOwned>(
+    bus: &Bus,
+    subject: &str,
+    body: &impl Serialize,
+) -> Result<T, MeshError> {
+    Ok(decode(&request_bytes(bus, subject.to_owned(), encode(body)).await?)?)
+}
+
+async fn request_bytes(bus: &Bus, subject: String, body: Vec<u8>) -> Result<Bytes, MeshError> {
+    let reply = tokio::time::timeout(REPLY_LIMIT, bus.client().request(subject.clone(), body.into())).await;
+    reply.ok().and_then(Result::ok).map(|reply| reply.payload).ok_or(MeshError::NoAnswer(subject))
+}
+
+/// Calls the JetStream API; `null` stands for an empty request. Returns `None` if the stream or consumer doesn't exist.
+pub(crate) async fn api(bus: &Bus, what: String, body: Value) -> Result<Option<Value>, MeshError> {
+    let body = if body.is_null() { Vec::new() } else { encode(&body) };
+    match decode(&request_bytes(bus, format!("$JS.API.{what}"), body).await?)? {
+        Response::Ok(reply) => Ok(Some(reply)),
+        Response::Err { error } if error.code() == 404 => Ok(None),
+        Response::Err { error } => Err(MeshError::Broker { what, why: error.to_string() }),
+    }
+}
+
+/// Returns the value and the revision of a key. The revision is 0 if there never was one.
+pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), MeshError> {
+    let asked = json!({"last_by_subj": key::kv_subject(bucket, key)});
+    let reply = api(bus, format!("STREAM.MSG.GET.{}", kv_stream(bucket)), asked).await?.unwrap_or_default();
+    let value = reply.pointer("/message/data").and_then(|data| STANDARD.decode(data.as_str()?).ok());
+    Ok((value, reply.pointer("/message/seq").and_then(Value::as_u64).unwrap_or_default()))
+}
+
+/// Like [`get`], for a record in JSON.
+pub(crate) async fn load<T: DeserializeOwned>(
+    bus: &Bus,
+    bucket: &str,
+    key: &str,
+) -> Result<(Option<T>, u64), MeshError> {
+    let (value, revision) = get(bus, bucket, key).await?;
+    Ok((value.as_deref().map(decode).transpose()?, revision))
+}
+
+/// Reads the records whose keys match a NATS subject filter.
+pub(crate) async fn load_all<T: DeserializeOwned>(
+    bus: &Bus,
+    bucket: &str,
+    keys: &str,
+) -> Result<Vec<T>, MeshError> {
+    let rows = read_entries(bus, bucket, keys).await?.into_iter().filter_map(|row| row.value);
+    Ok(rows.map(|value| decode(&value)).collect::<Result<_, _>>()?)
+}
+
+/// Writes a record in JSON; see [`put`].
+pub(crate) async fn save(
+    bus: &Bus,
+    bucket: &str,
+    key: &str,
+    record: &impl Serialize,
+    last: Option<u64>,
+) -> Result<u64, MeshError> {
+    put(bus, bucket, key, encode(record), None, last).await
+}
+
+/// A change of an entry that can be signed now and written later, without the key.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct EntryWrite {
+    pub(crate) bucket: String,
+    pub(crate) key: String,
+    /// `None` deletes the entry.
+    pub(crate) value: Option<String>,
+    signature: Option<String>,
+}
+
+impl EntryWrite {
+    pub(super) fn new(bucket: &str, key: &str, value: Option<String>, signing: Option<Signing<'_>>) -> Self {
+        let body = value.as_deref().unwrap_or_default().as_bytes();
+        let signature =
+            signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), body));
+        Self { bucket: bucket.to_owned(), key: key.to_owned(), value, signature }
+    }
+
+    /// See [`put`].
+    pub(crate) async fn write(&self, bus: &Bus, last: Option<u64>) -> Result<u64, MeshError> {
+        let Self { bucket, key, value, signature } = self;
+        write(bus, bucket, key, value.clone().map(String::into_bytes), signature.clone(), last).await
+    }
 }
 
 /// Writes an entry and returns its revision after the broker has stored it.
@@ -85,15 +183,37 @@ pub(super) async fn put(
     signing: Option<Signing<'_>>,
     last: Option<u64>,
 ) -> Result<u64, MeshError> {
+    let signature =
+        signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), &value));
+    write(bus, bucket, key, Some(value), signature, last).await
+}
+
+async fn write(
+    bus: &Bus,
+    bucket: &str,
+    key: &str,
+    value: Option<Vec<u8>>,
+    signature: Option<String>,
+    last: Option<u64>,
+) -> Result<u64, MeshError> {
     let mut headers = HeaderMap::new();
-    let subject = key::kv_subject(bucket, key);
-    if let Some((signer, serial)) = signing {
-        headers.insert(HEADER, signer.sign(serial, &subject, &value).as_str());
+    if value.is_none() {
+        headers.insert("KV-Operation", "DEL");
+    }
+    if let Some(signature) = signature {
+        headers.insert(HEADER, signature);
     }
     if let Some(last) = last {
         headers.insert("Nats-Expected-Last-Subject-Sequence", last.to_string());
     }
-    publish(bus, subject, headers, value.into(), &format!("{key} in {bucket}")).await
+    publish(
+        bus,
+        key::kv_subject(bucket, key),
+        headers,
+        value.unwrap_or_default().into(),
+        &format!("{key} in {bucket}"),
+    )
+    .await
 }
 
 /// Deletes an entry by writing a marker, and returns the marker's revision.
@@ -103,17 +223,11 @@ pub(super) async fn delete(
     key: &str,
     signing: Option<Signing<'_>>,
 ) -> Result<u64, MeshError> {
-    let mut headers = HeaderMap::new();
-    headers.insert("KV-Operation", "DEL");
-    let subject = key::kv_subject(bucket, key);
-    if let Some((signer, serial)) = signing {
-        headers.insert(HEADER, signer.sign(serial, &subject, b"").as_str());
-    }
-    publish(bus, subject, headers, Bytes::new(), &format!("{key} in {bucket}")).await
+    EntryWrite::new(bucket, key, None, signing).write(bus, None).await
 }
 
 /// Publishes to a stream, waits until the message is stored and returns its sequence number.
-pub(super) async fn publish(
+pub(crate) async fn publish(
     bus: &Bus,
     subject: String,
     headers: HeaderMap,

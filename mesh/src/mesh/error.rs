@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use async_nats::ConnectError;
 use quartermaster_proto::mesh::FieldError;
+use quartermaster_proto::mesh::accounts::Account;
 
 use crate::client::templates::FetchError;
 use crate::offline::OfflineError;
@@ -31,6 +32,16 @@ pub enum MeshError {
     Settings(PathBuf),
     #[error("no broker is configured: use --server, or save it with `quartermaster-mesh init --server`")]
     NoServers,
+    #[error(
+        "joining, groups and rollouts need a mesh with its own broker: run `quartermaster-mesh init --broker HOST:PORT`"
+    )]
+    NoOwnBroker,
+    #[error("`quartermaster-mesh serve` does not respond")]
+    NoService,
+    #[error("the vault does not respond")]
+    NoVault,
+    #[error("the service cannot continue: {0}")]
+    Fatal(String),
     #[error("the account {account} has no credentials: {help}")]
     NoAccount { account: String, help: &'static str },
     #[error("could not connect to the broker at {servers}")]
@@ -40,7 +51,7 @@ pub enum MeshError {
         source: ConnectError,
     },
     #[error(
-        "the broker refused the login of {account}: include the folder's broker.conf in the broker's configuration and reload it"
+        "the broker refused the login of {account}: start it with the folder's nats.conf, or include the folder's broker.conf in the broker's configuration and reload it"
     )]
     Login { account: String },
     #[error(
@@ -75,12 +86,23 @@ pub enum MeshError {
 }
 
 impl MeshError {
-    pub(super) fn read(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+    pub(crate) fn refused(reason: impl Into<String>) -> Self {
+        Self::Refused(vec![reason.into()])
+    }
+
+    pub(crate) fn connect(servers: &str, account: &Account, source: ConnectError) -> Self {
+        match source.kind() {
+            async_nats::ConnectErrorKind::AuthorizationViolation => Self::Login { account: account.name() },
+            _ => Self::Away { servers: servers.to_owned(), source },
+        }
+    }
+
+    pub(crate) fn read(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         |source| Self::Read { path, source }
     }
 
-    pub(super) fn write(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+    pub(crate) fn write(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         |source| Self::Write { path, source }
     }

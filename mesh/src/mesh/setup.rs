@@ -8,14 +8,17 @@ use async_nats::jetstream::{
     context::{Context, CreateStreamErrorKind, GetStreamErrorKind, UpdateStreamError},
     stream,
 };
-use quartermaster_proto::mesh::accounts::kv_stream;
+use futures::TryStreamExt as _;
+use quartermaster_proto::mesh::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use quartermaster_proto::mesh::registry::{RegistryEntry, ValueSource};
 use quartermaster_proto::mesh::{Kind, key};
+use serde_json::{Value, json};
 
-use super::entries::{put, read_entries, serial_after};
+use super::entries::{api, put, read_entries, serial_after};
 use super::error::MeshError;
 use super::signer::SigningNkey;
 use crate::client::bus::Bus;
+use crate::service::Connections;
 
 /// The buckets of every mesh. Each keeps only the latest value of a key.
 pub const BUCKETS: [&str; 6] =
@@ -24,6 +27,9 @@ pub const BUCKETS: [&str; 6] =
 /// Maximum number of consumers per stream; the broker's default is 1,000. A node has at most two, which the broker enforces
 /// ([`quartermaster_proto::mesh::accounts`]).
 const MAX_CONSUMERS: i32 = 1_000_000;
+
+/// Maximum size of each bucket that clients write.
+const MAX_CLIENT_BYTES: i64 = 1 << 30;
 
 /// Result for a bucket, an object store or a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,6 +69,72 @@ pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, M
     Ok(stores)
 }
 
+/// Like [`prepare`], with everything for joining, groups and rollouts. Call it again after a provider's bucket was created.
+pub(crate) async fn prepare_service(
+    Connections { mesh, state }: &Connections,
+    replicas: usize,
+) -> Result<(), MeshError> {
+    prepare(mesh, replicas).await?;
+    let context = jetstream::new(mesh.client().clone());
+    for bucket in WRITTEN_BY_CLIENTS {
+        if let Some(config) =
+            stream_config(&context, &kv_stream(bucket)).await?.filter(|config| config.max_bytes <= 0)
+            && let Err(error) =
+                context.update_stream(stream::Config { max_bytes: MAX_CLIENT_BYTES, ..config }).await
+        {
+            tracing::warn!(bucket, %error, "could not limit the size of a bucket, so a machine could fill the broker's disk");
+        }
+    }
+    let context = jetstream::new(state.client().clone());
+    for bucket in [key::DECLARED, key::MEMBERS, key::ROLLOUTS] {
+        make_bucket(&context, bucket, replicas).await?;
+    }
+    let queue = stream::Config {
+        name: key::ROLLOUT_QUEUE.to_owned(),
+        subjects: vec![format!("{}.>", key::ROLLOUT_QUEUE)],
+        retention: stream::RetentionPolicy::WorkQueue,
+        // A machine is in the queue only once, even if several workers add it.
+        max_messages_per_subject: 1,
+        discard: stream::DiscardPolicy::New,
+        discard_new_per_subject: true,
+        num_replicas: replicas,
+        ..stream::Config::default()
+    };
+    make(&context, key::ROLLOUT_QUEUE, queue, |_| None).await?;
+
+    let streams: Result<Vec<String>, _> =
+        jetstream::new(mesh.client().clone()).stream_names().try_collect().await;
+    let streams = streams.map_err(|error| refused("the list of streams", &error))?;
+    let source = |stream: &str, prefix: String, token: &str| {
+        let to = format!("{}.{{{{wildcard(1)}}}}.{token}.>", key::MACHINES);
+        json!({"name": stream, "subject_transforms": [{"src": format!("{prefix}.*.>"), "dest": to}]})
+    };
+    let is_followed = |bucket: &&str| {
+        [key::ASSIGNMENTS, key::CONFIG, key::COLLECT].contains(bucket) || bucket.ends_with("_bound")
+    };
+    let buckets = streams.iter().filter_map(|stream| stream.strip_prefix("KV_")).filter(is_followed);
+    let mut sources: Vec<Value> =
+        buckets.map(|bucket| source(&kv_stream(bucket), format!("$KV.{bucket}"), bucket)).collect();
+    sources.push(source(
+        key::CHANGED_STREAM,
+        format!("{}.provisioner", key::SECRET_CHANGED),
+        key::CHANGED_STREAM,
+    ));
+    let existing = api(mesh, format!("STREAM.INFO.{}", key::MACHINES), Value::Null).await?;
+    let verb = if existing.is_some() { "UPDATE" } else { "CREATE" };
+    let mut config = existing.and_then(|info| info.get("config").cloned()).unwrap_or_else(|| {
+        json!({
+            "name": key::MACHINES, "sources": [], "max_msgs_per_subject": 1, "max_consumers": MAX_CONSUMERS,
+            "allow_rollup_hdrs": true, "num_replicas": replicas,
+        })
+    });
+    if let Some(known) = config.get_mut("sources").filter(|known| known.as_array() != Some(&sources)) {
+        *known = sources.into();
+        api(mesh, format!("STREAM.{verb}.{}", key::MACHINES), config).await?;
+    }
+    Ok(())
+}
+
 /// Creates the bucket of a provider, with as many replicas as the assignments bucket.
 pub async fn prepare_bound(bus: &Bus, provider: &str) -> Result<PreparedStore, MeshError> {
     let context = jetstream::new(bus.client().clone());
@@ -78,7 +150,8 @@ async fn make_bucket(context: &Context, bucket: &str, replicas: usize) -> Result
         subjects: vec![key::kv_subject(bucket, ">")],
         max_messages_per_subject: 1,
         discard: stream::DiscardPolicy::New,
-        allow_rollup: true,
+        // A message with the header `Nats-Rollup: all` would delete the entries of all machines.
+        allow_rollup: !WRITTEN_BY_CLIENTS.contains(&bucket) && !bucket.ends_with("_bound"),
         deny_delete: true,
         allow_direct: true,
         num_replicas: replicas,
@@ -96,7 +169,8 @@ async fn make(
     let name = name.to_owned();
     if let Some(mut existing) = stream_config(context, &config.name).await? {
         let mut differs = differs(&existing).into_iter().collect::<Vec<_>>();
-        if existing.max_consumers != MAX_CONSUMERS {
+        if existing.max_consumers != MAX_CONSUMERS || existing.allow_rollup && !config.allow_rollup {
+            existing.allow_rollup &= config.allow_rollup;
             existing.max_consumers = MAX_CONSUMERS;
             if let Err(error) = context.update_stream(existing).await {
                 differs.push(keeps_limit(&name, &error)?);

@@ -4,9 +4,11 @@ use std::fmt;
 use std::path::Path;
 
 use async_nats::HeaderMap;
-use nkeys::decode_seed;
+use aws_lc_rs::hmac;
+use nkeys::{KeyPair, KeyPairType, decode_seed};
 use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, next_serial, public_of, sign};
 use quartermaster_proto::time::WallClock;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
 use super::error::MeshError;
@@ -21,6 +23,18 @@ impl fmt::Debug for SigningNkey {
     }
 }
 
+impl Serialize for SigningNkey {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&self.text())
+    }
+}
+
+impl<'de> Deserialize<'de> for SigningNkey {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::parse(<&str>::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("not a user seed"))
+    }
+}
+
 impl SigningNkey {
     pub fn from_seed(seed: impl Into<Zeroizing<[u8; 32]>>) -> Self {
         Self(seed.into())
@@ -29,9 +43,45 @@ impl SigningNkey {
     /// Reads a file with a user seed (`SU…`).
     pub fn read(path: &Path) -> Result<Self, MeshError> {
         let text = std::fs::read_to_string(path).map(Zeroizing::new).map_err(MeshError::read(path))?;
-        let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"));
-        let decoded = seed.and_then(|seed| decode_seed(seed).ok());
-        decoded.map(|(_, seed)| Self::from_seed(seed)).ok_or_else(|| MeshError::NoSeed(path.to_owned()))
+        Self::parse(&text).ok_or_else(|| MeshError::NoSeed(path.to_owned()))
+    }
+
+    pub fn generate() -> Self {
+        Self::from_seed(rand::random::<[u8; 32]>())
+    }
+
+    /// Finds the line with a user seed.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"))?;
+        decode_seed(seed).ok().map(|(_, seed)| Self::from_seed(seed))
+    }
+
+    /// The user seed (`SU…`).
+    pub(crate) fn text(&self) -> Zeroizing<String> {
+        let seed = KeyPair::new_from_raw(KeyPairType::User, *self.0).and_then(|pair| pair.seed());
+        Zeroizing::new(seed.unwrap_or_default())
+    }
+
+    pub(crate) fn expose(&self) -> &[u8; 32] {
+        &self.0
+    }
+
+    /// Derives a key that reveals nothing about this one.
+    pub(crate) fn derive(&self, label: &str) -> Self {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.expose()), label.as_bytes());
+        let mut seed = Zeroizing::new([0; 32]);
+        seed.copy_from_slice(tag.as_ref());
+        Self(seed)
+    }
+
+    /// The public key with the prefix of an operator or an account of NATS.
+    pub(crate) fn public_as(&self, kind: KeyPairType) -> String {
+        KeyPair::new_from_raw(kind, *self.0).map(|pair| pair.public_key()).unwrap_or_default()
+    }
+
+    /// Returns the plain Ed25519 signature of a text.
+    pub(crate) fn sign_bytes(&self, text: &[u8]) -> Vec<u8> {
+        KeyPair::new_from_raw(KeyPairType::User, *self.0).and_then(|pair| pair.sign(text)).unwrap_or_default()
     }
 
     /// The public key, which others pin or register.
@@ -54,7 +104,6 @@ impl SigningNkey {
 
 #[cfg(test)]
 mod tests {
-    use nkeys::KeyPair;
     use quartermaster_proto::mesh::signature::verify;
 
     use super::*;

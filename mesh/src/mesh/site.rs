@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
+use super::broker::{BrokerSettings, OwnBroker};
 use super::error::MeshError;
 use super::signer::SigningNkey;
 use crate::client::bus::{BusSettings, Credentials};
@@ -28,7 +29,7 @@ const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Conf
 /// The operator's folder. Only the owner can read the keys in it.
 #[derive(Debug, Clone)]
 pub struct Site {
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
 }
 
 /// Settings that are stored in the folder.
@@ -41,6 +42,9 @@ pub struct SiteSettings {
     /// Public key with which values are encrypted for the vault, as printed by `vault init`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub box_key: Option<String>,
+    /// Set if the mesh has its own broker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broker: Option<BrokerSettings>,
 }
 
 impl Site {
@@ -131,11 +135,13 @@ impl Site {
 
     /// Replaces the key of an account.
     pub fn rotate(&self, account: &Account) -> Result<(), MeshError> {
+        self.revoke(account)?;
         self.new_key(&self.path_of(account))
     }
 
     /// Deletes the key of an account. Returns true if there was one.
     pub fn remove(&self, account: &Account) -> Result<bool, MeshError> {
+        self.revoke(account)?;
         let path = self.path_of(account);
         match fs::remove_file(&path) {
             Ok(()) => Ok(true),
@@ -158,6 +164,9 @@ impl Site {
 
     /// Writes the broker's configuration and returns its path.
     pub fn write_broker(&self) -> Result<PathBuf, MeshError> {
+        if let Some(broker) = OwnBroker::open(self)? {
+            return broker.write_files();
+        }
         let user = |account: Account| {
             let key = SigningNkey::read(&self.path_of(&account))?.public();
             Ok(User { account, key })
@@ -172,6 +181,20 @@ impl Site {
         Ok(path)
     }
 
+    /// Waits until no other command changes the mesh. The lock ends when the file is closed.
+    pub fn lock(&self) -> Result<fs::File, MeshError> {
+        let path = self.dir.join(CONTROLLER);
+        fs::File::open(&path).and_then(|file| file.lock().map(|()| file)).map_err(MeshError::read(path))
+    }
+
+    /// Records that the key of an account is revoked. Its JWT never expires.
+    fn revoke(&self, account: &Account) -> Result<(), MeshError> {
+        match (OwnBroker::open(self)?, SigningNkey::read(&self.path_of(account))) {
+            (Some(mut broker), Ok(key)) => broker.revoke(&[key.public()], i64::from(u32::MAX)),
+            _ => Ok(()),
+        }
+    }
+
     fn new_key(&self, path: &Path) -> Result<(), MeshError> {
         let seed = KeyPair::new_user().seed().map(Zeroizing::new);
         let seed = seed.map_err(|_| MeshError::NoSeed(path.to_owned()))?;
@@ -182,7 +205,7 @@ impl Site {
     }
 
     /// Replaces a file atomically.
-    fn replace(&self, path: &Path, content: &[u8], mode: u32) -> Result<(), MeshError> {
+    pub(super) fn replace(&self, path: &Path, content: &[u8], mode: u32) -> Result<(), MeshError> {
         let written = || {
             let mut file = NamedTempFile::new_in(&self.dir)?;
             file.write_all(content)?;
@@ -297,7 +320,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let site = Site::create(dir.path()).unwrap();
         assert_eq!(site.settings().unwrap(), SiteSettings::default());
-        let settings = SiteSettings { servers: Some("a:4222".to_owned()), box_key: None };
+        let settings = SiteSettings { servers: Some("a:4222".to_owned()), box_key: None, broker: None };
         site.remember(&settings).unwrap();
         assert_eq!(site.settings().unwrap(), settings);
         fs::write(dir.path().join(SETTINGS), "x").unwrap();

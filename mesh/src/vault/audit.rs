@@ -27,6 +27,8 @@ pub enum Operation {
     Put,
     /// An operator stored a value, or the vault generated one.
     Set,
+    /// An operator stored a value for a rollout, or it was discarded.
+    Stage,
     /// An operator deleted a value.
     Delete,
     /// An operator registered or removed an account's key.

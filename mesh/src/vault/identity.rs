@@ -1,11 +1,12 @@
 //! Verifies who sent a request.
 //!
-//! Requests are signed with keys that operators register on the vault's own socket. The NATS server isn't trusted, so its
-//! operator can't send requests on behalf of a machine.
+//! Requests are signed with keys that operators register on the vault's own socket, or that come with a machine's proof of its name.
+//! Neither the NATS server nor `quartermaster-mesh serve` is trusted, so they can't send requests on behalf of a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_proto::mesh::join::{Member, purpose};
 use quartermaster_proto::mesh::signature::{PublicNkey, SignatureError, next_serial, verify};
 use quartermaster_proto::time::WallClock;
 use sha2::{Digest as _, Sha256};
@@ -13,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 use super::audit::{AuditEntry, AuditOutcome, Operation};
 use super::core::{ADMIN, SecretError, Vault};
 use super::store::{SecretValue, StorageError};
+use crate::join::Trust;
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;
@@ -20,6 +22,8 @@ const MAX_SKEW: u64 = 5 * 60 * 1_000;
 const REMEMBERED: usize = 4_096;
 /// Prefix of the store's rows for account keys. It is not a valid secret name, so these rows can't be requested.
 const ROW: &str = "key/";
+/// Prefix of the rows for keys that were replaced or removed. A replayed proof doesn't bring them back.
+const RETIRED: &str = "retired/";
 
 /// An account whose request had a valid signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,9 +144,20 @@ impl Vault {
         if !matches!(Account::parse(account), Ok(Account::Provisioner { .. } | Account::Provider { .. })) {
             return Err(SecretError::Account(account.to_owned()));
         }
+        self.store_key(ADMIN, account, key, now)
+    }
+
+    fn store_key(
+        &mut self,
+        by: &str,
+        account: &str,
+        key: PublicNkey,
+        now: WallClock,
+    ) -> Result<(), SecretError> {
+        self.retire_key_of(account, now)?;
         let value = SecretValue::new(key.to_string().into_bytes());
         self.store_value(&format!("{ROW}{account}"), &value, now)?;
-        let record = AuditEntry::new(now, Operation::Key, ADMIN, account, AuditOutcome::Stored);
+        let record = AuditEntry::new(now, Operation::Key, by, account, AuditOutcome::Stored);
         self.record(&AuditEntry { key: key.to_string(), ..record })
     }
 
@@ -151,10 +166,60 @@ impl Vault {
     /// # Errors
     /// If there is no key, or it can't be removed.
     pub fn unregister(&mut self, account: &str, now: WallClock) -> Result<(), SecretError> {
+        self.retire_key_of(account, now)?;
         if !self.delete_value(&format!("{ROW}{account}"), now)? {
             return Err(SecretError::NoKey(account.to_owned()));
         }
         self.record(&AuditEntry::new(now, Operation::Key, ADMIN, account, AuditOutcome::Deleted))
+    }
+
+    fn retire_key_of(&mut self, account: &str, now: WallClock) -> Result<(), StorageError> {
+        self.key_of(account).unwrap_or_default().map_or(Ok(()), |key| self.retire(key, now))
+    }
+
+    fn retire(&mut self, key: PublicNkey, now: WallClock) -> Result<(), StorageError> {
+        let row = format!("{RETIRED}{key}");
+        if !self.store.has(&row) {
+            self.store.put(&row, &SecretValue::new(Vec::new()), now, &[])?;
+        }
+        Ok(())
+    }
+
+    /// Registers the key of a machine that has joined, or removes it. Only the first key of a name is accepted with the machine's own
+    /// proof; everything else needs the controller's signature. The inner error is the reason for a refusal.
+    pub fn update_member(
+        &mut self,
+        member: &Member,
+        trust: &Trust,
+        pins: &[PublicNkey],
+        now: WallClock,
+    ) -> Result<Result<(), String>, SecretError> {
+        let keys = &member.request.keys;
+        let account = Account::Provisioner { node: keys.node.clone() }.name();
+        let is_current = self.key_of(&account)? == Some(keys.vault);
+        if keys.is_signed(member.removed.as_deref(), pins, purpose::REMOVE) {
+            if is_current {
+                self.unregister(&account, now)?;
+            }
+            self.retire(keys.vault, now)?;
+            return Ok(Ok(()));
+        }
+        let verified = if is_current {
+            return Ok(Ok(()));
+        } else if self.store.has(&format!("{RETIRED}{}", keys.vault)) {
+            Err("this key was replaced or removed".to_owned())
+        } else if keys.is_signed(member.accepted.as_deref(), pins, purpose::ACCEPT) {
+            Ok(())
+        } else if self.change_of(&format!("{ROW}{account}")) > 0 {
+            Err("the machine had another key before".to_owned())
+        } else {
+            trust.verify(&member.request, pins, now)
+        };
+        match &verified {
+            Ok(()) => self.store_key(&Account::Service.name(), &account, keys.vault, now)?,
+            Err(reason) => self.reject(Operation::Key, &account, AuditOutcome::Refused, reason, now)?,
+        }
+        Ok(verified)
     }
 
     /// All accounts with a registered key, and their keys.

@@ -12,6 +12,7 @@ mod key;
 mod policy;
 mod rules;
 mod seal;
+mod staging;
 mod store;
 
 pub mod kv;

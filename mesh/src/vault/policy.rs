@@ -1,6 +1,6 @@
 //! Decides who may read or deposit a value, based on the assignments and the site's rules. Requests can't influence it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::plan::{Assignment, Credential, Plan, ProvisionPlan};
@@ -31,7 +31,7 @@ impl AssignmentIndex {
         self.assignments.get(node).is_some_and(|modules| modules.contains_key(module))
     }
 
-    fn plan(&self, node: &str, module: &str) -> Option<&Plan> {
+    pub(super) fn plan(&self, node: &str, module: &str) -> Option<&Plan> {
         self.assignments.get(node)?.get(module)?.plan()
     }
 
@@ -41,7 +41,7 @@ impl AssignmentIndex {
     }
 
     /// The machines that a module is assigned to.
-    fn nodes_of<'a>(&'a self, module: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(super) fn nodes_of<'a>(&'a self, module: &'a str) -> impl Iterator<Item = &'a str> {
         self.nodes().filter(move |node| self.is_assigned(node, module))
     }
 
@@ -194,11 +194,12 @@ pub fn readers(rules: &Rules, assignments: &AssignmentIndex, row: &str) -> Vec<(
     let allowed = assignments.nodes().map(provisioner).filter(|account| rules.allows(&account.name(), row));
     asked.extend(allowed.map(|account| (account, stored.clone())));
     let mut readers: Vec<(Account, String)> = Vec::new();
+    let mut listed = BTreeSet::new();
     for (account, name) in asked {
         let access = may_get(rules, assignments, &account, &name);
         let reader = (account, name.to_string());
         let is_read = access.is_ok_and(|access| access.names.iter().any(|name| name == row));
-        if is_read && !readers.contains(&reader) {
+        if is_read && listed.insert(reader.clone()) {
             readers.push(reader);
         }
     }

@@ -28,6 +28,7 @@ pub fn config(folder: &Path) -> EngineConfig {
     EngineConfig {
         node: "web1".to_owned(),
         options: EngineOptions {
+            prefix: None,
             state: folder.join("state"),
             socket: folder.join("fill.sock"),
             roots: vec![folder.join("root").to_str().unwrap().to_owned()],

@@ -143,6 +143,7 @@ impl Site {
         VaultConfig {
             store: folder.join("store"),
             key_file: folder.join("key"),
+            trust: quartermaster_mesh::join::Trust::default(),
             options: VaultOptions {
                 pins: vec![public_of(&SEED)],
                 audit: folder.join("audit"),
@@ -228,7 +229,7 @@ impl Site {
     pub async fn set(&self, value: &str) -> u64 {
         let value = SecretValue::new(value.as_bytes().to_vec());
         let AdminReply::Version(version) =
-            self.admin(AdminRequest::Set { name: NAME.to_owned(), value }).await
+            self.admin(AdminRequest::Set { name: NAME.to_owned(), value, at_once: true }).await
         else {
             panic!("it was not set")
         };

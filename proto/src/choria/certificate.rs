@@ -1,4 +1,4 @@
-//! Reads the validity of certificates.
+//! Reads the name and the validity of certificates.
 
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -13,6 +13,14 @@ pub fn validity(der: &[u8]) -> Option<(i64, i64)> {
 pub fn expiry_dates(pem: &str) -> impl Iterator<Item = i64> {
     let blocks = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
     blocks.filter_map(|block| Some(validity(&block.contents)?.1))
+}
+
+/// The common name of a DER certificate, which is a Choria server's identity. `None` unless there is exactly one.
+pub fn common_name(der: &[u8]) -> Option<String> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let mut names = certificate.subject().iter_common_name();
+    let name = names.next()?.as_str().ok()?;
+    names.next().is_none().then(|| name.to_owned())
 }
 
 #[cfg(test)]

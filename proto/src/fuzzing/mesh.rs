@@ -8,11 +8,14 @@ use crate::mesh::{
     collect::CollectionItem,
     esc,
     fill::{Reply, Request},
+    join::{JoinRequest, RenewRequest},
     key::{self, ConfigKey},
+    message::{decode, encode},
     need::Need,
     plan::{Planned, read_assignment, read_module_file},
     registry::RegistryEntry,
     report::Report,
+    rollout::ModuleHealth,
     signature::{self, PublicNkey},
     unesc,
     value::Json,
@@ -103,6 +106,15 @@ pub fn mesh_values(bytes: &[u8]) {
 
 /// Messages between the mesh's programs stay the same when encoded and decoded again.
 pub fn mesh_messages(bytes: &[u8]) {
+    fn same<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
+        match decode::<T>(bytes) {
+            Ok(message) => assert_eq!(decode(&encode(&message)), Ok(message)),
+            Err(fault) => assert_printable(&fault),
+        }
+    }
+    same::<JoinRequest>(bytes);
+    same::<RenewRequest>(bytes);
+    same::<ModuleHealth>(bytes);
     match GetRequest::read(bytes) {
         Ok(request) => assert_eq!(GetRequest::read(&request.encode()), Ok(request)),
         Err(fault) => assert_printable(&fault),

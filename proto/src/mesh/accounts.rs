@@ -5,6 +5,11 @@ use super::{
     token::{esc, is_bucket_name, is_name, unesc},
 };
 
+/// The subject on which a broker accepts a new JWT of a NATS account.
+pub const CLAIMS_UPDATE: &str = "$SYS.REQ.CLAIMS.UPDATE";
+/// The buckets in which each client writes the keys of its machine.
+pub const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key::APPLIED];
+
 /// A user of the broker. Each program has its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Account {
@@ -22,6 +27,14 @@ pub enum Account {
     Provider { node: String, module: String },
     /// `mesh-controller`.
     Controller,
+    /// `mesh-service`: lets machines join and runs rollouts.
+    Service,
+    /// `mesh-state`: the only user of the NATS account with groups, members and rollouts.
+    State,
+    /// `mesh-join`: shared by all machines. It may only ask for logins.
+    Join,
+    /// `mesh-system`: sends revocations to the broker.
+    System,
 }
 
 /// Permissions of a user. Subjects can contain the wildcards `*` and `>`.
@@ -44,10 +57,14 @@ impl Account {
             Self::Config => "mesh-config".to_owned(),
             Self::Provider { node, module } => format!("provider.{}.{}", esc(node), esc(module)),
             Self::Controller => "mesh-controller".to_owned(),
+            Self::Service => "mesh-service".to_owned(),
+            Self::State => "mesh-state".to_owned(),
+            Self::Join => "mesh-join".to_owned(),
+            Self::System => "mesh-system".to_owned(),
         }
     }
 
-    /// Parses the name of an account.
+    /// Parses the name of an account that has a credentials file.
     ///
     /// # Errors
     /// There is no such account.
@@ -93,28 +110,13 @@ impl Account {
         let (publish, mut subscribe) = match self {
             Self::Provisioner { node } => {
                 let (me, node) = (self.name(), esc(node));
-                let own = format!("{node}.>");
-                let read = |bucket| create(&kv_stream(bucket), &reader, &key::kv_subject(bucket, &own));
-                let publish = vec![
-                    create("*", &follower, &format!("$KV.*.{own}")),
+                let (mut publish, subscribe) = self.client_grant(&node);
+                publish.extend([
+                    create("*", &follower, &format!("$KV.*.{node}.>")),
                     follow(key::ASSIGNMENTS, ">"),
-                    follow(key::REGISTRY, ">"),
                     create(key::CHANGED_STREAM, &follower, &format!("{}.{me}.>", key::SECRET_CHANGED)),
-                    delete("*", &follower),
-                    create(&format!("OBJ_{}", key::TEMPLATES), &reader, &format!("$O.{}.>", key::TEMPLATES)),
-                    read(key::NEEDS),
-                    read(key::COLLECT),
-                    read(key::APPLIED),
-                    delete("*", &reader),
-                    key::kv_subject(key::NEEDS, &own),
-                    key::kv_subject(key::COLLECT, &own),
-                    key::kv_subject(key::APPLIED, &own),
-                    format!("{}.{me}", key::VAULT_GET),
-                    format!("prov.applied.{node}.>"),
-                    format!("prov.changed.{node}.>"),
-                    format!("_INBOX_toolrunner.{node}.>"),
-                ];
-                (publish, vec![format!("prov.ask.{node}")])
+                ]);
+                (publish, subscribe)
             }
             Self::Engine { node } => {
                 let own = format!("{}.>", esc(node));
@@ -133,8 +135,13 @@ impl Account {
                     format!("{}.>", key::SECRET_CHANGED),
                     "_INBOX_provisioner.*.>".to_owned(),
                     "_INBOX_provider.*.*.>".to_owned(),
+                    "_INBOX_mesh-service.>".to_owned(),
                 ],
-                vec![format!("{}.>", key::VAULT_GET), format!("{}.>", key::VAULT_PUT)],
+                vec![
+                    format!("{}.>", key::VAULT_GET),
+                    format!("{}.>", key::VAULT_PUT),
+                    key::VAULT_SERVICE.to_owned(),
+                ],
             ),
             Self::Config => (
                 vec![
@@ -163,9 +170,73 @@ impl Account {
                 ],
                 vec!["prov.applied.>".to_owned()],
             ),
+            Self::Service => (
+                vec![
+                    "$JS.API.>".to_owned(),
+                    key::kv_subject(key::ASSIGNMENTS, ">"),
+                    key::kv_subject(key::CONFIG, ">"),
+                    format!("{}.*", key::HEALTH),
+                    key::VAULT_SERVICE.to_owned(),
+                    // Commands use this login to see whether the service runs.
+                    key::RENEW.to_owned(),
+                    inbox.clone(),
+                    "_INBOX_mesh-join.>".to_owned(),
+                    "_INBOX_provisioner.>".to_owned(),
+                    "_INBOX_engine.>".to_owned(),
+                ],
+                vec![key::JOIN.to_owned(), key::RENEW.to_owned()],
+            ),
+            Self::State => (vec![">".to_owned()], vec![]),
+            Self::Join => (vec![key::JOIN.to_owned(), key::RENEW.to_owned()], vec![]),
+            Self::System => (vec![CLAIMS_UPDATE.to_owned()], vec![]),
         };
         subscribe.push(inbox);
         Grant { publish, subscribe }
+    }
+
+    /// The permissions on a machine that has joined: it follows only its own part of [`key::MACHINES`]. The client of a machine with a
+    /// provider may also read all assignments.
+    pub fn joined_grant(&self, has_provider: bool) -> Grant {
+        let follower = self.follower();
+        let (mut publish, mut subscribe) = match self {
+            Self::Provisioner { node } => self.client_grant(&esc(node)),
+            _ => (vec![delete("*", &follower)], vec![]),
+        };
+        publish.extend(self.machine_filter().map(|filter| create(key::MACHINES, &follower, &filter)));
+        publish.extend(has_provider.then(|| follow(key::ASSIGNMENTS, &follower, ">")));
+        publish.push(key::RENEW.to_owned());
+        subscribe.push(format!("{}.>", self.inbox_prefix()));
+        Grant { publish, subscribe }
+    }
+
+    /// The part of [`key::MACHINES`] for a client or an engine.
+    pub fn machine_filter(&self) -> Option<String> {
+        match self {
+            Self::Provisioner { node } => Some(format!("{}.{}.>", key::MACHINES, esc(node))),
+            Self::Engine { node } => Some(format!("{}.{}.{}.>", key::MACHINES, esc(node), key::ASSIGNMENTS)),
+            _ => None,
+        }
+    }
+
+    /// What every client may publish and subscribe to. `node` is escaped.
+    fn client_grant(&self, node: &str) -> (Vec<String>, Vec<String>) {
+        let (follower, reader) = (self.follower(), self.reader());
+        let mut publish = vec![
+            follow(key::REGISTRY, &follower, ">"),
+            delete("*", &follower),
+            create(&format!("OBJ_{}", key::TEMPLATES), &reader, &format!("$O.{}.>", key::TEMPLATES)),
+            delete("*", &reader),
+            format!("{}.{}", key::VAULT_GET, self.name()),
+            format!("prov.applied.{node}.>"),
+            format!("prov.changed.{node}.>"),
+            format!("_INBOX_toolrunner.{node}.>"),
+            format!("{}.{node}.>", key::HEALTH_INBOX),
+        ];
+        for bucket in WRITTEN_BY_CLIENTS {
+            let own = key::kv_subject(bucket, &format!("{node}.>"));
+            publish.extend([create(&kv_stream(bucket), &reader, &own), own]);
+        }
+        (publish, vec![format!("prov.ask.{node}"), format!("{}.{node}", key::HEALTH)])
     }
 }
 

@@ -12,6 +12,7 @@ use super::{
     fields::Fields,
     plan::Digest,
     report::{Action, ProgramReport},
+    rollout::ProgramHealth,
 };
 use crate::{
     json::{self, Limits, to_secret_bytes},
@@ -42,6 +43,10 @@ pub enum Op {
         protocol: u64,
     },
     Write(Write),
+    /// Asks for the state of a module's programs.
+    Check {
+        module: String,
+    },
 }
 
 /// Files of one module to write.
@@ -101,6 +106,7 @@ impl Request {
 fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
     match fields.needed("op")?.as_str() {
         "hello" => Ok(Op::Hello { protocol: fields.needed_count("protocol")? }),
+        "check" => Ok(Op::Check { module: fields.needed("module")? }),
         "write" => {
             let module = fields.needed("module")?;
             let plan = fields.needed("plan")?.parse().map_err(|what| fields.fault("plan", what))?;
@@ -108,7 +114,7 @@ fn read_op(mut fields: Fields<'_>) -> Result<Op, FieldError> {
             let files = fields.list("files")?.into_iter().map(|(place, file)| read_file(file, place));
             Ok(Op::Write(Write { module, plan, revision, files: files.collect::<Result<_, _>>()? }))
         }
-        _ => Err(fields.fault("op", "is neither `hello` nor `write`")),
+        _ => Err(fields.fault("op", "must be `hello`, `write` or `check`")),
     }
 }
 
@@ -149,6 +155,9 @@ pub enum Body {
     /// Reply to `write`.
     #[serde(rename = "ok")]
     Written(Written),
+    /// Reply to `check`.
+    #[serde(rename = "ok")]
+    Checked(ProgramHealth),
     /// The whole request failed.
     #[serde(rename = "err")]
     Failed(Failure<RequestCode>),
@@ -266,8 +275,14 @@ impl Reply {
         let id = fields.needed_count("id")?;
         let body = match (fields.take("ok"), fields.take("err")) {
             (Some(ok), None) => {
-                let is_hello = Fields::of(ok, "ok".to_owned())?.take("protocol").is_some();
-                if is_hello { Body::Hello(member("ok", ok)?) } else { Body::Written(member("ok", ok)?) }
+                let mut members = Fields::of(ok, "ok".to_owned())?;
+                if members.take("protocol").is_some() {
+                    Body::Hello(member("ok", ok)?)
+                } else if members.take("units").is_some() {
+                    Body::Checked(member("ok", ok)?)
+                } else {
+                    Body::Written(member("ok", ok)?)
+                }
             }
             (None, Some(err)) => Body::Failed(member("err", err)?),
             _ => return Err(FieldError::new("", "must have either `ok` or `err`")),

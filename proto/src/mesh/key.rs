@@ -28,6 +28,29 @@ pub const VAULT_PUT: &str = "mesh-vault.put";
 /// Subject on which the vault announces changed secrets. Account and name are appended.
 pub const SECRET_CHANGED: &str = "mesh-vault.secret-changed";
 
+/// Subject for requests of `quartermaster-mesh serve` to the vault.
+pub const VAULT_SERVICE: &str = "mesh-vault.service";
+/// Subject for requests to join.
+pub const JOIN: &str = "mesh-service.join";
+/// Subject for requests to renew logins.
+pub const RENEW: &str = "mesh-service.renew";
+/// Subject for asking a client about the health of a module. The machine is appended.
+pub const HEALTH: &str = "prov.health";
+/// Prefix of the inboxes for its replies. The machine is appended, so that it can't reply for others.
+pub const HEALTH_INBOX: &str = "_INBOX_mesh-service.health";
+/// Stream into which the broker copies everything that machines follow, as `mesh-machines.<node>.<bucket>.<rest of the key>`.
+pub const MACHINES: &str = "mesh-machines";
+
+// These are in a NATS account of their own, in which machines have no login.
+/// Bucket with groups, and with the modules and config values of groups and machines.
+pub const DECLARED: &str = "mesh-controller_declared";
+/// Bucket with the keys of machines.
+pub const MEMBERS: &str = "mesh-service_members";
+/// Bucket with the last rollout of each module.
+pub const ROLLOUTS: &str = "mesh-service_rollouts";
+/// Work queue with one message for each machine that a rollout has to change.
+pub const ROLLOUT_QUEUE: &str = "mesh-service_queue";
+
 /// Maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 1_024;
 

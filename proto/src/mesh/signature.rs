@@ -69,6 +69,8 @@ impl fmt::Display for PublicNkey {
     }
 }
 
+super::message::as_string!(PublicNkey);
+
 impl fmt::Debug for PublicNkey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "PublicNkey({self})")

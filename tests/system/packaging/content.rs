@@ -19,11 +19,13 @@ fn shipped(path: &str) -> String {
     read(Path::new(REPOSITORY).join("packaging").join(path))
 }
 
-const UNITS: [&str; 4] = [
+const UNITS: [&str; 6] = [
     "quartermaster.service",
     "quartermaster-engine.service",
     "quartermaster-node.service",
     "quartermaster-vault.service",
+    "quartermaster-mesh.service",
+    "quartermaster-join.service",
 ];
 
 /// All values of a key in a unit, in order.
@@ -97,6 +99,7 @@ fn the_units_are_ones_that_systemd_understands() {
     // systemd-analyze looks for the programs that the unit starts, so use the package's files as root.
     fs::create_dir_all(tree.join("bin")).unwrap();
     fs::copy("/bin/true", tree.join("bin/kill")).unwrap();
+    fs::copy("/bin/true", tree.join("bin/grep")).unwrap();
     let root = format!("--root={}", tree.display());
     let verified = run(
         "systemd-analyze",
@@ -115,7 +118,7 @@ fn the_units_are_hardened_as_far_as_their_work_allows() {
     }
     // 0 is fully confined, 100 not at all. Remaining points: the network, a normal user account, and memory that helpers with a
     // JIT compiler need. The engine runs as root and writes files of other accounts.
-    for (unit, most) in UNITS.into_iter().zip(["20", "26", "17", "17"]) {
+    for (unit, most) in UNITS.into_iter().zip(["20", "26", "17", "17", "17", "45"]) {
         let path = tree.join("usr/lib/systemd/system").join(unit);
         let threshold = format!("--threshold={most}");
         let judged = run(

@@ -216,3 +216,19 @@ fn units_that_nobody_has_configured_say_so_once() {
         assert_eq!(machine.must(&format!("{state_of} | sort | xargs")).trim(), state, "{unit}");
     }
 }
+
+/// Follows docs/mesh.md. The test writes the files that a Choria server gets from its provisioner.
+#[test]
+fn a_machine_joins_by_itself_and_a_unit_that_dies_stops_a_rollout() {
+    let (Some(package), Ok(nats)) = (package(), super::super::support::nats_server()) else { return };
+    let Some(machine) = Machine::boot() else { return };
+    let (script, port) = (include_str!("joining.sh"), super::super::support::free_port());
+    let done = machine.run(&format!(
+        "package='{}' nats='{}' port={port}\n{script}",
+        package.display(),
+        nats.display()
+    ));
+    let output = String::from_utf8_lossy(&done.stdout);
+    assert!(done.status.success(), "{done:?}\n{}", machine.must("journalctl --no-pager --lines=50"));
+    assert!(output.contains("rolled-back; 1 restored\n  web1: app.service has stopped"), "{output}");
+}

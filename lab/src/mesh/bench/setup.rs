@@ -80,7 +80,8 @@ impl BenchMesh {
                 .map_err(StageError::setup("the machine's directory"))?;
         }
         let user = rustix::process::geteuid().as_raw().to_string();
-        programs.engine(&mesh, NODE, &user, false).await?;
+        let credentials = keys.path_of(&Account::Engine { node: NODE.to_owned() });
+        programs.engine(&mesh, NODE, &credentials, &user, false).await?;
         let bench = Self { size, mesh, monitor, controller, configurer, programs, _dir: temporary };
         bench.fill_vault().await?;
         bench.assign_all(&signer).await?;
@@ -116,7 +117,7 @@ impl BenchMesh {
             }
             for number in 0..modules {
                 let value = SecretValue::new(format!("secret-{number}").into_bytes());
-                let request = AdminRequest::Set { name: secret(number), value };
+                let request = AdminRequest::Set { name: secret(number), value, at_once: true };
                 if !matches!(AdminClient::connect(&socket)?.ask(&request)?, AdminReply::Version(_)) {
                     return Err(io::Error::other("the vault did not store a value"));
                 }

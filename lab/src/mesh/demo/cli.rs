@@ -2,74 +2,68 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
-use std::time::Duration;
 
+use quartermaster_proto::mesh::pattern::NamePattern;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use zeroize::Zeroizing;
 
 use super::reports::ProgressLog;
-use crate::stage::StageError;
-
-/// Pause before checking again whether a client has started.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+use crate::mesh::fleet::EmulatedMachines;
+use crate::stage::{ChildProcess, StageError};
 
 /// Runs `quartermaster-mesh` commands.
-pub(super) struct MeshCli {
+pub(in crate::mesh) struct MeshCli {
     /// `quartermaster-mesh`.
     pub(super) program: PathBuf,
     /// The demo's directory.
     pub(super) dir: PathBuf,
-    /// The broker's address, once it is known.
-    pub(super) servers: Option<String>,
+    /// Commands are not printed.
+    pub(super) is_quiet: bool,
     pub(super) log: ProgressLog,
 }
 
 impl MeshCli {
+    pub(in crate::mesh) fn quiet(program: PathBuf, dir: &Path) -> Self {
+        Self { program, dir: dir.to_owned(), is_quiet: true, log: ProgressLog::new() }
+    }
+
     /// Runs an operator's command and returns its output.
-    pub(super) async fn mesh(&self, arguments: &[&str]) -> Result<String, StageError> {
-        let mut command = self.command(arguments);
-        command.env("QM_MESH_SITE", self.dir.join("mesh")).env_remove("QM_MESH_SERVER");
-        if let Some(servers) = &self.servers {
-            command.env("QM_MESH_SERVER", servers);
+    pub(in crate::mesh) async fn mesh(&self, arguments: &[&str]) -> Result<String, StageError> {
+        self.run(arguments, None).await
+    }
+
+    /// Like [`Self::mesh`]. Words are separated by spaces; text after ` < ` is the input.
+    pub(in crate::mesh) async fn line(&self, line: &str) -> Result<String, StageError> {
+        let (words, input) =
+            line.split_once(" < ").map_or((line, None), |(words, input)| (words, Some(input)));
+        self.run(&words.split(' ').collect::<Vec<_>>(), input).await
+    }
+
+    /// Starts a command that keeps running. For the vault, waits until it accepts requests.
+    pub(in crate::mesh) async fn start(&self, name: &str, line: &str) -> Result<ChildProcess, StageError> {
+        self.say(&format!("$ quartermaster-mesh {line} &"));
+        let mut program =
+            ChildProcess::start(name, self.command(&line.split(' ').collect::<Vec<_>>()), &self.dir, false)?;
+        if line == "vault" {
+            let accepts = async || {
+                tokio::net::UnixStream::connect(self.dir.join("mesh/vault/admin.sock")).await.is_ok()
+            };
+            program.wait_until("the vault did not open its socket", accepts).await?;
         }
-        self.run(arguments, command, None).await
+        Ok(program)
     }
 
-    /// Runs `quartermaster-mesh vault …` on the running vault.
-    pub(super) async fn vault(
-        &self,
-        arguments: &[&str],
-        value: Option<&Zeroizing<String>>,
-    ) -> Result<String, StageError> {
-        let arguments = &[&["vault"], arguments].concat();
-        let mut command = self.command(arguments);
-        command.arg("--socket").arg(self.dir.join("vault/admin.sock"));
-        self.run(arguments, command, value).await
+    pub(in crate::mesh) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, StageError> {
+        let token = Zeroizing::new(self.mesh(&["invite", pattern]).await?);
+        let names: Vec<_> = pattern.parse().iter().flat_map(NamePattern::names).collect();
+        EmulatedMachines::start(&self.dir, &token, &names)
     }
 
-    /// Runs `quartermaster-mesh vault init`. Returns the key that deposited secrets are encrypted with.
-    pub(super) async fn vault_init(&self) -> Result<String, StageError> {
-        let mut command = self.command(&["vault", "init"]);
-        command.arg("--store").arg(self.dir.join("vault/store"));
-        command.arg("--key-file").arg(self.dir.join("vault/key"));
-        self.run(&["vault", "init"], command, None).await
-    }
-
-    /// Runs `quartermaster-mesh node key` on a machine, once its client has started, and `quartermaster-mesh vault register`.
-    pub(super) async fn register(&self, machine: &str) -> Result<(), StageError> {
-        let state = self.dir.join(machine).join("client");
-        let key = loop {
-            let has_started = state.join("status.sock").exists();
-            let mut command = self.command(&["node", "key"]);
-            command.arg("--state-dir").arg(&state);
-            match output_of("quartermaster-mesh node key", command.output().await) {
-                Ok(key) => break key,
-                Err(_) if !has_started => tokio::time::sleep(LOOK_AGAIN).await,
-                Err(error) => return Err(error),
-            }
-        };
-        self.vault(&["register", &format!("provisioner.{machine}"), &key], None).await.map(drop)
+    fn say(&self, text: &str) {
+        if !self.is_quiet {
+            self.log.say(text);
+        }
     }
 
     /// Runs `quartermaster-mesh node digest`: the digest of a machine's file as its client would report it.
@@ -90,19 +84,16 @@ impl MeshCli {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(arguments).current_dir(&self.dir).kill_on_drop(true);
+        command.env("QM_MESH_SITE", self.dir.join("mesh")).env_remove("QM_MESH_SERVER");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
-    async fn run(
-        &self,
-        arguments: &[&str],
-        mut command: Command,
-        value: Option<&Zeroizing<String>>,
-    ) -> Result<String, StageError> {
+    pub(super) async fn run(&self, arguments: &[&str], value: Option<&str>) -> Result<String, StageError> {
+        let mut command = self.command(arguments);
         let quoted: Vec<String> = arguments.iter().map(|word| quoted(word)).collect();
         let shown = format!("quartermaster-mesh {}", quoted.join(" "));
-        self.log.say(&format!("$ {shown}{}", if value.is_some() { " < (a secret)" } else { "" }));
+        self.say(&format!("$ {shown}{}", if value.is_some() { " < (a secret)" } else { "" }));
         let Some(value) = value else { return output_of(&shown, command.output().await) };
         command.stdin(Stdio::piped());
         let output = async {
@@ -118,7 +109,7 @@ impl MeshCli {
 
 /// Quotes a word for a shell, if necessary.
 fn quoted(word: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./=:,+".contains(&byte);
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./=:,+@".contains(&byte);
     if word.bytes().all(is_plain) { word.to_owned() } else { format!("'{word}'") }
 }
 
@@ -127,7 +118,10 @@ fn output_of(shown: &str, output: std::io::Result<Output>) -> Result<String, Sta
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
-    let log = String::from_utf8_lossy(&output.stderr).lines().map(str::to_owned).collect();
+    let log = String::from_utf8_lossy(&[output.stdout, output.stderr].concat())
+        .lines()
+        .map(str::to_owned)
+        .collect();
     Err(StageError::Ended { how: format!("{shown} ended with {}", output.status), log })
 }
 

@@ -16,9 +16,11 @@ use super::reports::{ProgressLog, ReportLog};
 use super::results::DemoResults;
 use super::steps::Demo;
 use super::system::{LocalSystem, ServiceManager, WebAppUnit};
-use crate::mesh::programs::{LocalMesh, Programs, write_vault_key};
+use crate::mesh::programs::{LocalMesh, Programs};
 use crate::program;
-use crate::stage::{ChildProcess, StageError, block_on, nats_server, until_interrupted, work_dir};
+use crate::stage::{
+    ChildProcess, StageError, block_on, nats_server, quiet_port, until_interrupted, work_dir,
+};
 use quartermaster::exit::Exit;
 
 /// Number of log lines to show per program if the demo fails.
@@ -81,27 +83,25 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
     if system.client.is_some() {
         program = share(dir, &program).map_err(StageError::setup("a copy of quartermaster-mesh"))?;
     }
-    let mut cli = MeshCli { program: program.clone(), dir: dir.to_owned(), servers: None, log };
-    write_vault_key(dir).map_err(StageError::setup("the vault's key"))?;
-    cli.mesh(&["init"]).await?;
-    cli.mesh(&["machine", "add", WEB]).await?;
+    let cli = MeshCli { program: program.clone(), dir: dir.to_owned(), is_quiet: false, log };
+    let port = quiet_port()?;
+    cli.mesh(&["init", "--broker", &format!("127.0.0.1:{port}")]).await?;
+    log.say("$ nats-server --config mesh/nats.conf &");
+    programs.own_broker(nats, dir, port, &[]).await?;
+    for name in ["serve", "vault"] {
+        programs.push(cli.start(name, name).await?);
+    }
+    // For `bind`, which answers in place of the database's helper.
     cli.mesh(&["machine", "add", DB, "--provider", "db"]).await?;
-    let port = programs.broker(nats, dir, "").await?;
-    log.say(&format!("broker {} on 127.0.0.1:{port}", nats.display()));
-    cli.servers = Some(format!("127.0.0.1:{port}"));
-    let box_key = cli.vault_init().await?;
-    cli.mesh(&["init", "--box-key", &box_key]).await?;
-
     let mesh = LocalMesh::open(program, dir, port)?;
     let bus = mesh.connect(&Account::Controller).await?;
     let reports = ReportLog::subscribe(&bus, log).await?;
-    programs.vault(&mesh).await?;
+
     for machine in [DB, WEB] {
+        fs::create_dir(dir.join(machine)).map_err(StageError::setup("a machine's folder"))?;
+        let token = zeroize::Zeroizing::new(cli.mesh(&["invite", machine]).await?);
+        cli.run(&["join", "--dir", &format!("{machine}/credentials")], Some(&token)).await?;
         start_machine(programs, &mesh, &system, machine).await?;
-        tokio::select! {
-            registered = cli.register(machine) => registered?,
-            error = programs.exited() => return Err(error),
-        }
         log.say(&format!(
             "machine {machine}: engine and client are running, files are in {}",
             dir.join(machine).join("root").display()
@@ -144,7 +144,15 @@ async fn start_machine(
         prepare_machine(mesh, system, machine).map_err(StageError::setup("a machine's folder"))?;
     let own = rustix::process::geteuid().as_raw().to_string();
     let user = system.client.as_ref().map_or(&own, |client| &client.name);
-    programs.engine(mesh, machine, user, system.manager == Some(ServiceManager::User)).await?;
+    programs
+        .engine(
+            mesh,
+            machine,
+            &credentials.with_file_name("engine.creds"),
+            user,
+            system.manager == Some(ServiceManager::User),
+        )
+        .await?;
     let mut command = mesh.client(machine, &credentials);
     match &system.client {
         Some(client) => command.uid(client.uid).gid(client.gid),
@@ -154,7 +162,7 @@ async fn start_machine(
     Ok(())
 }
 
-/// Creates a machine's directories and copies the client's credentials. Returns their path.
+/// Creates a machine's directories and gives the client its credentials. Returns their path.
 fn prepare_machine(mesh: &LocalMesh, system: &LocalSystem, machine: &str) -> io::Result<PathBuf> {
     let folder = mesh.dir.join(machine);
     for name in ["root", "commands", "client", "credentials"] {
@@ -166,8 +174,6 @@ fn prepare_machine(mesh: &LocalMesh, system: &LocalSystem, machine: &str) -> io:
         fs::set_permissions(&command, Permissions::from_mode(0o755))?;
     }
     let credentials = folder.join("credentials/provisioner-broker");
-    fs::copy(mesh.site.path_of(&Account::Provisioner { node: machine.to_owned() }), &credentials)?;
-    fs::set_permissions(&credentials, Permissions::from_mode(0o600))?;
     fs::set_permissions(folder.join("client"), Permissions::from_mode(0o700))?;
     if let Some(client) = &system.client {
         for path in [&credentials, &folder.join("client"), &folder.join("credentials")] {

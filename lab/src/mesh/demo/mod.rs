@@ -1,4 +1,5 @@
-//! `quartermaster-lab demo-node`: runs a mesh of two machines on this one and shows a rotated secret and a reverted manual edit.
+//! `quartermaster-lab demo-node`: runs a mesh of two machines on this one and shows how they join, a rotated secret and a reverted
+//! manual edit. Ten more machines show how a bad secret is stopped.
 mod catalogue;
 mod cli;
 mod command;
@@ -7,4 +8,5 @@ mod results;
 mod steps;
 mod system;
 
+pub(super) use cli::MeshCli;
 pub use command::{NodeDemoArgs, demo};

@@ -62,7 +62,8 @@ impl ReportLog {
                 _ = ticks.tick() => {}
                 message = self.messages.next() => {
                     let Some(message) = message else { return is_so(self) };
-                    if let Ok(report) = Report::read(&message.payload) {
+                    // The rollout of `app` has its own output.
+                    if let Ok(report) = Report::read(&message.payload) && report.module != "app" {
                         let (state, what) = (report.outcome.as_str(), summarize(&report));
                         self.log.say(&format!("{} {}: {state} {what}", report.node, report.module));
                         self.reports.push(report);

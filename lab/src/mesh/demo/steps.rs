@@ -1,9 +1,10 @@
 //! The steps of the demo. It ends at the first step that fails.
+#![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quartermaster_proto::mesh::report::Action;
 use serde_json::{Value, json};
@@ -14,6 +15,7 @@ use super::cli::MeshCli;
 use super::reports::ReportLog;
 use super::results::{DemoCheck, DemoFile, DemoResults};
 use super::system::WebAppUnit;
+use crate::mesh::fleet::{APP, write_app};
 use crate::stage::StageError;
 
 /// Time limit of steps that don't wait for the client's check once a minute.
@@ -70,6 +72,7 @@ impl Demo {
         if old.is_none() {
             return Ok(());
         }
+        self.stop_bad_secret().await?;
         self.put_back(from).await;
         self.was_restarted_once(from, invocation.as_deref()).await;
         self.compare_files(&modules).await?;
@@ -146,8 +149,8 @@ impl Demo {
     async fn give(&self, secrets: &DemoSecrets) -> Result<(), StageError> {
         self.cli.mesh(&["config", "set", WEB, "web", "title", "Our \"forge\""]).await?;
         self.cli.mesh(&["config", "set", WEB, "web", "workers", "4"]).await?;
-        self.cli.vault(&["set", "own/web/admin-password"], Some(&secrets.admin)).await?;
-        self.cli.vault(&["set", "own/web/session-key"], Some(&secrets.session)).await?;
+        self.cli.run(&["vault", "set", "own/web/admin-password"], Some(&secrets.admin)).await?;
+        self.cli.run(&["vault", "set", "own/web/session-key"], Some(&secrets.session)).await?;
         let entry =
             json!({"state": "bound", "user": "web_web1", "values": {"host": "db1.example", "port": 5432}});
         self.cli.mesh(&["bind", WEB, "web", "sql", &entry.to_string()]).await?;
@@ -193,7 +196,7 @@ impl Demo {
     /// Rotates the web app's password. Returns the old one when the new one is in its file.
     async fn rotate(&mut self, secrets: &mut DemoSecrets) -> Result<Option<Zeroizing<String>>, StageError> {
         let before = self.others();
-        self.cli.vault(&["rotate", "own/web/admin-password"], None).await?;
+        self.cli.run(&["vault", "rotate", "own/web/admin-password"], None).await?;
         let path = self.catalogue.file(WEB, "etc/web/web.conf");
         let mut new = None;
         let is_there = self
@@ -226,6 +229,37 @@ impl Demo {
             Some((about.ino(), about.mtime(), about.mtime_nsec()))
         };
         files.into_iter().map(|(machine, path)| stamp(self.catalogue.file(machine, path))).collect()
+    }
+
+    /// Gives a group of ten more machines a password with which their app fails.
+    async fn stop_bad_secret(&mut self) -> Result<(), StageError> {
+        let policy = json!({"max_parallel": 2, "min_healthy_time": "2s"});
+        write_app(&self.cli.dir, "${secret:password}", policy).map_err(StageError::setup("a module"))?;
+        for line in
+            ["group add apps app[01-10]", "vault set own/app/password < good", &format!("assign @apps {APP}")]
+        {
+            self.cli.line(line).await?;
+        }
+        let machines = self.cli.machines("app[01-10]").await?;
+        let have_joined = self.reports.until(MINUTE, |_| machines.count("good") == 10).await;
+        self.record("ten more machines joined and got their group's module", have_joined, "");
+        let began = SystemTime::now();
+        self.cli.line("vault set own/app/password < bad").await?;
+        let Err(StageError::Ended { log, .. }) = self.cli.line("rollout status app --watch").await else {
+            self.record("a bad secret was rolled back", false, "");
+            return Ok(());
+        };
+        for line in log {
+            self.cli.log.say(&line);
+        }
+        let reached = machines.written_after(began).len();
+        let is_stopped = (1..=2).contains(&reached) && machines.count("good") == 10;
+        self.record(
+            "a bad secret was rolled back",
+            is_stopped,
+            &format!("it reached {reached} of 10 machines"),
+        );
+        Ok(())
     }
 
     async fn put_back(&mut self, from: usize) {
@@ -312,7 +346,8 @@ fn search(folder: &Path, wanted: &[(&[u8], Vec<PathBuf>)]) -> io::Result<(usize,
                 // Skip files that were deleted meanwhile.
                 let Ok(content) = std::fs::read(&path) else { continue };
                 files += 1;
-                let holds = |value: &[u8]| content.windows(value.len().max(1)).any(|part| part == value);
+                let content = String::from_utf8_lossy(&content);
+                let holds = |value: &[u8]| content.contains(&*String::from_utf8_lossy(value));
                 if wanted.iter().any(|(value, places)| !places.contains(&path) && holds(value)) {
                     leak.get_or_insert(path);
                 }

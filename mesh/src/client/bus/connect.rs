@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     path::PathBuf,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -11,7 +11,7 @@ use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event, connect
 use quartermaster_proto::{mesh::accounts::Account, text::escape_bounded};
 use tokio::sync::watch;
 
-use super::credentials::Credentials;
+use super::{credentials::Credentials, feed::MachineFeed};
 
 /// Timeout for a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -49,6 +49,8 @@ pub struct Bus {
     account: Account,
     connects: watch::Receiver<u64>,
     refused: watch::Receiver<Option<String>>,
+    /// Set on a machine that has joined.
+    pub(crate) feed: Option<Arc<MachineFeed>>,
 }
 
 /// Publishes the state of the connection.
@@ -88,31 +90,47 @@ impl ConnectionState {
 impl Bus {
     /// Starts to connect and retries until it succeeds, so the broker may be unavailable. Fails only if an address is invalid.
     pub async fn connect(settings: BusSettings) -> Result<Self, BusError> {
-        let servers = &settings.servers;
-        if settings.credentials.is_some() && !wants_tls(servers) && !is_local(servers) {
+        Self::start(settings, None, true).await.map_err(BusError::Connect)
+    }
+
+    /// Connects without retries, for one-time requests.
+    pub async fn connect_once(settings: BusSettings) -> Result<Self, ConnectError> {
+        Self::start(settings, None, false).await
+    }
+
+    /// Connects with credentials that are not in a file.
+    pub async fn connect_as(
+        servers: &str,
+        account: Account,
+        credentials: Credentials,
+        is_retried: bool,
+    ) -> Result<Self, ConnectError> {
+        let settings = BusSettings { servers: servers.to_owned(), account, credentials: None };
+        Self::start(settings, Some(watch::channel(credentials).1), is_retried).await
+    }
+
+    /// If there is a `login`, its current value is used for each connection instead of the file in `settings`.
+    pub(crate) async fn start(
+        settings: BusSettings,
+        login: Option<watch::Receiver<Credentials>>,
+        is_retried: bool,
+    ) -> Result<Self, ConnectError> {
+        let (servers, has_login) = (&settings.servers, settings.credentials.is_some() || login.is_some());
+        if is_retried && has_login && !wants_tls(servers) && !is_local(servers) {
             tracing::warn!(
                 servers,
                 "the connection to the broker has no TLS, so another server could intercept this login: use --server tls://HOST:PORT"
             );
         }
-        Self::start(settings, true).await.map_err(BusError::Connect)
-    }
-
-    /// Connects without retries, for one-time requests.
-    pub async fn connect_once(settings: BusSettings) -> Result<Self, ConnectError> {
-        Self::start(settings, false).await
-    }
-
-    async fn start(settings: BusSettings, is_retried: bool) -> Result<Self, ConnectError> {
         let ((count, connects), (refusal, refused)) = (watch::channel(0), watch::channel(None));
         let (servers, account) = (settings.servers.clone(), settings.account.clone());
         let state = ConnectionState { connects: count, refused: refusal, logged: Mutex::default() };
-        let mut options = options(settings, state);
+        let mut options = options(settings, login, state);
         if is_retried {
             options = options.retry_on_initial_connect();
         }
         let client = options.connect(addresses(&servers).as_slice()).await?;
-        Ok(Self { client, account, connects, refused })
+        Ok(Self { client, account, connects, refused, feed: None })
     }
 
     /// The async-nats client, for publishing and requests.
@@ -146,12 +164,12 @@ fn addresses(servers: &str) -> Vec<&str> {
 }
 
 /// Returns true if any of these addresses requires TLS.
-fn wants_tls(servers: &str) -> bool {
+pub(crate) fn wants_tls(servers: &str) -> bool {
     addresses(servers).iter().any(|server| server.starts_with("tls://"))
 }
 
 /// Returns true if all of these addresses are on this machine.
-fn is_local(servers: &str) -> bool {
+pub(crate) fn is_local(servers: &str) -> bool {
     let local = ["localhost:", "127.", "[::1]:"];
     addresses(servers).iter().all(|server| {
         let address = server.trim_start_matches("nats://");
@@ -159,11 +177,18 @@ fn is_local(servers: &str) -> bool {
     })
 }
 
-fn options(settings: BusSettings, state: ConnectionState) -> ConnectOptions {
+fn options(
+    settings: BusSettings,
+    login: Option<watch::Receiver<Credentials>>,
+    state: ConnectionState,
+) -> ConnectOptions {
     let BusSettings { servers, account, credentials } = settings;
-    let options = match credentials {
-        None => ConnectOptions::new(),
-        Some(path) => ConnectOptions::with_auth_callback(move |nonce| {
+    let options = match (login, credentials) {
+        (None, None) => ConnectOptions::new(),
+        (Some(login), _) => {
+            ConnectOptions::with_auth_callback(move |nonce| std::future::ready(login.borrow().login(&nonce)))
+        }
+        (None, Some(path)) => ConnectOptions::with_auth_callback(move |nonce| {
             let path = path.clone();
             async move {
                 let credentials =

@@ -61,10 +61,25 @@ pub enum StreamEvent {
 /// Watches until the receiver is dropped. The channel is bounded: a slow receiver blocks the watcher, and if the broker then
 /// drops entries, the gap is detected.
 pub async fn watch(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
+    match bus.feed.as_ref().filter(|feed| feed.contains(&target)) {
+        Some(feed) => drop(feed.forward(&target, &out).await),
+        None => watch_stream(bus, target, out).await,
+    }
+}
+
+/// Accounts that several processes use at once need a new name for each consumer. The others are only allowed their `own`.
+fn consumer_name(bus: &Bus, own: fn(&Account) -> String) -> String {
+    match bus.account() {
+        Account::Controller | Account::Service | Account::State => Uuid::new_v4().simple().to_string(),
+        account => own(account),
+    }
+}
+
+pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
+    let name = consumer_name(&bus, Account::follower);
     let mut failed: u32 = 0;
     loop {
-        let ended = match begin(&bus, &target, &bus.account().follower(), DeliverPolicy::LastPerSubject).await
-        {
+        let ended = match begin(&bus, &target, &name, DeliverPolicy::LastPerSubject).await {
             Ok((inbox, pending)) => {
                 failed = 0;
                 listen(&bus, &target, inbox, pending, &out).await
@@ -115,7 +130,7 @@ async fn begin(
     Ok((inbox, frames::created(&answer)?))
 }
 
-type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
+pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
 
 async fn listen(
     bus: &Bus,
@@ -151,7 +166,7 @@ async fn listen(
 }
 
 /// Returns at most `most` entries of a target, in order. An account can read only one thing from a stream at a time, because the
-/// next read takes over its consumer. Only the controller, whose commands may run concurrently, creates a consumer for each read.
+/// next read takes over its consumer.
 ///
 /// # Errors
 /// The stream doesn't exist, the broker doesn't respond, an entry was lost, or the bodies are longer than `limit` bytes in total.
@@ -162,10 +177,7 @@ pub async fn read_all(
     most: u64,
     limit: usize,
 ) -> Result<Vec<StreamEntry>, ConsumerError> {
-    let name = match bus.account() {
-        Account::Controller => Uuid::new_v4().simple().to_string(),
-        account => account.reader(),
-    };
+    let name = consumer_name(bus, Account::reader);
     let (mut inbox, pending) = begin(bus, target, &name, policy).await?;
     let (mut found, mut length) = (Vec::new(), 0);
     for number in 1..=pending.min(most) {
@@ -184,5 +196,8 @@ pub async fn read_all(
         }
         found.push(entry);
     }
+    // Otherwise, the broker would keep it for half a minute, which adds up when thousands of machines start.
+    let deleted = bus.client().request(accounts::delete(&target.stream, &name), Bytes::new());
+    let _ = timeout(ANSWER_LIMIT, deleted).await;
     Ok(found)
 }

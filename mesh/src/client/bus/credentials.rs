@@ -1,5 +1,6 @@
 //! Credentials of an account: a seed, alone or with its JWT in a NATS credentials file.
 
+use crate::mesh::SigningNkey;
 use std::{
     fmt,
     path::{Path, PathBuf},
@@ -11,6 +12,9 @@ use zeroize::Zeroizing;
 
 /// Largest credentials file, in bytes.
 const MAX_FILE: usize = 64 * 1024;
+/// Prefixes of the additional lines on a machine that has joined.
+const JOIN_LOGIN: &str = "join-login: ";
+const VAULT_KEY: &str = "vault-key: ";
 
 /// Why credentials can't be used. It never contains the content of the file.
 #[derive(Debug, thiserror::Error)]
@@ -26,9 +30,14 @@ pub enum CredentialsError {
 }
 
 /// Credentials for the broker. The seed is zeroed when dropped and never printed.
+#[derive(Clone)]
 pub struct Credentials {
-    jwt: Option<String>,
+    pub(crate) jwt: Option<String>,
     seed: Zeroizing<String>,
+    /// On a machine that has joined: the login that all machines share, to renew an expired JWT.
+    pub(crate) join_login: Option<String>,
+    /// For the client of such a machine: the key that signs its requests to the vault.
+    pub(crate) vault_key: Option<SigningNkey>,
 }
 
 impl fmt::Debug for Credentials {
@@ -45,7 +54,30 @@ impl Credentials {
         Self::parse(&text).ok_or_else(|| CredentialsError::NoSeed { path: path.to_owned() })
     }
 
-    fn parse(text: &[u8]) -> Option<Self> {
+    pub fn new(key: &SigningNkey, jwt: String) -> Self {
+        Self { jwt: Some(jwt), seed: key.text(), join_login: None, vault_key: None }
+    }
+
+    pub(crate) fn public_key(&self) -> String {
+        KeyPair::from_seed(&self.seed).map(|pair| pair.public_key()).unwrap_or_default()
+    }
+
+    /// Encodes a credentials file that other NATS clients can read, too.
+    pub(crate) fn encode(&self) -> Zeroizing<String> {
+        let vault_key = self.vault_key.as_ref().map(SigningNkey::text);
+        let mut parts = vec![
+            "-----BEGIN NATS USER JWT-----\n",
+            self.jwt.as_deref().unwrap_or_default(),
+            "\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY SEED-----\n",
+            &self.seed,
+            "\n------END USER NKEY SEED------\n",
+        ];
+        parts.extend(self.join_login.iter().flat_map(|login| [JOIN_LOGIN, login, "\n"]));
+        parts.extend(vault_key.iter().flat_map(|key| [VAULT_KEY, key, "\n"]));
+        Zeroizing::new(parts.concat())
+    }
+
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= MAX_FILE)?;
         let mut lines = text.lines().map(str::trim);
         let seed = lines.find(|line| line.starts_with("SU"))?;
@@ -56,7 +88,13 @@ impl Credentials {
             .map(str::trim)
             .find(|line| line.starts_with("ey"))
             .map(str::to_owned);
-        Some(Self { jwt, seed: Zeroizing::new(seed.to_owned()) })
+        let line = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
+        Some(Self {
+            jwt,
+            seed: Zeroizing::new(seed.to_owned()),
+            join_login: line(JOIN_LOGIN).map(str::to_owned),
+            vault_key: line(VAULT_KEY).and_then(SigningNkey::parse),
+        })
     }
 
     /// Returns the login data, with the broker's nonce signed.

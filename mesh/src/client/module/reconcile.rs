@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -122,6 +122,7 @@ impl Module {
         let (node, signals) = (Arc::clone(&self.node), Arc::clone(&self.signals));
         loop {
             debounce.started(node.timers.now().mono);
+            let changes = signals.changes.load(Ordering::SeqCst);
             let result = {
                 let mut run = pin!(self.reconcile(assigned));
                 loop {
@@ -132,6 +133,7 @@ impl Module {
                 }
             };
             let retry = self.finish(result, debounce);
+            signals.reconciled.store(changes, Ordering::SeqCst);
             self.wait(debounce, retry).await;
         }
     }

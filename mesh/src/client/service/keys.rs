@@ -64,6 +64,14 @@ pub fn machine_key(state: &Path) -> Result<SigningNkey, NodeError> {
     open_or_make(&settings::machine_key(state)).map(SigningNkey::from_seed)
 }
 
+/// Replaces the signing key with the one that the machine has joined with.
+pub(super) fn store_machine_key(state: &Path, key: &SigningNkey) -> io::Result<()> {
+    if public_key(state).is_ok_and(|stored| stored == key.public()) {
+        return Ok(());
+    }
+    files::replace(&settings::machine_key(state), key.expose())
+}
+
 /// Returns the public signing key, which must be registered with the vault. The client creates the key when it starts for the
 /// first time.
 pub fn public_key(state: &Path) -> Result<PublicNkey, NodeError> {

@@ -34,7 +34,7 @@ pub(super) async fn serve_requests(node: Arc<Node>, bus: Bus) -> Result<(), Stri
 }
 
 /// Answers each request. A subscription ends when the connection is closed; it is replaced after a delay.
-async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>>(
+pub(super) async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>>(
     subscribe: impl AsyncFn() -> Option<S>,
     answer: impl Fn(Message) -> A,
 ) {

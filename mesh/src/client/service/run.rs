@@ -8,18 +8,16 @@ use std::{
     time::Duration,
 };
 
-use quartermaster_actors::supervise::{
-    ActorEnding, Heartbeat, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SupervisedChild, task,
-};
+use quartermaster_actors::supervise::{Heartbeat, OverseerHandle};
 use quartermaster_proto::mesh::accounts::Account;
 use tokio::time::timeout;
 
 use super::{
-    Clock, ModuleState, NodeError, NodeMetrics, Settings, keys, requests::serve_requests, settings,
-    status::serve_status,
+    Clock, ModuleState, NodeError, NodeMetrics, Settings, health::serve_health, keys,
+    requests::serve_requests, settings, status::serve_status,
 };
 use crate::client::{
-    assignments::follow_assignments,
+    assignments::{follow_assignments, follow_consumers},
     buckets::{mirror_buckets, mirror_registry},
     bus::{Bus, BusSettings, Credentials},
     clock::Timers,
@@ -30,7 +28,7 @@ use crate::client::{
     seen::Seen,
     templates::{Cache, Fetcher, TemplateStore},
 };
-use crate::mesh::SigningNkey;
+use crate::{join::Membership, tasks::Tasks};
 
 /// How long each task may take to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
@@ -74,37 +72,8 @@ pub async fn run(
     begun: impl FnOnce(Running),
     stop: impl Future<Output = ()>,
 ) -> Result<(), NodeError> {
-    if rustix::process::geteuid().is_root() && !settings.allow_root {
-        return Err(NodeError::Root);
-    }
-    let file = |source| NodeError::File { path: settings.state.display().to_string(), source };
-    DirBuilder::new().recursive(true).mode(0o700).create(&settings.state).map_err(file)?;
-    fs::set_permissions(&settings.state, Permissions::from_mode(0o700)).map_err(file)?;
-    let _lock = settings::lock(&settings.state.join("seat.lock"))?;
-    // Read once now to report missing credentials immediately. They are read again for every connection attempt.
-    drop(Credentials::read(&settings.credentials)?);
-    let digest_key = keys::digest_key(&settings.state)?;
-    let machine_key = keys::machine_key(&settings.state)?;
-    let cache = Cache::open(settings.state.join("templates"))?;
-    let seen = Seen::open(settings.state.join("seen.json"));
-    let account = Account::Provisioner { node: settings.node.clone() };
-    let bus = Bus::connect(BusSettings {
-        servers: settings.servers.clone(),
-        account,
-        credentials: Some(settings.credentials.clone()),
-    })
-    .await?;
-    let templates = TemplateStore::new(Fetcher::new(Some(bus.clone())), Some(cache));
-    let timers = Timers::new(settings.pace, clock);
-    let node = Node::new(settings.node.clone(), timers, templates, metrics, digest_key, seen, bus.connects());
-    let node = Arc::new(node);
-    let key = machine_key.public();
-    let tasks = tasks(&node, &bus, settings, machine_key);
-    let observer = Arc::new(|ending: &ActorEnding| {
-        tracing::warn!(child = %ending.child, cause = %ending.cause, decision = ending.decision, "a part of the client ended");
-    });
-    let overseer = Overseer::launch(OverseerSettings::default(), tasks, observer);
-    tracing::info!(node = node.name, run = node.run, %key, "the client is running");
+    let (node, bus, tasks, _lock) = prepare(settings, metrics, clock).await?;
+    let overseer = tasks.supervise("client");
     begun(Running { overseer: overseer.clone(), node: Arc::clone(&node) });
     let ended = tokio::select! {
         () = stop => Ok(()),
@@ -125,42 +94,78 @@ pub async fn run(
     ended
 }
 
-/// Creates a task that runs on its own thread and is restarted if it fails or is stuck.
-fn child<F: Future<Output = Result<(), String>> + 'static>(
-    node: &Arc<Node>,
-    bus: &Bus,
-    name: &'static str,
-    run: impl Fn(Arc<Node>, Bus) -> F + Send + Sync + 'static,
-) -> Box<dyn SupervisedChild> {
-    let (node, bus) = (Arc::clone(node), bus.clone());
-    Box::new(task(name, RestartPolicy::standard(), move || run(Arc::clone(&node), bus.clone())))
+/// Runs the client on this thread until one of its tasks fails.
+pub(crate) async fn run_unsupervised(
+    settings: Settings,
+    metrics: NodeMetrics,
+    clock: Clock,
+) -> Result<(), NodeError> {
+    let (_, _, tasks, _lock) = prepare(settings, metrics, clock).await?;
+    Err(NodeError::Fatal { why: tasks.run().await })
 }
 
-/// Returns the tasks in the order in which they are started. They are stopped in reverse order. What the client knows is in `node`
-/// and outlives them.
-fn tasks(
-    node: &Arc<Node>,
-    bus: &Bus,
+/// Opens and locks the state folder, and starts to connect. What the client knows is in the node and outlives the tasks.
+async fn prepare(
     settings: Settings,
-    machine_key: SigningNkey,
-) -> Vec<Box<dyn SupervisedChild>> {
-    let Settings { pins, socket, state, .. } = settings;
-    let (registry_pins, status) = (pins.clone(), settings::status_socket(&state));
-    vec![
-        child(node, bus, "engine-client", move |node, _| {
-            let socket = socket.clone();
-            async move {
-                node.engine.run(&socket, &node.name).await;
-                Ok(())
-            }
-        }),
-        child(node, bus, "records", write_records),
-        child(node, bus, "registry", move |node, bus| mirror_registry(node, bus, registry_pins.clone())),
-        child(node, bus, "buckets", mirror_buckets),
-        child(node, bus, "vault", move |node, bus| ask_vault(node, bus, machine_key.clone())),
-        child(node, bus, "modules", |node, _| run_modules(node)),
-        child(node, bus, "assignments", move |node, bus| follow_assignments(node, bus, pins.clone())),
-        child(node, bus, "requests", serve_requests),
-        child(node, bus, "status", move |node, bus| serve_status(node, bus, status.clone())),
-    ]
+    metrics: NodeMetrics,
+    clock: Clock,
+) -> Result<(Arc<Node>, Bus, Tasks, fs::File), NodeError> {
+    if rustix::process::geteuid().is_root() && !settings.allow_root {
+        return Err(NodeError::Root);
+    }
+    let file = |source| NodeError::File { path: settings.state.display().to_string(), source };
+    DirBuilder::new().recursive(true).mode(0o700).create(&settings.state).map_err(file)?;
+    fs::set_permissions(&settings.state, Permissions::from_mode(0o700)).map_err(file)?;
+    let lock = settings::lock(&settings.state.join("seat.lock"))?;
+    // Read once now to report missing credentials immediately. They are read again for every connection attempt.
+    let credentials = Credentials::read(&settings.credentials)?;
+    if let Some(key) = &credentials.vault_key {
+        keys::store_machine_key(&settings.state, key).map_err(file)?;
+    }
+    let digest_key = keys::digest_key(&settings.state)?;
+    let machine_key = keys::machine_key(&settings.state)?;
+    let cache = Cache::open(settings.state.join("templates"))?;
+    let seen = Seen::open(settings.state.join("seen.json"));
+    let account = Account::Provisioner { node: settings.node.clone() };
+    let mut tasks = Tasks::default();
+    let bus = BusSettings {
+        servers: settings.servers.clone(),
+        account,
+        credentials: Some(settings.credentials.clone()),
+    };
+    let (bus, membership) = Membership::connect(bus, &settings.state, &mut tasks).await?;
+    let templates = TemplateStore::new(Fetcher::new(Some(bus.clone())), Some(cache));
+    let timers = Timers::new(settings.pace, clock);
+    let node = Node::new(settings.node.clone(), timers, templates, metrics, digest_key, seen, bus.connects());
+    let node = Arc::new(node);
+    tracing::info!(node = node.name, run = node.run, key = %machine_key.public(), "the client is running");
+
+    let shared = (Arc::clone(&node), bus.clone(), settings.clone());
+    tasks.add("engine-client", &shared, async |(node, _, settings)| {
+        node.engine.run(&settings.socket, &node.name).await;
+        Ok(())
+    });
+    tasks.add("records", &shared, |(node, bus, _)| write_records(node, bus));
+    tasks.add("registry", &shared, |(node, bus, settings)| mirror_registry(node, bus, settings.pins));
+    tasks.add("buckets", &shared, |(node, bus, _)| mirror_buckets(node, bus));
+    tasks.add("vault", &shared, move |(node, bus, _)| ask_vault(node, bus, machine_key.clone()));
+    tasks.add("modules", &node, run_modules);
+    if let Some(membership) = membership.clone() {
+        let seen = Seen::open(settings.state.join("seen-consumers.json"));
+        tasks.add("consumers", &shared, move |(node, bus, settings)| {
+            follow_consumers(node, bus, settings.pins, Arc::clone(&membership), seen.clone())
+        });
+    }
+    tasks.add("assignments", &shared, move |(node, bus, settings)| {
+        follow_assignments(node, bus, settings.pins, membership.clone())
+    });
+    tasks.add("requests", &shared, |(node, bus, _)| serve_requests(node, bus));
+    // A broker with a fixed list of users has no rollouts.
+    if credentials.jwt.is_some() {
+        tasks.add("health", &shared, |(node, bus, settings)| serve_health(node, bus, settings.socket));
+    }
+    tasks.add("status", &shared, |(node, bus, settings)| {
+        serve_status(node, bus, settings::status_socket(&settings.state))
+    });
+    Ok((node, bus, tasks, lock))
 }

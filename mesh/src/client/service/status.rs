@@ -182,6 +182,10 @@ impl Statuses {
         });
     }
 
+    pub(super) fn report(&self, module: &str) -> Option<Arc<Report>> {
+        self.all().get(module)?.report.clone()
+    }
+
     pub(in crate::client) fn remove(&self, module: &str) {
         self.all().remove(module);
     }

@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quartermaster_proto::mesh::plan::OnChange;
+use quartermaster_proto::mesh::rollout::ProgramHealth;
+use tokio::time::timeout;
 
 use super::{command, systemd};
 
@@ -31,6 +34,8 @@ pub struct SystemRunner {
     pub is_user: bool,
 }
 
+/// Timeout of a check command.
+const CHECK_LIMIT: Duration = Duration::from_secs(10);
 /// This folder exists if systemd is the init system.
 const BOOTED: &str = "/run/systemd/system";
 
@@ -48,6 +53,28 @@ impl SystemRunner {
             return Err(ActionError::Skipped("this machine does not run systemd".to_owned()));
         }
         systemd::Unit { name: &unit, is_user: self.is_user }.notify(is_restart, start).await
+    }
+
+    /// Returns the state of the units in these actions, and runs the check command if there is one.
+    pub async fn check(&self, actions: &[OnChange], check: &[String]) -> ProgramHealth {
+        let mut health = ProgramHealth::default();
+        for action in in_order(actions) {
+            if let OnChange::Restart { unit, .. } | OnChange::Reload { unit, .. } = action {
+                let invocation = systemd::Unit { name: &unit, is_user: self.is_user }.invocation().await;
+                health.units.insert(unit, invocation);
+            }
+        }
+        let mut words = check.to_vec();
+        let Some(program) = words.first_mut() else { return health };
+        if let Some(folder) = &self.commands {
+            *program = folder.join(&*program).to_string_lossy().into_owned();
+        }
+        health.check_error =
+            match timeout(CHECK_LIMIT, command::run_allowed(self.commands.as_deref(), &words)).await {
+                Ok(result) => result.err().map(|error| error.to_string()),
+                Err(_) => Some(format!("it was still running after {} s", CHECK_LIMIT.as_secs())),
+            };
+        health
     }
 }
 

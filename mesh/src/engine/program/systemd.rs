@@ -39,6 +39,13 @@ impl Unit<'_> {
         self.systemctl(&[verb]).await.map(drop)
     }
 
+    /// An ID that changes with each start of the unit; `None` if it isn't active.
+    pub(super) async fn invocation(&self) -> Option<String> {
+        let state = self.systemctl(&["show", "--property=ActiveState,InvocationID"]).await.ok()?;
+        matches!(property(&state, "ActiveState"), "active" | "reloading")
+            .then(|| property(&state, "InvocationID").to_owned())
+    }
+
     /// Runs `systemctl` for this unit and returns its output.
     async fn systemctl(&self, arguments: &[&str]) -> Result<String, ActionError> {
         let mut command = Command::new("systemctl");

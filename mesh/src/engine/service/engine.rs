@@ -35,6 +35,8 @@ pub(super) type DeclarationsReceiver = watch::Receiver<Option<Arc<Declarations>>
 /// Shared by all tasks and connections, because the ledger can only be opened once.
 pub(super) struct Engine {
     pub(super) node: String,
+    /// The folder in front of all paths; usually empty. The client knows nothing of it.
+    pub(super) prefix: String,
     /// Modules whose programs an earlier run of the engine didn't notify successfully.
     pending_at_start: Vec<String>,
     writer: Mutex<FileWriter>,
@@ -67,6 +69,7 @@ impl Engine {
         closing: oneshot::Sender<()>,
     ) -> Self {
         Self {
+            prefix: String::new(),
             pending_at_start: modules_with_pending(&writer),
             writer: Mutex::new(writer),
             status: Mutex::new(EngineStatus { node: node.clone(), ..EngineStatus::default() }),
@@ -88,7 +91,13 @@ impl Engine {
         act: impl FnOnce(&Self, &mut FileWriter) -> Result<T, LedgerError> + Send + 'static,
     ) -> Result<T, String> {
         let me = Arc::clone(self);
-        match tokio::task::spawn_blocking(move || act(&me, &mut lock(&me.writer))).await {
+        let act = move || {
+            let result = act(&me, &mut lock(&me.writer));
+            // Hashing a file leaves its last bytes on the stack.
+            zeroize::zeroize_stack::<{ 64 * 1024 }>();
+            result
+        };
+        match tokio::task::spawn_blocking(act).await {
             Ok(result) => result.map_err(|error| causes(&error)),
             Err(error) if error.is_panic() => Err("it failed unexpectedly".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -96,14 +105,36 @@ impl Engine {
     }
 
     /// Processes a request. If the engine is busy or not up to date, the code tells the client to try again.
-    pub(super) async fn write(self: Arc<Self>, request: Write) -> Body {
+    pub(super) async fn write(self: Arc<Self>, mut request: Write) -> Body {
         let Ok(_permit) = self.writes.try_acquire() else {
             return Body::Failed(Failure::new(RequestCode::Behind, "has too many open requests"));
         };
+        for file in &mut request.files {
+            file.path.insert_str(0, &self.prefix);
+        }
         match self.write_files(request).await {
-            Ok(written) => Body::Written(written),
+            Ok(mut written) => {
+                for file in &mut written.files {
+                    file.path = file.path.replacen(&self.prefix, "", 1);
+                }
+                Body::Written(written)
+            }
             Err(failure) => Body::Failed(failure),
         }
+    }
+
+    /// Reports the state of a module's programs. The units and the command come from the engine's own copy of the plan.
+    pub(super) async fn check(&self, module: &str) -> Body {
+        let declaration = self.declarations.borrow().as_ref().and_then(|all| all.get(module).cloned());
+        let Some(declaration) = declaration else {
+            return Body::Failed(Failure::new(
+                RequestCode::UnknownModule,
+                "the module is not declared on this machine",
+            ));
+        };
+        let actions: Vec<_> =
+            declaration.files.iter().flatten().filter_map(|file| file.on_change.clone()).collect();
+        Body::Checked(self.runner.check(&actions, &declaration.check).await)
     }
 
     async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {

@@ -23,6 +23,8 @@ const SEEN: &str = "seen.json";
 #[derive(Debug, Clone)]
 pub(super) struct MirrorSource {
     pub(super) node: String,
+    /// The folder in front of all paths; usually empty.
+    pub(super) prefix: String,
     /// Folder for the saved assignments.
     pub(super) state: PathBuf,
     pub(super) bus: Bus,
@@ -70,7 +72,7 @@ impl AssignmentMirror {
         let saved = read(&std::fs::read(source.state.join(SAVED)).unwrap_or_else(|_| b"{}".to_vec()));
         let declared = |(module, saved): (&String, &SavedAssignment)| {
             let declared = Declaration::read(&source.node, module, saved.value.as_bytes(), saved.revision);
-            Some((module.clone(), Arc::new(declared.ok()?)))
+            Some((module.clone(), Arc::new(declared.ok()?.below(&source.prefix))))
         };
         let declared = saved.iter().filter_map(declared).collect();
         Self { source, saved, declared, seen, received: BTreeSet::new(), is_loaded: false }
@@ -93,7 +95,7 @@ impl AssignmentMirror {
                 self.received.insert(module.clone());
                 let value = String::from_utf8_lossy(&value).into_owned();
                 let declaration = Declaration::new(*assignment, value.as_bytes(), revision);
-                self.declared.insert(module.clone(), Arc::new(declaration));
+                self.declared.insert(module.clone(), Arc::new(declaration.below(&self.source.prefix)));
                 self.saved.insert(module, SavedAssignment { revision, value });
             }
             Assigned::Refused(key) => {

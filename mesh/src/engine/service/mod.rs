@@ -8,5 +8,6 @@ mod run;
 mod status;
 
 pub use metrics::EngineMetrics;
+pub(crate) use run::run_unsupervised;
 pub use run::{DeclarationSource, EngineConfig, EngineError, EngineOptions, RunningEngine, STATE, run};
 pub use status::{EngineStatus, ModuleFiles};

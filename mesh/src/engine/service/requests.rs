@@ -107,6 +107,7 @@ async fn answer(op: Op, engine: Arc<Engine>) -> Body {
             Body::Hello(Hello { protocol: PROTOCOL, node: engine.node.clone() })
         }
         Op::Hello { .. } => failed(RequestCode::BadRequest, format!("uses protocol {PROTOCOL}")),
+        Op::Check { module } => engine.check(&module).await,
         Op::Write(request) => {
             // In its own task, so that a client that disconnects doesn't interrupt the restart of a program.
             match tokio::time::timeout(WRITE_DEADLINE, tokio::spawn(engine.write(request))).await {

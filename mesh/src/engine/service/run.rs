@@ -6,9 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::supervise::{
-    ActorEnding, Heartbeat, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SupervisedChild, task,
-};
+use quartermaster_actors::supervise::{Heartbeat, OverseerHandle};
 use quartermaster_proto::mesh::fill::FileFailure;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use rustix::fs::{Access, access};
@@ -19,12 +17,14 @@ use super::engine::{DeclarationsReceiver, Engine};
 use super::folder::follow_folder;
 use super::mirror::{MirrorSource, follow_assignments};
 use super::requests::serve;
-use crate::client::bus::{Bus, BusError, BusSettings};
+use crate::client::bus::{BusError, BusSettings};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::ledger::{LedgerError, LedgerStore};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::FileWriter;
+use crate::join::Membership;
 use crate::peers::bind;
+use crate::tasks::Tasks;
 
 /// File name of the ledger in the state folder.
 const LEDGER: &str = "ledger";
@@ -64,6 +64,9 @@ pub struct EngineOptions {
     /// Restart and reload units of the user's service manager instead of the system's
     #[arg(long)]
     pub user_units: bool,
+    /// Put this folder in front of all paths, to try modules without changing the machine. It must be allowed by --root
+    #[arg(long, value_name = "DIR", conflicts_with = "declarations")]
+    pub prefix: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -151,8 +154,36 @@ pub async fn run(
     begun: impl FnOnce(RunningEngine),
     stop: impl Future<Output = ()>,
 ) -> Result<(), EngineError> {
+    let socket_path = settings.options.socket.clone();
+    let (tasks, declarations, closed) = prepare(settings).await?;
+    let overseer = tasks.supervise("engine");
+    tracing::info!(socket = %socket_path.display(), "the engine is listening");
+    begun(RunningEngine { overseer: overseer.clone(), declarations });
+    let ended = tokio::select! {
+        () = stop => Ok(()),
+        ended = overseer.ended() => Err(EngineError::Fatal { why: ended.to_string() }),
+    };
+    overseer.stop(STOP_LIMIT).await;
+    drop(overseer);
+    // Remove the socket, so that clients wait for the next engine.
+    let _ = fs::remove_file(&socket_path);
+    // Wait until the ledger is closed, so that the next engine can open it.
+    let _ = tokio::time::timeout(STOP_LIMIT, closed).await;
+    ended
+}
+
+/// Runs the engine on this thread until one of its tasks fails.
+pub(crate) async fn run_unsupervised(settings: EngineConfig) -> Result<(), EngineError> {
+    let (tasks, _, _) = prepare(settings).await?;
+    Err(EngineError::Fatal { why: tasks.run().await })
+}
+
+/// Opens the ledger and the socket. The last result completes when the ledger is closed again.
+async fn prepare(
+    settings: EngineConfig,
+) -> Result<(Tasks, DeclarationsReceiver, oneshot::Receiver<()>), EngineError> {
     let EngineConfig { node, options, source, metrics } = settings;
-    let EngineOptions { state, socket: socket_path, roots, commands, client, user_units } = options;
+    let EngineOptions { state, socket: socket_path, roots, commands, client, user_units, prefix } = options;
     let runner = SystemRunner { commands, is_user: user_units };
     let accounts = Accounts::default();
     let client_id = accounts.user(&client)?;
@@ -170,45 +201,34 @@ pub async fn run(
     let sender = Arc::new(sender);
     let (closing, closed) = oneshot::channel();
     let receiver = declarations.clone();
-    let engine = Engine::new(node.clone(), state.clone(), writer, receiver, runner, metrics, closing);
+    let mut engine = Engine::new(node.clone(), state.clone(), writer, receiver, runner, metrics, closing);
+    let prefix = prefix.unwrap_or_default().trim_end_matches('/').to_owned();
+    engine.prefix.clone_from(&prefix);
     let engine = Arc::new(engine);
     let socket = bind(&socket_path, SOCKET_MODE, client_group);
     let socket =
         socket.map_err(|source| EngineError::Socket { path: socket_path.display().to_string(), source })?;
     let socket = Arc::new(socket);
 
-    let always = RestartPolicy::standard();
-    let follow: Box<dyn SupervisedChild> = match source {
-        DeclarationSource::Folder { folder, every } => Box::new(task("declarations", always, move || {
-            follow_folder(node.clone(), folder.clone(), every, Arc::clone(&sender))
-        })),
-        DeclarationSource::Mirror { bus, pins } => {
-            let source = MirrorSource { node, state, bus: Bus::connect(bus).await?, pins, sender };
-            Box::new(task("declarations", always, move || follow_assignments(source.clone())))
+    let mut tasks = Tasks::default();
+    tasks.add("engine", &engine, Engine::run_background);
+    match source {
+        DeclarationSource::Folder { folder, every } => {
+            tasks.add("declarations", &sender, move |sender| {
+                follow_folder(node.clone(), folder.clone(), every, sender)
+            });
         }
-    };
-    let shared = Arc::clone(&engine);
-    let background = task("engine", always, move || Arc::clone(&shared).run_background());
-    let requests =
-        task("requests", always, move || serve(Arc::clone(&socket), client_id, Arc::clone(&engine)));
-    let observer = Arc::new(|ending: &ActorEnding| {
-        tracing::warn!(child = %ending.child, cause = %ending.cause, decision = ending.decision, "a part of the engine ended");
-    });
-    let children: Vec<Box<dyn SupervisedChild>> = vec![Box::new(background), follow, Box::new(requests)];
-    let overseer = Overseer::launch(OverseerSettings::default(), children, observer);
-    tracing::info!(socket = %socket_path.display(), "the engine is listening");
-    begun(RunningEngine { overseer: overseer.clone(), declarations });
-    let ended = tokio::select! {
-        () = stop => Ok(()),
-        ended = overseer.ended() => Err(EngineError::Fatal { why: ended.to_string() }),
-    };
-    overseer.stop(STOP_LIMIT).await;
-    drop(overseer);
-    // Remove the socket, so that clients wait for the next engine.
-    let _ = fs::remove_file(&socket_path);
-    // Wait until the ledger is closed, so that the next engine can open it.
-    let _ = tokio::time::timeout(STOP_LIMIT, closed).await;
-    ended
+        DeclarationSource::Mirror { bus, pins } => {
+            let (bus, _) = Membership::connect(bus, &state, &mut tasks).await?;
+            tasks.add(
+                "declarations",
+                &MirrorSource { node, prefix, state, bus, pins, sender },
+                follow_assignments,
+            );
+        }
+    }
+    tasks.add("requests", &engine, move |engine| serve(Arc::clone(&socket), client_id, engine));
+    Ok((tasks, declarations, closed))
 }
 
 fn parse_roots(roots: &[String]) -> Result<Roots, EngineError> {

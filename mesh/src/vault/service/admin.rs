@@ -28,12 +28,18 @@ pub enum AdminRequest {
     Set {
         name: String,
         value: SecretValue,
+        /// Skip the rollout, if the module has a policy for one.
+        #[serde(default)]
+        at_once: bool,
     },
     /// Replace a value with a new random one.
     Rotate {
         name: String,
         /// Number of random bytes.
         random: usize,
+        /// Skip the rollout, if the module has a policy for one.
+        #[serde(default)]
+        at_once: bool,
     },
     Delete {
         name: String,
@@ -60,6 +66,8 @@ pub enum AdminRequest {
 pub enum AdminReply {
     /// The value was stored with this version.
     Version(u64),
+    /// The value with this name will reach its machines in a rollout.
+    Staged(String),
     /// The value with this name was deleted.
     Deleted(String),
     /// Names and versions.
@@ -93,7 +101,7 @@ impl AdminClient {
     pub fn ask(mut self, request: &AdminRequest) -> io::Result<AdminReply> {
         // Reserve enough space for a value, so that the buffer doesn't grow and leave a copy in memory.
         let room = match request {
-            AdminRequest::Set { name, value } => value.expose().len() / 3 * 4 + name.len() * 6 + 64,
+            AdminRequest::Set { name, value, .. } => value.expose().len() / 3 * 4 + name.len() * 6 + 96,
             _ => 1_024,
         };
         let mut line = Zeroizing::new(Vec::with_capacity(room));

@@ -5,6 +5,7 @@ mod external;
 mod metrics;
 pub(super) mod operations;
 mod requests;
+mod rollouts;
 mod run;
 
 pub use admin::{AdminClient, AdminReply, AdminRequest};

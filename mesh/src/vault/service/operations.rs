@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quartermaster_actors::text::causes;
+use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
 use quartermaster_proto::time::WallClock;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, RwLock, oneshot, watch};
 
 use super::external::ExternalValues;
 use super::{AdminReply, AdminRequest, VaultMetrics};
@@ -34,6 +35,10 @@ pub(in crate::vault) struct VaultService {
     pub(super) last_change: AtomicU64,
     /// The store was restored from a backup before this run.
     pub(super) is_restored: AtomicBool,
+    /// Whether the mesh has a `quartermaster-mesh serve`.
+    pub(super) has_rollouts: bool,
+    /// Locked for writing while a staged value changes, so that a reply never has an old value with a new version.
+    pub(super) staging: RwLock<()>,
     /// Dropped last. Signals that the store is closed.
     _closing: oneshot::Sender<()>,
 }
@@ -58,6 +63,8 @@ impl VaultService {
             assigned: watch::Sender::new(None),
             is_unavailable: AtomicBool::new(false),
             is_restored: AtomicBool::new(false),
+            has_rollouts: false,
+            staging: RwLock::default(),
             _closing: closing,
         }
     }
@@ -110,12 +117,18 @@ impl VaultService {
     ) -> Result<GetReply, SecretError> {
         let (who, name) = (requester.account.clone(), request.name.clone());
         let access = self.on_vault(move |vault| Ok(may_get(&vault.rules, &vault.assignments, &who, &name)));
+        let _lock = self.staging.read().await;
         let found = match access.await? {
             Ok(access) => refusal(self.find(&requester, access, now).await)?,
             Err(reason) => Err(reason),
         };
         let reply = self.on_vault(move |vault| match found {
-            Ok(found) => vault.reply(&requester, &request, found.as_ref(), now),
+            Ok(mut found) => {
+                if let (Some(found), Account::Provisioner { node }) = (&mut found, &requester.account) {
+                    vault.overlay(&request.name.to_string(), node, found)?;
+                }
+                vault.reply(&requester, &request, found.as_ref(), now)
+            }
             Err(reason) => {
                 let reason = vault.refuse(&requester, Operation::Get, &request.name, reason, now)?;
                 Ok(GetReply::Refused { reason })
@@ -155,14 +168,32 @@ impl VaultService {
 
     /// Carries out a request of an operator.
     pub(super) async fn administrate(self: &Arc<Self>, request: AdminRequest) -> AdminReply {
+        let done = self.carry_out(request).await;
+        self.changed.notify_one();
+        done.unwrap_or_else(|error| {
+            tracing::warn!(error = causes(&error), "could not carry out an operator's request");
+            AdminReply::Error(error.to_string())
+        })
+    }
+
+    async fn carry_out(self: &Arc<Self>, request: AdminRequest) -> Result<AdminReply, SecretError> {
         let now = self.now();
-        let done = match request {
-            AdminRequest::Set { name, value } => self.set(&name, value, now).await.map(AdminReply::Version),
-            AdminRequest::Rotate { name, random } => {
-                self.rotate(&name, random, now).await.map(AdminReply::Version)
+        match request {
+            AdminRequest::Set { name, value, at_once } => {
+                if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
+                    return self.stage(name, value).await;
+                }
+                self.change_now(&name, self.set(&name, value, now)).await.map(AdminReply::Version)
+            }
+            AdminRequest::Rotate { name, random, at_once } => {
+                if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
+                    return self.stage(name, generate(random)?).await;
+                }
+                self.change_now(&name, self.rotate(&name, random, now)).await.map(AdminReply::Version)
             }
             AdminRequest::Delete { name } => {
-                self.delete(&name, now).await.map(|()| AdminReply::Deleted(name))
+                self.change_now(&name, self.delete(&name, now)).await?;
+                Ok(AdminReply::Deleted(name))
             }
             AdminRequest::List => self.list(now).await,
             AdminRequest::Key => Ok(AdminReply::BoxKey(self.vault().public_box_key())),
@@ -181,12 +212,15 @@ impl VaultService {
                 removed.await
             }
             AdminRequest::Keys => self.on_vault(|vault| Ok(AdminReply::Keys(vault.keys()))).await,
-        };
-        self.changed.notify_one();
-        done.unwrap_or_else(|error| {
-            tracing::warn!(error = causes(&error), "could not carry out an operator's request");
-            AdminReply::Error(error.to_string())
-        })
+        }
+    }
+
+    pub(super) async fn exists(self: &Arc<Self>, name: &str) -> Result<bool, SecretError> {
+        if let Some(external) = &self.external {
+            return Ok(external.metadata(name).await?.version.is_some());
+        }
+        let name = name.to_owned();
+        self.on_vault(move |vault| Ok(vault.store.get(&name)?.is_some())).await
     }
 
     /// Stores a value for an operator and returns its version.
@@ -212,20 +246,12 @@ impl VaultService {
         now: WallClock,
     ) -> Result<u64, SecretError> {
         let name = secret_name(name)?;
-        if bytes == 0 || bytes > MAX_RANDOM_BYTES {
-            return Err(SecretError::TooLong);
-        }
-        let exists = if let Some(external) = &self.external {
-            external.metadata(&name).await?.version.is_some()
-        } else {
-            let name = name.clone();
-            self.on_vault(move |vault| Ok(vault.store.get(&name)?.is_some())).await?
-        };
-        if !exists {
+        let value = generate(bytes)?;
+        if !self.exists(&name).await? {
             return Err(SecretError::Absent(name));
         }
         let record = AuditEntry::new(now, Operation::Set, ADMIN, &name, AuditOutcome::Made);
-        self.store(&name, random_value(bytes), None, record, now).await
+        self.store(&name, value, None, record, now).await
     }
 
     pub(in crate::vault) async fn delete(
@@ -307,4 +333,8 @@ fn refusal<T>(result: Result<T, SecretError>) -> Result<Result<T, String>, Secre
         Err(error @ SecretError::NewerDeposit) => Ok(Err(error.to_string())),
         Err(error) => Err(error),
     }
+}
+
+fn generate(bytes: usize) -> Result<SecretValue, SecretError> {
+    if (1..=MAX_RANDOM_BYTES).contains(&bytes) { Ok(random_value(bytes)) } else { Err(SecretError::TooLong) }
 }

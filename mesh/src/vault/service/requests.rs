@@ -205,7 +205,7 @@ impl VaultService {
     /// Waits until the assignments are known up to `revision`. After the timeout, the current ones are used.
     ///
     /// Returns false if the assignments aren't loaded yet.
-    async fn has_assignments(&self, revision: u64) -> bool {
+    pub(super) async fn has_assignments(&self, revision: u64) -> bool {
         let mut assigned = self.assigned.subscribe();
         let known = assigned.wait_for(|known| known.is_some_and(|known| known >= revision));
         let _ = tokio::time::timeout(BEHIND_WAIT, known).await;

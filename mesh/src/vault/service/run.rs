@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quartermaster_actors::supervise::{
-    ActorEnding, Heartbeat, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SupervisedChild, task,
-};
+use quartermaster_actors::supervise::{Heartbeat, OverseerHandle};
 use quartermaster_proto::mesh::signature::PublicNkey;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -19,12 +17,15 @@ use super::changes::{announce_changes, follow_assignments};
 use super::external::poll_external;
 use super::operations::VaultService;
 use super::requests::serve_requests;
+use super::rollouts::serve_rollouts;
 use super::{VaultMetrics, admin};
 use crate::assigned::AssignmentWatcher;
-use crate::client::bus::{Bus, BusError, BusSettings};
+use crate::client::bus::{Bus, BusError, BusSettings, Credentials};
 use crate::client::seen::Seen;
 use crate::client::service::Clock;
+use crate::join::Trust;
 use crate::peers::bind;
+use crate::tasks::Tasks;
 use crate::vault::external::keep_location;
 use crate::vault::{
     AuditLog, ExternalStore, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
@@ -50,6 +51,8 @@ pub struct VaultConfig {
     /// Holds the values instead of the vault's own store.
     pub external: Option<Arc<dyn ExternalStore>>,
     pub metrics: Option<VaultMetrics>,
+    /// Whose proofs are accepted from machines that join.
+    pub trust: Trust,
 }
 
 /// Options of the vault. The comments are the help of `quartermaster-mesh vault`.
@@ -160,26 +163,28 @@ pub async fn run(
     let socket = bind(&socket_path, SOCKET_MODE, None).map_err(ServiceError::file(&socket_path))?;
     let socket = Arc::new(socket);
     let (closing, closed) = oneshot::channel();
-    let service = VaultService::new(vault, settings.external, settings.metrics, clock, closing);
+    let mut service = VaultService::new(vault, settings.external, settings.metrics, clock, closing);
+    // A broker with a fixed list of users has no `quartermaster-mesh serve`.
+    let credentials = settings.bus.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
+    service.has_rollouts = credentials.is_some_and(|credentials| credentials.jwt.is_some());
     let service = Arc::new(service);
     let bus = Bus::connect(settings.bus).await?;
     let mut hangups =
         signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal { why: error.to_string() })?;
 
-    let always = RestartPolicy::standard();
-    let (shared, seen) = (Arc::clone(&service), settings.store.with_extension(SEEN));
-    let serve = task("vault", always, move || {
-        let seen = Seen::open(seen.clone());
-        let assignments = AssignmentWatcher::new(bus.clone(), None, pins.clone(), seen);
-        serve_mesh(Arc::clone(&shared), bus.clone(), assignments)
+    let mut tasks = Tasks::default();
+    let (shared, seen) = ((Arc::clone(&service), bus, pins), settings.store.with_extension(SEEN));
+    tasks.add("vault", &shared, move |(service, bus, pins)| {
+        let assignments = AssignmentWatcher::new(bus.clone(), None, pins, Seen::open(seen.clone()));
+        serve_mesh(service, bus, assignments)
     });
-    let shared = Arc::clone(&service);
-    let admin = task("vault-admin", always, move || admin::serve(Arc::clone(&socket), Arc::clone(&shared)));
-    let children: Vec<Box<dyn SupervisedChild>> = vec![Box::new(serve), Box::new(admin)];
-    let observer = Arc::new(|ending: &ActorEnding| {
-        tracing::warn!(child = %ending.child, cause = %ending.cause, decision = ending.decision, "a part of the vault ended");
-    });
-    let overseer = Overseer::launch(OverseerSettings::default(), children, observer);
+    if service.has_rollouts {
+        tasks.add("vault-rollouts", &shared, move |(service, bus, pins)| {
+            serve_rollouts(service, bus, settings.trust.clone(), pins)
+        });
+    }
+    tasks.add("vault-admin", &service, move |service| admin::serve(Arc::clone(&socket), service));
+    let overseer = tasks.supervise("vault");
     tracing::info!(socket = %socket_path.display(), "the vault is listening");
     // A weak reference, so that it doesn't keep the store open.
     begun(RunningVault { overseer: overseer.clone(), service: Arc::downgrade(&service) });
@@ -198,7 +203,7 @@ pub async fn run(
         }
     };
     overseer.stop(STOP_LIMIT).await;
-    drop((overseer, service));
+    drop((overseer, service, shared));
     // Remove the socket, because the vault no longer answers.
     let _ = fs::remove_file(&socket_path);
     // Wait until the store is closed, so that the next vault can open it.

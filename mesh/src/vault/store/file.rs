@@ -210,6 +210,15 @@ impl SecretStore {
         existing.map(|(name, state)| (name.clone(), state.version)).collect()
     }
 
+    /// Like [`Self::list`], for the names with this prefix, which is removed.
+    pub fn list_below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+        let rows = self
+            .rows
+            .range(prefix.to_owned()..)
+            .map_while(move |(name, state)| Some((name.strip_prefix(prefix)?, state)));
+        rows.filter(|(_, state)| state.exists).map(|(name, state)| (name, state.version))
+    }
+
     /// Stores a value and its announcements in one transaction. Returns the value's version.
     ///
     /// # Errors

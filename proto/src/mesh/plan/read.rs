@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     json::Limits,
-    mesh::{FieldError, fields::Fields, key, kind::Kind, value::Json},
+    mesh::{FieldError, fields::Fields, key, kind::Kind, rollout::RolloutPolicy, value::Json},
 };
 
 /// Places of unknown members.
@@ -161,7 +161,8 @@ fn contents(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, 
         inner.ensure(once.insert(found.collection.clone()), "collection", "is listed twice")?;
         Ok(found)
     })?;
-    Ok(Contents { files, secrets, provisions, provides, items, collections })
+    let rollout = fields.object("rollout")?.map(RolloutPolicy::read).transpose()?;
+    Ok(Contents { files, secrets, provisions, provides, items, collections, rollout })
 }
 
 /// Reads a list of objects.

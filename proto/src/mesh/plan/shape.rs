@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     json,
-    mesh::{FieldError, kind::Kind, value::Json},
+    mesh::{FieldError, kind::Kind, rollout::RolloutPolicy, value::Json},
     named_enum,
 };
 
@@ -71,6 +71,8 @@ pub struct Contents {
     pub provides: Vec<String>,
     pub items: Vec<ItemPlan>,
     pub collections: Vec<CollectionPlan>,
+    /// Without a policy, a change reaches all machines at once.
+    pub rollout: Option<RolloutPolicy>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

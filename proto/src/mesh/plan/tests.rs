@@ -31,7 +31,7 @@ fn the_shown_assignment_is_read() {
     let plan = assignment.plan().unwrap();
     assert_eq!(plan.templates.reference.to_string(), "nats-object:mesh-templates/forge-1.4.tar.gz");
     assert_eq!(plan.placement[&Kind::Port]["http"], Json::read("3000").unwrap());
-    let Contents { files, secrets, provisions, provides, items, collections } = &plan.contents;
+    let Contents { files, secrets, provisions, provides, items, collections, .. } = &plan.contents;
     assert_eq!(
         files.iter().map(|file| file.write.as_str()).collect::<Vec<_>>(),
         ["owned", "managed", "managed", "seed"]

@@ -8,7 +8,10 @@ use super::shape::{
     Assignment, CollectionPlan, Contents, FilePlan, Format, ItemPlan, MarkerPlace, OnChange, Plan,
     ProvisionPlan, SecretPlan, Templates, WriteMode,
 };
-use crate::{json::to_secret_bytes, mesh::value::Json};
+use crate::{
+    json::to_secret_bytes,
+    mesh::{rollout::RolloutPolicy, value::Json},
+};
 
 impl Assignment {
     /// Encodes the entry of the assignments bucket. An invalid plan is omitted.
@@ -41,11 +44,13 @@ struct PlanOut<'a> {
     items: &'a [ItemPlan],
     #[serde(skip_serializing_if = "<[CollectionPlan]>::is_empty")]
     collections: &'a [CollectionPlan],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rollout: Option<&'a RolloutPolicy>,
 }
 
 impl<'a> PlanOut<'a> {
     fn new(plan: &'a Plan) -> Self {
-        let Contents { files, secrets, provisions, provides, items, collections } = &plan.contents;
+        let Contents { files, secrets, provisions, provides, items, collections, rollout } = &plan.contents;
         let placement = plan.placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
         Self {
             templates: &plan.templates,
@@ -56,6 +61,7 @@ impl<'a> PlanOut<'a> {
             provides,
             items,
             collections,
+            rollout: rollout.as_ref(),
         }
     }
 }

@@ -1,0 +1,142 @@
+//! Keeps the login of a client or an engine valid.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_actors::text::causes;
+use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_proto::mesh::join::{JoinReply, RenewRequest};
+use quartermaster_proto::mesh::key;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::machine::connect_to_join;
+use crate::backoff::Backoff;
+use crate::client::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
+use crate::files;
+use crate::mesh::{LoginClaims, MeshError, now, request};
+use crate::tasks::Tasks;
+
+/// How often it is checked whether the login has to be renewed.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+
+pub(crate) struct Membership {
+    node: String,
+    servers: String,
+    /// The latest JWT. The credentials file is read-only.
+    file: PathBuf,
+    login: watch::Sender<Credentials>,
+    /// A provider on this machine. While there is one, the client needs a login that may read all assignments.
+    pub(crate) provider: watch::Sender<Option<String>>,
+}
+
+fn claims(credentials: &Credentials) -> LoginClaims {
+    LoginClaims::read(credentials.jwt.as_deref().unwrap_or_default())
+}
+
+impl Membership {
+    /// Starts to connect. If the credentials were written by `join`, adds the task that follows the machine's stream and renews them.
+    pub(crate) async fn connect(
+        settings: BusSettings,
+        state: &Path,
+        tasks: &mut Tasks,
+    ) -> Result<(Bus, Option<Arc<Self>>), BusError> {
+        let credentials = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
+        let (Some(mut credentials), Account::Provisioner { node } | Account::Engine { node }) =
+            (credentials.filter(|credentials| credentials.join_login.is_some()), settings.account.clone())
+        else {
+            return Ok((Bus::connect(settings).await?, None));
+        };
+        let file = state.join("login.jwt");
+        let saved = std::fs::read_to_string(&file).unwrap_or_default();
+        let LoginClaims { sub, iat, .. } = LoginClaims::read(&saved);
+        if sub == credentials.public_key() && iat >= claims(&credentials).iat {
+            credentials.jwt = Some(saved);
+        }
+        let (login, servers, feed) =
+            (watch::Sender::new(credentials), settings.servers.clone(), Arc::new(MachineFeed::new(&node)));
+        let mut bus = Bus::start(settings, Some(login.subscribe()), true).await.map_err(BusError::Connect)?;
+        bus.feed = Some(Arc::clone(&feed));
+        let membership = Arc::new(Self { node, servers, file, login, provider: watch::Sender::new(None) });
+        tasks.add(
+            "membership",
+            &(Arc::clone(&membership), feed, bus.clone()),
+            async |(membership, feed, bus)| {
+                tokio::join!(feed.run(&bus), membership.keep_valid(&bus));
+                Ok(())
+            },
+        );
+        Ok((bus, Some(membership)))
+    }
+
+    pub(crate) async fn wait_for_provider_login(&self) {
+        let _ = self.login.subscribe().wait_for(|login| claims(login).has_provider()).await;
+    }
+
+    /// Renews the login after half of its lifetime, when the broker refuses it, and when a provider is assigned.
+    async fn keep_valid(&self, bus: &Bus) {
+        let mut provider = self.provider.subscribe();
+        let mut current = claims(&self.login.borrow());
+        let (mut due, mut failed) = (renewal_time(&current, now().seconds()), 0);
+        loop {
+            let _ = timeout(CHECK_EVERY, provider.changed()).await;
+            let is_refused =
+                !bus.is_connected() && bus.refused().is_some_and(|why| why.to_lowercase().contains("auth"));
+            let needs_more = provider.borrow().is_some() && !current.has_provider();
+            if !is_refused && !needs_more && Instant::now() < due {
+                failed = 0;
+                continue;
+            }
+            match self.renew(bus).await {
+                // From now on, this machine's clock doesn't matter.
+                Ok(renewed) => (due, current) = (renewal_time(&renewed, renewed.iat), renewed),
+                Err(error) if failed % 100 == 0 => tracing::warn!(
+                    error = causes(&error),
+                    "could not renew the login for the broker, will retry"
+                ),
+                Err(_) => {}
+            }
+            sleep(Backoff::NO_ANSWER.delay(failed)).await;
+            failed = failed.saturating_add(1);
+        }
+    }
+
+    async fn renew(&self, bus: &Bus) -> Result<LoginClaims, MeshError> {
+        let mut login = self.login.borrow().clone();
+        let asked = RenewRequest { node: self.node.clone(), provider: self.provider.borrow().clone() };
+        let connection = if bus.is_connected() {
+            bus.clone()
+        } else {
+            connect_to_join(&self.servers, login.join_login.as_deref().unwrap_or_default()).await?
+        };
+        let jwts = match request(&connection, key::RENEW, &asked).await.map_err(|_| MeshError::NoService)? {
+            JoinReply::Logins { client, engine } => vec![client, engine],
+            _ => Vec::new(),
+        };
+        let jwt = jwts.into_iter().find(|jwt| LoginClaims::read(jwt).sub == login.public_key());
+        let jwt = jwt.ok_or_else(|| {
+            MeshError::refused(
+                "this machine is no longer a member of the mesh: run `quartermaster-mesh join`",
+            )
+        })?;
+        if let Err(error) = files::replace(&self.file, jwt.as_bytes()) {
+            tracing::warn!(file = %self.file.display(), %error, "could not save the renewed login");
+        }
+        let renewed = LoginClaims::read(&jwt);
+        login.jwt = Some(jwt);
+        self.login.send_replace(login);
+        tracing::info!("renewed the login for the broker");
+        if bus.is_connected() {
+            // Fails only if the connection is being closed.
+            let _ = bus.client().force_reconnect().await;
+        }
+        Ok(renewed)
+    }
+}
+
+/// Shortly before the middle of a login's lifetime, so that machines that joined together don't renew together.
+fn renewal_time(login: &LoginClaims, now: i64) -> Instant {
+    let seconds = login.iat.midpoint(login.exp).saturating_sub(now).clamp(0, 365 * 86_400);
+    Instant::now() + Duration::from_secs(seconds.unsigned_abs()).mul_f64(rand::random_range(0.9..1.0))
+}

@@ -1,0 +1,154 @@
+//! Creates and verifies the proof of a machine's name.
+
+use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
+use quartermaster_proto::choria::certificate::common_name;
+use quartermaster_proto::choria::token::{VerifyKey, verify_server};
+use quartermaster_proto::mesh::join::{
+    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, purpose,
+};
+use quartermaster_proto::mesh::message::encode;
+use quartermaster_proto::mesh::pattern::is_host_name;
+use quartermaster_proto::mesh::signature::{PublicNkey, verify};
+use quartermaster_proto::time::WallClock;
+use rustls::crypto::aws_lc_rs::{default_provider, sign::any_supported_type};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::mesh::{MeshError, SigningNkey};
+
+/// A document with a machine's name, and the private key that belongs to it.
+#[derive(Clone)]
+pub enum MachineIdentity {
+    Ed25519(IdentityDocument, SigningNkey),
+    /// Both are PEM.
+    X509 {
+        certificate: String,
+        key: Zeroizing<String>,
+    },
+}
+
+impl MachineIdentity {
+    pub fn prove(&self, keys: &MachineKeys) -> Result<JoinProof, MeshError> {
+        let text = encode(keys);
+        let (document, signature) = match self {
+            Self::Ed25519(document, key) => (document.clone(), key.sign_bytes(&text)),
+            Self::X509 { certificate, key } => {
+                let schemes = default_provider().signature_verification_algorithms.supported_schemes();
+                let sign = || {
+                    let key = Zeroizing::new(PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?);
+                    any_supported_type(&key).ok()?.choose_scheme(&schemes)?.sign(&text).ok()
+                };
+                let signature = sign().ok_or_else(|| {
+                    MeshError::refused("the server's private key is not an unencrypted PEM key")
+                })?;
+                (IdentityDocument::Certificate(certificate.clone()), signature)
+            }
+        };
+        Ok(JoinProof { document, signature: hex::encode(signature) })
+    }
+}
+
+/// Whose word counts for the name of a Choria server. The comments of the fields are help texts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+pub struct Trust {
+    /// Public key of a Choria organisation issuer whose servers may join; may be given more than once
+    #[arg(long = "issuer", value_name = "HEX", value_parser = issuer)]
+    pub issuers: Vec<String>,
+    /// Certificate (PEM) of a CA whose Choria servers may join; may be given more than once
+    #[arg(long = "ca", value_name = "FILE", value_parser = authority)]
+    pub authorities: Vec<String>,
+}
+
+fn issuer(text: &str) -> Result<String, String> {
+    VerifyKey::from_text(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
+}
+
+fn authority(path: &str) -> Result<String, String> {
+    let pem = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    if certificates(&pem).next().is_none() || pem.contains("PRIVATE KEY") {
+        return Err("the file must contain PEM certificates and no private key".to_owned());
+    }
+    Ok(pem)
+}
+
+fn certificates(pem: &str) -> impl Iterator<Item = CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok)
+}
+
+fn ensure(is_good: bool, reason: &str) -> Result<(), String> {
+    if is_good { Ok(()) } else { Err(reason.to_owned()) }
+}
+
+impl Trust {
+    /// Verifies that the keys in a request belong to the machine that it names. `pins` are the controller's keys.
+    pub fn verify(&self, request: &JoinRequest, pins: &[PublicNkey], now: WallClock) -> Result<(), String> {
+        let JoinRequest { keys, proof, .. } = request;
+        ensure(
+            is_host_name(&keys.node),
+            "the machine's name may only contain letters, digits, `.`, `-` and `_`",
+        )?;
+        ensure(pins.contains(&keys.mesh), "the pin belongs to another mesh")?;
+        let (text, signature) = (encode(keys), hex::decode(&proof.signature).unwrap_or_default());
+        let is_signed_by =
+            |key: &[u8]| UnparsedPublicKey::new(&ED25519, key).verify(&text, &signature).is_ok();
+        let is_signed = match &proof.document {
+            IdentityDocument::Token(jwt) => is_signed_by(&self.token_key(jwt, &keys.node, now)?),
+            IdentityDocument::Invitation { invitation, signature } => {
+                let Invitation { names, key, expires } = invitation;
+                let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
+                ensure(is_ours, "the invitation is not signed by this mesh")?;
+                ensure(
+                    now.seconds() < *expires,
+                    "the invitation has expired: create another with `quartermaster-mesh invite`",
+                )?;
+                ensure(
+                    names.contains(&keys.node),
+                    &format!("the invitation is only for {names}: use --node"),
+                )?;
+                is_signed_by(key.bytes())
+            }
+            IdentityDocument::Certificate(pem) => {
+                ensure(
+                    !self.authorities.is_empty(),
+                    "the mesh trusts no CA: run `quartermaster-mesh init --ca FILE`",
+                )?;
+                let chain: Vec<_> = certificates(pem).collect();
+                let (first, intermediates) = chain.split_first().ok_or("the certificate is not PEM")?;
+                ensure(common_name(first).as_ref() == Some(&keys.node), "the certificate has another name")?;
+                let invalid = |error| format!("the certificate is not valid: {error}");
+                let certificate = webpki::EndEntityCert::try_from(first).map_err(invalid)?;
+                let roots: Vec<_> = self.authorities.iter().flat_map(|pem| certificates(pem)).collect();
+                let roots: Vec<_> = roots.iter().flat_map(webpki::anchor_from_trusted_cert).collect();
+                let algorithms = default_provider().signature_verification_algorithms.all;
+                let time =
+                    UnixTime::since_unix_epoch(std::time::Duration::from_secs(now.seconds().unsigned_abs()));
+                let usage = webpki::KeyUsage::client_auth();
+                certificate
+                    .verify_for_usage(algorithms, &roots, intermediates, time, usage, None, None)
+                    .map_err(invalid)?;
+                algorithms
+                    .iter()
+                    .any(|algorithm| certificate.verify_signature(*algorithm, &text, &signature).is_ok())
+            }
+        };
+        ensure(is_signed && request.has_its_keys(), "the request is not signed with the right keys")
+    }
+
+    /// Verifies a server's token and returns the public key in it.
+    fn token_key(&self, jwt: &str, node: &str, now: WallClock) -> Result<Vec<u8>, String> {
+        let mut reason = "the mesh trusts no issuer: run `quartermaster-mesh init --issuer KEY`".to_owned();
+        for issuer in &self.issuers {
+            match VerifyKey::from_text(issuer).and_then(|key| verify_server(jwt, &key, now)) {
+                Ok(claims) => {
+                    ensure(claims.identity == node, "the token has another identity")?;
+                    return Ok(
+                        hex::decode(claims.standard.public_key.unwrap_or_default()).unwrap_or_default()
+                    );
+                }
+                Err(error) => reason = format!("the server's token is not valid: {error}"),
+            }
+        }
+        Err(reason)
+    }
+}
