@@ -22,7 +22,7 @@ pub struct ControlHandle {
 }
 
 impl ControlHandle {
-    /// An operator's pause is stored in `journal`, so that it survives a restart of the process.
+    /// A pause is stored in `journal`, so that it survives a restart of the process.
     pub fn new(state: Arc<watch::Sender<RunState>>, recorder: Recorder, journal: JournalHandle) -> Self {
         recorder.paused(state.borrow().is_paused());
         Self { state, recorder, journal }

@@ -20,7 +20,7 @@ pub struct PausedBy {
 /// Whether this instance may work. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunState {
-    /// Set while paused by an operator.
+    /// Set while paused, by an operator or because servers don't come up.
     pub paused: Option<Arc<PausedBy>>,
     /// False while another instance is the leader. Always true without an election.
     pub leading: bool,
@@ -39,7 +39,7 @@ impl RunState {
         Self { paused: None, leading: true, leading_until: None, draining: false, ending: false }
     }
 
-    /// Whether the instance is paused by an operator or because another one is the leader. Then no helper, remote call or
+    /// Whether the instance is paused, or another one is the leader. Then no helper, remote call or
     /// discovery may start. (The Choria Provisioner calls both "paused", and so does the gauge `choria_provisioner_paused`.)
     pub fn is_paused(&self) -> bool {
         self.paused.is_some() || !self.leading || self.has_lapsed()
@@ -56,7 +56,7 @@ impl RunState {
         !self.is_paused() && !self.ending
     }
 
-    /// Whether a host that is between configure and restart may be finished. This is permitted while an operator's pause is in
+    /// Whether a host that is between configure and restart may be finished. This is permitted while a pause is in
     /// force.
     pub fn finishes(&self) -> bool {
         self.leading && !self.has_lapsed() && !self.draining

@@ -26,7 +26,7 @@ use super::cycle::{Cycle, CycleStop, RemoteAction};
 use super::outcome::{CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
 use super::resume::{Material, Resume};
-use crate::rollout::{Credential, PlannedChange};
+use crate::rollout::{PlannedChange, ServerCredential};
 use crate::vault::SealedKey;
 
 named_enum! {
@@ -321,7 +321,7 @@ impl Cycle {
             }
         }
         let token = token.map(SecretString::expose_secret);
-        let credential = Credential::new(decision, token, self.server.claims.as_deref());
+        let credential = ServerCredential::new(decision, token, self.server.claims.as_deref());
         let change =
             PlannedChange { revision, credential, token: token.filter(|_| decision.signs_replies()) };
         let host = self.identity.clone();

@@ -10,7 +10,7 @@ use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::credentials::Credential;
+use super::credentials::ServerCredential;
 use super::handle::{PENDING, Rollout, RolloutState};
 use super::renew::RenewalResult;
 use super::servers::PingResult;
@@ -51,7 +51,7 @@ pub(super) enum ChangePhase {
 pub(super) struct PendingChange {
     pub phase: ChangePhase,
     pub revision: String,
-    pub credential: Credential,
+    pub credential: ServerCredential,
     /// Digest of the token that the server's replies must carry.
     pub token: Option<String>,
     pub is_renewal: bool,
@@ -66,7 +66,7 @@ pub(super) struct PendingChange {
 }
 
 impl PendingChange {
-    pub fn new(phase: ChangePhase, revision: String, credential: Credential) -> Self {
+    pub fn new(phase: ChangePhase, revision: String, credential: ServerCredential) -> Self {
         let now = Instant::now();
         Self {
             phase,

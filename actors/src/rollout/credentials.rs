@@ -31,7 +31,7 @@ impl Default for RenewalSettings {
 /// What is known of a server's token or certificate. Contains no secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Credential {
+pub struct ServerCredential {
     /// Of two records of a server, the one with the higher version counts. Unix milliseconds of the change.
     pub(super) version: i64,
     pub(super) issued: i64,
@@ -56,7 +56,7 @@ pub struct Credential {
     pub(super) error: Option<Box<str>>,
 }
 
-impl Credential {
+impl ServerCredential {
     /// Describes what a server is about to get.
     pub fn new(reply: &HelperReply, token: Option<&str>, provisioning: Option<&ProvisioningClaims>) -> Self {
         let token = token.and_then(|token| token_expiry(&parse_server(token).ok()?.standard));
@@ -118,7 +118,7 @@ pub(super) enum RenewalObstacle {
 #[derive(Debug)]
 pub(super) struct FleetCredentials {
     settings: RenewalSettings,
-    pub servers: BTreeMap<Identity, Credential>,
+    pub servers: BTreeMap<Identity, ServerCredential>,
     /// When to consider each server. May contain outdated entries.
     schedule: BTreeSet<(i64, Identity)>,
     /// Servers whose time has come, by expiry.
@@ -150,7 +150,7 @@ impl FleetCredentials {
     }
 
     /// Returns false if this or a newer version is known, or the list is full.
-    pub fn insert(&mut self, host: &Identity, credential: &Credential) -> bool {
+    pub fn insert(&mut self, host: &Identity, credential: &ServerCredential) -> bool {
         match self.servers.get(host) {
             Some(known) if known.version >= credential.version => return false,
             None if self.is_full() => return false,
@@ -172,7 +172,7 @@ impl FleetCredentials {
     }
 
     /// When the server is renewed. A hash of its name selects the moment, so it is the same on all instances.
-    pub fn renews(&self, host: &Identity, credential: &Credential) -> Option<i64> {
+    pub fn renews(&self, host: &Identity, credential: &ServerCredential) -> Option<i64> {
         let [first, last] = self.settings.enabled.then_some(self.settings.between)?;
         let (first, last) = (credential.at(first)?, credential.at(last)?);
         let hash = i64::from_be_bytes(*digest(&SHA256, host.as_str().as_bytes()).as_ref().first_chunk()?);
@@ -180,7 +180,12 @@ impl FleetCredentials {
     }
 
     /// `requested`: an operator has asked for this server.
-    pub fn obstacle(&self, credential: &Credential, requested: bool, now: i64) -> Option<RenewalObstacle> {
+    pub fn obstacle(
+        &self,
+        credential: &ServerCredential,
+        requested: bool,
+        now: i64,
+    ) -> Option<RenewalObstacle> {
         let soon = now.saturating_add(self.margin);
         let old = credential.expires.unwrap_or(now).max(now);
         let new_token = self

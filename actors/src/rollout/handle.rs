@@ -9,7 +9,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::Notify;
 
 use super::confirm::{ChangePhase, PendingChange};
-use super::credentials::{Credential, FleetCredentials, RenewalSettings};
+use super::credentials::{FleetCredentials, RenewalSettings, ServerCredential};
 use super::report::CredentialsView;
 use super::servers::RunningServers;
 use super::shared::SharedStore;
@@ -132,7 +132,7 @@ impl Rollout {
         }
         let stages: Stages = journal.values(STAGES).pop().map(|(_, stages)| stages).unwrap_or_default();
         let slots = pending.values().filter_map(|change| Some(change.credential.slot?.number));
-        let is_probe = |known: &Credential| known.called_back && known.provisioning_expires.is_none();
+        let is_probe = |known: &ServerCredential| known.called_back && known.provisioning_expires.is_none();
         let state = RolloutState {
             unverified: VecDeque::new(),
             wants_resume: false,
@@ -200,7 +200,12 @@ impl Rollout {
     }
 
     /// Stores a server's credential, unless a newer one is known.
-    pub(super) fn save_credential(&self, state: &mut RolloutState, host: &Identity, credential: &Credential) {
+    pub(super) fn save_credential(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        credential: &ServerCredential,
+    ) {
         let is_useful = credential.expires.is_some() || self.settings.servers.is_some();
         if is_useful && state.credentials.insert(host, credential) {
             self.settings.journal.put(format!("{CREDENTIAL}{host}"), credential);

@@ -16,7 +16,7 @@ mod stages;
 #[cfg(test)]
 mod tests;
 
-pub use credentials::{Credential, RenewalSettings};
+pub use credentials::{RenewalSettings, ServerCredential};
 pub use handle::{Rollout, RolloutSettings, SignerExpiry};
 pub use renew::{LeftOut, RenewalResult, ReprovisionPlan};
 pub use report::{CredentialView, CredentialsView, EXPIRY_DAYS, RolloutView};

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use utoipa::ToSchema;
 
 use super::confirm::{ChangePhase, PendingChange};
-use super::credentials::{Credential, RenewalObstacle};
+use super::credentials::{RenewalObstacle, ServerCredential};
 use super::handle::{REQUESTED, Rollout, RolloutState, seconds};
 use super::servers::{PingResult, RunningServers};
 use crate::discovery::SeenHost;
@@ -75,7 +75,7 @@ impl RolloutState {
             return Some(RenewalObstacle::InProgress);
         }
         self.credentials.obstacle(
-            self.credentials.servers.get(host).unwrap_or(&Credential::default()),
+            self.credentials.servers.get(host).unwrap_or(&ServerCredential::default()),
             requested,
             now,
         )
@@ -178,7 +178,7 @@ impl Rollout {
         })
     }
 
-    pub(super) fn is_returning(&self, credential: &Credential) -> bool {
+    pub(super) fn is_returning(&self, credential: &ServerCredential) -> bool {
         let called = credential.version / 1000;
         credential.called_back
             && self.now().saturating_sub(called) <= seconds(self.settings.staging.confirm_within)
@@ -279,7 +279,7 @@ impl Rollout {
     }
 
     /// The server's credential if it is still to be called back.
-    fn check_call(&self, state: &mut RolloutState, host: &Identity) -> Option<Credential> {
+    fn check_call(&self, state: &mut RolloutState, host: &Identity) -> Option<ServerCredential> {
         let credential = state.credentials.servers.get(host).cloned().unwrap_or_default();
         let is_requested = state.requested.contains_key(host);
         let is_due = state.credentials.renews(host, &credential).is_some_and(|at| at <= self.now());
@@ -299,7 +299,7 @@ impl Rollout {
         let Some(credential) = self.check_call(&mut self.lock(), host) else { return false };
         let digest = self.digest();
         let revision = self.lock().stages.latest(&digest);
-        let credential = Credential { called_back: true, lost: false, error: None, ..credential };
+        let credential = ServerCredential { called_back: true, lost: false, error: None, ..credential };
         let change = PendingChange::new(ChangePhase::Returning, revision, credential);
         if !self.may_call() || !self.wait_for_slot(host, change).await {
             return false;
@@ -366,8 +366,13 @@ impl Rollout {
             return;
         };
         let version = state.credentials.next_version(host, self.now_ms());
-        let credential =
-            Credential { version, called_back: false, lost: false, slot: None, ..change.credential.clone() };
+        let credential = ServerCredential {
+            version,
+            called_back: false,
+            lost: false,
+            slot: None,
+            ..change.credential.clone()
+        };
         self.save_credential(state, host, &credential);
         self.abandon(state, host);
         state.probe.take_if(|probe| probe == host);

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::confirm::ChangePhase;
-use super::credentials::{Credential, DAY};
+use super::credentials::{DAY, ServerCredential};
 use super::handle::{Rollout, RolloutState, seconds};
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
@@ -119,7 +119,7 @@ impl Rollout {
         view
     }
 
-    fn is_lost(&self, state: &RolloutState, host: &Identity, credential: &Credential) -> bool {
+    fn is_lost(&self, state: &RolloutState, host: &Identity, credential: &ServerCredential) -> bool {
         let is_expected = state
             .phase(host)
             .map_or_else(|| self.is_returning(credential), |phase| phase != ChangePhase::Undecided);
@@ -152,7 +152,7 @@ impl Rollout {
     /// The servers whose credentials expire within this time, and those that are stranded.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let (state, until) = (self.lock(), self.now().saturating_add(seconds(within)));
-        let matches = |(host, known): &(&Identity, &Credential)| {
+        let matches = |(host, known): &(&Identity, &ServerCredential)| {
             known.expires.is_some_and(|expires| expires <= until || self.is_lost(&state, host, known))
         };
         state.credentials.servers.iter().filter(matches).map(|(host, _)| host.clone()).collect()

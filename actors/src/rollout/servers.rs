@@ -12,7 +12,7 @@ use quartermaster_proto::text::escape_bounded;
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
-use super::credentials::Credential;
+use super::credentials::ServerCredential;
 use crate::link::{AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
 use crate::vault::VaultHandle;
 
@@ -40,7 +40,7 @@ pub trait RunningServers: Send + Sync {
     /// Tells a server to restart in provisioning mode. Fails only if it certainly won't.
     fn reprovision<'a>(&'a self, host: &'a Identity, collective: usize) -> BoxFuture<'a, Result<(), String>>;
     /// Returns all servers that answer with a token of the organisation.
-    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, Credential)>, LinkError>>;
+    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, ServerCredential)>, LinkError>>;
 }
 
 pub struct FleetLogin {
@@ -101,7 +101,7 @@ impl RunningServers for FleetLogin {
         })
     }
 
-    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, Credential)>, LinkError>> {
+    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, ServerCredential)>, LinkError>> {
         Box::pin(async move {
             let mut found = Vec::new();
             for link in &self.links {
@@ -122,9 +122,10 @@ impl RunningServers for FleetLogin {
                 for (host, token) in replies {
                     let claims = self.vault.verify_server_token(token).await.ok();
                     let claims = claims.filter(|claims| claims.identity == host.as_str());
-                    found.extend(
-                        claims.and_then(|claims| Some((host, Credential::discovered(&claims.standard)?))),
-                    );
+                    found
+                        .extend(claims.and_then(|claims| {
+                            Some((host, ServerCredential::discovered(&claims.standard)?))
+                        }));
                 }
             }
             Ok(found)

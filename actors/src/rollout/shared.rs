@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use quartermaster_proto::choria::Identity;
 use tokio::time::sleep;
 
-use super::credentials::Credential;
+use super::credentials::ServerCredential;
 use super::handle::{CREDENTIAL, Rollout, STAGES};
 use super::stages::Stages;
 use crate::link::{
@@ -119,7 +119,7 @@ impl Rollout {
         let key = format!("{CREDENTIAL}{host}");
         let change = |stored: &[u8]| {
             let Some(own) = &own else { return Some(Vec::new()) };
-            let stored = serde_json::from_slice::<Credential>(stored).unwrap_or_default();
+            let stored = serde_json::from_slice::<ServerCredential>(stored).unwrap_or_default();
             serde_json::to_vec(own).ok().filter(|_| own.version > stored.version)
         };
         shared.update(key.clone(), change).await?;
@@ -137,7 +137,7 @@ impl Rollout {
         if value.is_empty() && !state.unshared.contains(host) {
             state.credentials.servers.remove(host);
         }
-        let Ok(credential) = serde_json::from_slice::<Credential>(value) else { return };
+        let Ok(credential) = serde_json::from_slice::<ServerCredential>(value) else { return };
         state.credentials.insert(host, &credential);
         self.schedule_changed.notify_one();
         // Another instance has changed the server since, and may have taken over its slot.

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::confirm::{ChangePhase, PendingChange, token_digest};
-use super::credentials::Credential;
+use super::credentials::ServerCredential;
 use super::handle::{Rollout, RolloutState, STAGES};
 use super::stages::{Stages, StagingSlot};
 use crate::control::RunState;
@@ -26,7 +26,7 @@ const MAX_REASON: usize = 1000;
 /// What a cycle is about to give to its server.
 pub struct PlannedChange<'a> {
     pub revision: String,
-    pub credential: Credential,
+    pub credential: ServerCredential,
     /// The token with which the server will sign its replies.
     pub token: Option<&'a str>,
 }

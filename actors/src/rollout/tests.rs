@@ -28,13 +28,13 @@ fn host(number: usize) -> Identity {
     Identity::parse(&format!("web{number}.example.net")).unwrap()
 }
 
-fn credential(issued: i64) -> Credential {
-    Credential {
+fn credential(issued: i64) -> ServerCredential {
+    ServerCredential {
         version: 1,
         issued,
         expires: Some(issued + YEAR),
         provisioning_expires: Some(i64::MAX),
-        ..Credential::default()
+        ..ServerCredential::default()
     }
 }
 
@@ -170,7 +170,7 @@ impl RunningServers for Site {
         Box::pin(async { Ok(()) })
     }
 
-    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, Credential)>, LinkError>> {
+    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, ServerCredential)>, LinkError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
@@ -322,7 +322,7 @@ fn a_jump_of_the_clock_causes_no_storm_and_stranded_servers_are_listed() {
         let site = Site::renewing(300);
         let stranded: BTreeSet<_> = (0..300).step_by(30).map(host).collect();
         site.world().serving.retain(|host, _| !stranded.contains(host));
-        let first = Credential { version: 2, ..credential(START - DAY) };
+        let first = ServerCredential { version: 2, ..credential(START - DAY) };
         site.rollout().save_credential(&mut site.rollout().lock(), &host(77), &first);
         sleep(MINUTE).await;
         site.world().clock_jump = YEAR;
@@ -373,8 +373,8 @@ fn one_server_goes_first_if_provisioning_tokens_are_unknown() {
 fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
     use RenewalObstacle::*;
     let (now, old) = (START + 200 * DAY, credential(START));
-    let token = |provisioning_expires| Credential { provisioning_expires, ..old.clone() };
-    let ca = |expires| Credential { ca_expires: Some(expires), ..old.clone() };
+    let token = |provisioning_expires| ServerCredential { provisioning_expires, ..old.clone() };
+    let ca = |expires| ServerCredential { ca_expires: Some(expires), ..old.clone() };
     for (credential, signer, automatic, requested) in [
         (old.clone(), Some(START + YEAR + 1), None, None),
         (old.clone(), Some(START + YEAR), Some(SignerEndsFirst), Some(SignerEndsFirst)),
@@ -382,7 +382,7 @@ fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
         (token(None), None, Some(ProvisioningUnknown), None),
         (ca(START + YEAR), None, Some(CaEndsFirst), Some(CaEndsFirst)),
         (ca(START + 2 * YEAR), None, None, None),
-        (Credential { not_extended: true, ..old.clone() }, None, Some(NotExtended), None),
+        (ServerCredential { not_extended: true, ..old.clone() }, None, Some(NotExtended), None),
     ] {
         let mut all = FleetCredentials::new(RenewalSettings::default(), Some(YEAR), 120);
         all.signer_expires = signer;
