@@ -11,7 +11,7 @@ use quartermaster_actors::supervise::Heartbeat;
 use quartermaster_actors::text::causes;
 use quartermaster_proto::choria::subject::is_inbox;
 use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{JoinReply, JoinRequest, MachineKeys, Member, RenewRequest};
+use quartermaster_proto::mesh::join::{JoinReply, JoinRequest, MachineKeys, MeshMember, RenewRequest};
 use quartermaster_proto::mesh::key::{self, MEMBERS};
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::pattern::is_host_name;
@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::client::bus::{Bus, Credentials, StreamEvent, StreamFilter, watch};
-use crate::join::Trust;
+use crate::join::JoinTrust;
 use crate::mesh::{
     MachineRole, MeshError, SigningNkey, get, load, member_key, now, pending_key, prepare_service, request,
     save,
@@ -43,10 +43,10 @@ const STOP_LIMIT: Duration = Duration::from_secs(5);
 /// The content of the service's file, which `init` writes.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct ServiceSettings {
+pub struct ServeSettings {
     pub servers: String,
     pub pin: PublicNkey,
-    pub trust: Trust,
+    pub trust: JoinTrust,
     pub replicas: usize,
     /// The public key of the machines' NATS account.
     pub account: String,
@@ -67,7 +67,7 @@ pub struct Connections {
     pub state: Bus,
 }
 
-impl ServiceSettings {
+impl ServeSettings {
     /// The name of the file in the operator's folder.
     pub const FILE: &str = "service.json";
 
@@ -96,14 +96,14 @@ impl Connections {
 }
 
 struct JoinService {
-    settings: ServiceSettings,
+    settings: ServeSettings,
     connections: Connections,
     login_seconds: i64,
 }
 
 /// Runs the service on the current actix system until `stop` resolves. The broker may be unavailable.
 pub async fn run(
-    settings: ServiceSettings,
+    settings: ServeSettings,
     login_seconds: i64,
     begun: impl FnOnce(Heartbeat, Bus),
     stop: impl Future<Output = ()>,
@@ -168,9 +168,9 @@ impl JoinService {
             tracing::warn!(machine, reason, "refused a request to join");
             return Ok(JoinReply::Refused(reason));
         }
-        let member = match load::<Member>(state, MEMBERS, &member_key(machine)).await? {
+        let member = match load::<MeshMember>(state, MEMBERS, &member_key(machine)).await? {
             (None, revision) => {
-                let member = Member { request, accepted: None, removed: None };
+                let member = MeshMember { request, accepted: None, removed: None };
                 save(state, MEMBERS, &member_key(machine), &member, Some(revision)).await?;
                 tracing::info!(machine, key = %keys.client, "a machine has joined");
                 member
@@ -183,7 +183,7 @@ impl JoinService {
                 }
                 return Ok(JoinReply::Pending);
             }
-            (Some(Member { removed: Some(_), .. }), _) => return Ok(JoinReply::Removed),
+            (Some(MeshMember { removed: Some(_), .. }), _) => return Ok(JoinReply::Removed),
             (Some(member), _) => member,
         };
         // So that the machine's first request for a secret succeeds. If this fails, `follow_members` retries.
@@ -196,7 +196,7 @@ impl JoinService {
         if !is_host_name(&node) {
             return Ok(JoinReply::Removed);
         }
-        let (Some(Member { request, removed: None, .. }), _) =
+        let (Some(MeshMember { request, removed: None, .. }), _) =
             load(&self.connections.state, MEMBERS, &member_key(&node)).await?
         else {
             return Ok(JoinReply::Removed);
@@ -228,7 +228,7 @@ impl JoinService {
         let forward = async {
             while let Some(event) = events.recv().await {
                 let StreamEvent::Entry(entry) = event else { continue };
-                let Ok(member) = decode::<Box<Member>>(&entry.body.unwrap_or_default()) else { continue };
+                let Ok(member) = decode::<Box<MeshMember>>(&entry.body.unwrap_or_default()) else { continue };
                 let reply = loop {
                     match self.connections.ask_vault(ServiceRequest::Member(member.clone())).await {
                         Ok(reply) => break reply,

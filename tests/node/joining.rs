@@ -181,7 +181,7 @@ async fn the_tutorial_works_as_written() {
     let program = quartermaster_lab::program("quartermaster-mesh").unwrap();
     let folders = [program.parent(), nats.parent()].map(|folder| folder.unwrap().display().to_string());
     bash.env("PATH", format!("{}:/usr/bin:/bin", folders.join(":")));
-    bash.args(["-emc", &format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script}")]);
+    bash.args(["-ec", &format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script}")]);
     let mut tutorial = Program::start(bash, dir.path(), "tutorial");
     assert!(tutorial.ended().await.success());
     let log = tutorial.log();

@@ -5,7 +5,7 @@ use quartermaster_mesh::client::bus::{Bus, Credentials};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
 use quartermaster_mesh::mesh::{SigningNkey, members};
 use quartermaster_proto::mesh::accounts::{Account, create, kv_stream};
-use quartermaster_proto::mesh::join::{IdentityDocument, JoinRequest, Member};
+use quartermaster_proto::mesh::join::{IdentityDocument, JoinRequest, MeshMember};
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest};
 use serde_json::{Value, json};
@@ -110,7 +110,7 @@ async fn the_keys_of_the_service_open_neither_the_vault_nor_the_groups() {
     let is_refused = async |request: JoinRequest, says: &str| {
         let accepted = Some(request.possession[0].clone());
         let reply = thief
-            .ask_vault(ServiceRequest::Member(Box::new(Member { request, accepted, removed: None })))
+            .ask_vault(ServiceRequest::Member(Box::new(MeshMember { request, accepted, removed: None })))
             .await
             .unwrap();
         assert!(matches!(&reply, ServiceReply::Refused(reason) if reason.contains(says)), "{reply:?}");

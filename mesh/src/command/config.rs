@@ -1,6 +1,6 @@
 //! `quartermaster-mesh config …`: manages config values, which `mesh-config` resolves.
 
-use crate::mesh::{Declared, MeshError, Selection, Setting, get, needs, set_config, unset_config};
+use crate::mesh::{DeclaredState, MeshError, ModuleSetting, Selection, get, needs, set_config, unset_config};
 use crate::near::near;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::value::Json;
@@ -87,7 +87,7 @@ pub(super) fn config(place: &SiteArgs, command: &ConfigCommand, out: &mut Out) -
             return run_async(why(
                 place,
                 node,
-                Setting { module: module.clone(), config: Some(key.clone()) },
+                ModuleSetting { module: module.clone(), config: Some(key.clone()) },
                 *json,
                 out,
             ));
@@ -112,7 +112,7 @@ pub(super) fn config(place: &SiteArgs, command: &ConfigCommand, out: &mut Out) -
             ));
         }
         if is_declared(place, node)? {
-            let setting = Setting { module: module.clone(), config: Some(key.clone()) };
+            let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
             return change_value(
                 place,
                 node,
@@ -142,12 +142,12 @@ pub(super) fn config(place: &SiteArgs, command: &ConfigCommand, out: &mut Out) -
 async fn why(
     place: &SiteArgs,
     node: &str,
-    setting: Setting,
+    setting: ModuleSetting,
     json: bool,
     out: &mut Out,
 ) -> Result<Exit, MeshError> {
     let (broker, connections) = place.connect_service().await?;
-    let declared = Declared::load(&connections.state, &broker.controller.public()).await?;
+    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
     let targets = declared.targets(node);
     let sources: Vec<_> = declared.sources(&targets, &setting).collect();
     let (current, _) = get(&connections.mesh, setting.bucket(), &setting.key(node)?).await?;

@@ -10,7 +10,7 @@ use quartermaster_proto::mesh::pattern::NamePattern;
 use serde_json::{Value, json};
 
 use super::site::{SiteArgs, counted, escaped, print, run_async};
-use crate::mesh::{Declared, Edit, MeshError, Setting, Site, declare};
+use crate::mesh::{DeclaredState, Edit, MeshError, ModuleSetting, Site, declare};
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum GroupCommand {
@@ -64,7 +64,7 @@ pub(super) fn group(place: &SiteArgs, command: &GroupCommand, out: &mut Out) -> 
         GroupCommand::Add { args, .. } | GroupCommand::Remove(args) => args,
         GroupCommand::List { json } => return run_async(list_groups(place, *json, out)),
     };
-    let edit = |declared: &Declared| {
+    let edit = |declared: &DeclaredState| {
         let mut group = declared.groups.get(&args.group).cloned().unwrap_or_default();
         let nodes = args.nodes.iter().flat_map(NamePattern::names);
         if let GroupCommand::Add { priority, .. } = command {
@@ -80,7 +80,7 @@ pub(super) fn group(place: &SiteArgs, command: &GroupCommand, out: &mut Out) -> 
 
 async fn list_groups(place: &SiteArgs, json: bool, out: &mut Out) -> Result<Exit, MeshError> {
     let (broker, connections) = place.connect_service().await?;
-    let declared = Declared::load(&connections.state, &broker.controller.public()).await?;
+    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
     let (mut table, mut rows) = (table(&["group", "priority", "machines", "modules"]), Vec::new());
     let groups = declared.ordered_groups().into_iter().filter(|(name, _)| *name != "@all");
     for (name, priority) in
@@ -116,12 +116,12 @@ pub(super) fn is_declared(place: &SiteArgs, target: &str) -> Result<bool, MeshEr
 pub(super) async fn change_value(
     place: &SiteArgs,
     target: &str,
-    setting: Setting,
+    setting: ModuleSetting,
     value: Option<String>,
     args: &ChangeArgs,
     out: &mut Out,
 ) -> Result<Exit, MeshError> {
-    let edit = |declared: &Declared| {
+    let edit = |declared: &DeclaredState| {
         let name = setting.config.as_ref().unwrap_or(&setting.module);
         match declared.sources(&declared.targets(target), &setting).next() {
             Some((source, _)) if value.is_none() && source != target => Err(MeshError::refused(format!(
@@ -140,18 +140,18 @@ pub(super) async fn change_value(
 async fn change(
     place: &SiteArgs,
     target: &str,
-    edit: &dyn Fn(&Declared) -> Result<Edit, MeshError>,
+    edit: &dyn Fn(&DeclaredState) -> Result<Edit, MeshError>,
     args: &ChangeArgs,
     out: &mut Out,
 ) -> Result<Exit, MeshError> {
     let _lock = Site::open(&place.site)?.lock()?;
     let (broker, connections) = place.connect_service().await?;
-    let declared = Declared::load(&connections.state, &broker.controller.public()).await?;
+    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
     let versions = place.site.join("versions.json");
     declared.check_versions(&versions)?;
     let edit = edit(&declared)?;
     let done = declare(&connections, &broker.controller, &declared, target, &edit, args.now).await?;
-    Declared::load(&connections.state, &broker.controller.public()).await?.check_versions(&versions)?;
+    DeclaredState::load(&connections.state, &broker.controller.public()).await?.check_versions(&versions)?;
     let mut text = String::new();
     if let Edit::Group(group) = &edit {
         let _ = writeln!(text, "{target} has {}", counted(group.machines.len(), "machine"));

@@ -1,6 +1,6 @@
 //! `quartermaster-mesh init`: creates the keys, the NATS configuration, buckets, streams and the registry.
 
-use crate::join::Trust;
+use crate::join::JoinTrust;
 use crate::mesh::{BrokerSettings, MeshError, PreparedStore, Site, prepare, prepare_service, register};
 use quartermaster_proto::mesh::accounts::Account;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ pub struct InitArgs {
     #[arg(long, value_name = "[tls://]HOST:PORT,...")]
     broker: Option<String>,
     #[command(flatten)]
-    trust: Trust,
+    trust: JoinTrust,
     /// Replace the keys in service.json; all machines get new logins by themselves
     #[arg(long)]
     replace_service_keys: bool,
@@ -46,10 +46,10 @@ pub(super) fn init(place: &SiteArgs, args: &InitArgs, out: &mut Out) -> Exit {
             settings.servers = args.broker.clone().or(settings.servers);
             own.replicas = own.replicas.max(args.replicas.into());
             own.generation += u32::from(args.replace_service_keys);
-            if args.trust != Trust::default() {
+            if args.trust != JoinTrust::default() {
                 own.trust = args.trust.clone();
             }
-        } else if args.trust != Trust::default() || args.replace_service_keys {
+        } else if args.trust != JoinTrust::default() || args.replace_service_keys {
             return Err(MeshError::NoOwnBroker);
         } else {
             settings.servers = place.servers.clone().or(settings.servers);

@@ -20,8 +20,8 @@ use super::serve::{failed, serve, systemd_credential, watched};
 use super::site::{SiteArgs, escaped, print, run_async};
 use crate::client::bus::Bus;
 use crate::join::{InvitationToken, JoinSettings, MeshAddress, run_machine};
-use crate::mesh::{Declared, MeshError, OwnBroker, SigningNkey, Site, members, now};
-use crate::service::{self, MAX_LOGIN_SECONDS, ServiceSettings};
+use crate::mesh::{DeclaredState, MeshError, OwnBroker, SigningNkey, Site, members, now};
+use crate::service::{self, MAX_LOGIN_SECONDS, ServeSettings};
 
 /// Where the systemd units read a machine's credentials.
 const DIR: &str = "/etc/quartermaster";
@@ -37,9 +37,9 @@ pub struct ServeArgs {
 
 pub(super) fn run_service(place: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Exit {
     let path =
-        systemd_credential(ServiceSettings::FILE).unwrap_or_else(|| place.site.join(ServiceSettings::FILE));
+        systemd_credential(ServeSettings::FILE).unwrap_or_else(|| place.site.join(ServeSettings::FILE));
     let settings = match std::fs::read(&path).map(Zeroizing::new) {
-        Ok(text) => decode::<ServiceSettings>(&text).map_err(|_| MeshError::Settings(path)),
+        Ok(text) => decode::<ServeSettings>(&text).map_err(|_| MeshError::Settings(path)),
         Err(_) if matches!(place.own_broker(), Ok(None)) => Err(MeshError::NoOwnBroker),
         Err(source) => Err(MeshError::Read { path, source }),
     };
@@ -170,7 +170,7 @@ pub(super) fn accept(place: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> Exit
 
 pub(super) async fn list_machines(place: &SiteArgs, json: bool, out: &mut Out) -> Result<Exit, MeshError> {
     let (broker, connections) = place.connect_service().await?;
-    let declared = Declared::load(&connections.state, &broker.controller.public()).await?;
+    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
     let (members, pending) = members(&connections.state).await?;
     let mut machines: BTreeMap<_, _> =
         declared.machines("@all").into_iter().map(|node| (node, ("not-joined", None))).collect();

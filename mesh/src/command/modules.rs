@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use crate::mesh::{
-    AssignResult, MeshError, NewAssignment, Published, Setting, assign as put_on, bundle, check_assignment,
-    object_name, plan_faults, plan_for, prepare_service, publish_archive, register, unassign as take_off,
+    AssignResult, MeshError, ModuleSetting, NewAssignment, Published, assign as put_on, bundle,
+    check_assignment, object_name, plan_faults, plan_for, prepare_service, publish_archive, register,
+    unassign as take_off,
 };
 use crate::offline::{read_file, read_templates};
 use quartermaster_proto::mesh::accounts::Account;
@@ -137,7 +138,7 @@ pub(super) fn assign(place: &SiteArgs, args: &AssignArgs, out: &mut Out) -> Exit
             register(&bus, &broker.controller, site.settings()?.box_key.as_deref(), false).await?;
             prepare_service(&connections, broker.settings.replicas).await?;
             let (setting, value) = (
-                Setting { module: order.module, config: None },
+                ModuleSetting { module: order.module, config: None },
                 String::from_utf8_lossy(&value).into_owned(),
             );
             return change_value(place, &args.node, setting, Some(value), &args.change, out).await;
@@ -212,7 +213,7 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
 pub(super) fn unassign(place: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> Exit {
     run_async(async {
         if is_declared(place, &args.node)? {
-            let setting = Setting { module: args.module.clone(), config: None };
+            let setting = ModuleSetting { module: args.module.clone(), config: None };
             return change_value(place, &args.node, setting, None, &args.change, out).await;
         }
         let (site, bus) = place.connect(&Account::Controller).await?;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::site::{SiteArgs, escaped, print, run_async};
 use crate::client::bus::Bus;
 use crate::mesh::{MeshError, request};
-use crate::rollout::{MachineState, Rollout, RolloutState, start_staged_secrets};
+use crate::rollout::{MachineState, ModuleRollout, ModuleRolloutState, start_staged_secrets};
 use crate::service::Connections;
 
 /// Number of machines that are named in the text.
@@ -75,7 +75,7 @@ pub(super) fn rollout(place: &SiteArgs, command: &RolloutCommand, out: &mut Out)
                 return status(&connections, module, *watch, *json, out).await;
             }
             Status { module: None, json, .. } => {
-                let all = Rollout::all(&connections.state).await?;
+                let all = ModuleRollout::all(&connections.state).await?;
                 if all.is_empty() {
                     say("there are no rollouts\n");
                 }
@@ -85,9 +85,10 @@ pub(super) fn rollout(place: &SiteArgs, command: &RolloutCommand, out: &mut Out)
                 }
             }
             Pause(args) | Resume { args, .. } | Undo(args) | Finish(args) => {
-                let changed =
-                    Rollout::update(&connections.state, &args.module, |rollout| control(command, rollout))
-                        .await?;
+                let changed = ModuleRollout::update(&connections.state, &args.module, |rollout| {
+                    control(command, rollout)
+                })
+                .await?;
                 let changed =
                     changed.ok_or_else(|| MeshError::refused(format!("{} has no rollout", args.module)))?;
                 out.text(&describe(&connections.state, &changed).await?.1);
@@ -97,9 +98,9 @@ pub(super) fn rollout(place: &SiteArgs, command: &RolloutCommand, out: &mut Out)
     })
 }
 
-fn control(command: &RolloutCommand, rollout: &mut Rollout) -> Result<(), MeshError> {
+fn control(command: &RolloutCommand, rollout: &mut ModuleRollout) -> Result<(), MeshError> {
+    use ModuleRolloutState::{Done, Paused, RollingBack, Running};
     use RolloutCommand::{Finish, Pause, Resume, Undo};
-    use RolloutState::{Done, Paused, RollingBack, Running};
     match (command, rollout.state.phase()) {
         (Pause(_), Running) => rollout.state = Paused,
         (Resume { max_parallel, .. }, phase @ (Running | RollingBack)) => {
@@ -132,7 +133,7 @@ async fn status(
 ) -> Result<Exit, MeshError> {
     let mut last = String::new();
     loop {
-        let Some(rollout) = Rollout::load(&connections.state, module).await? else {
+        let Some(rollout) = ModuleRollout::load(&connections.state, module).await? else {
             say(&format!(
                 "{} has had no rollout; `quartermaster-mesh report` shows its state\n",
                 escaped(module)
@@ -144,7 +145,7 @@ async fn status(
             print(out, json, &value, &text);
         }
         if !watch || !rollout.state.is_active() {
-            return Ok(if watch && rollout.state == RolloutState::RolledBack {
+            return Ok(if watch && rollout.state == ModuleRolloutState::RolledBack {
                 Exit::Failure
             } else {
                 Exit::Success
@@ -155,8 +156,8 @@ async fn status(
     }
 }
 
-async fn describe(bus: &Bus, rollout: &Rollout) -> Result<(Value, String), MeshError> {
-    let Rollout { module, what, state, reason, .. } = rollout;
+async fn describe(bus: &Bus, rollout: &ModuleRollout) -> Result<(Value, String), MeshError> {
+    let ModuleRollout { module, what, state, reason, .. } = rollout;
     let machines = rollout.progress(bus).await?;
     let mut by_state: BTreeMap<MachineState, Vec<&str>> = BTreeMap::new();
     for machine in &machines {
@@ -172,7 +173,9 @@ async fn describe(bus: &Bus, rollout: &Rollout) -> Result<(Value, String), MeshE
     let mut lines = vec![format!("{module} ({what}): {}; {}", state.name(), counts.join(", "))];
     lines.extend(failures.iter().take(MAX_NAMED).map(|(node, reason)| format!("  {node}: {reason}")));
     lines.extend(reason.iter().filter(|_| failures.is_empty()).map(|reason| format!("  {reason}")));
-    if let Some(offline) = by_state.get(&MachineState::Offline).filter(|_| *state == RolloutState::Running) {
+    if let Some(offline) =
+        by_state.get(&MachineState::Offline).filter(|_| *state == ModuleRolloutState::Running)
+    {
         let names = offline.get(..MAX_NAMED).unwrap_or(offline).join(" ");
         lines.push(format!(
             "  offline: {names}; to stop waiting, run `quartermaster-mesh rollout finish {module}`"

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::client::bus::BusSettings;
-use crate::join::Trust;
+use crate::join::JoinTrust;
 use crate::mesh::{MeshError, OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service::{
@@ -43,7 +43,7 @@ pub struct VaultArgs {
     #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
     pub site: PathBuf,
     #[command(flatten)]
-    pub trust: Trust,
+    pub trust: JoinTrust,
     /// Brokers
     #[arg(long = "server", value_name = "HOST:PORT,...")]
     pub servers: Option<String>,

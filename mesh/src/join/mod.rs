@@ -1,7 +1,7 @@
 //! How a machine becomes a member of a mesh.
 //!
 //! It makes its keys and sends their public halves with a proof of its name ([`join`]). `quartermaster-mesh serve` checks the proof
-//! ([`Trust`]) and replies with logins for the broker, which client and engine renew from then on (`Membership`).
+//! ([`JoinTrust`]) and replies with logins for the broker, which client and engine renew from then on (`Membership`).
 
 mod machine;
 mod membership;
@@ -9,4 +9,4 @@ mod proof;
 
 pub use machine::{InvitationToken, JoinSettings, MeshAddress, join, run_machine};
 pub(crate) use membership::Membership;
-pub use proof::{MachineIdentity, Trust};
+pub use proof::{JoinTrust, MachineIdentity};

@@ -51,7 +51,7 @@ impl MachineIdentity {
 
 /// Whose word counts for the name of a Choria server. The comments of the fields are help texts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
-pub struct Trust {
+pub struct JoinTrust {
     /// Public key of a Choria organisation issuer whose servers may join; may be given more than once
     #[arg(long = "issuer", value_name = "HEX", value_parser = issuer)]
     pub issuers: Vec<String>,
@@ -80,7 +80,7 @@ fn ensure(is_good: bool, reason: &str) -> Result<(), String> {
     if is_good { Ok(()) } else { Err(reason.to_owned()) }
 }
 
-impl Trust {
+impl JoinTrust {
     /// Verifies that the keys in a request belong to the machine that it names. `pins` are the controller's keys.
     pub fn verify(&self, request: &JoinRequest, pins: &[PublicNkey], now: WallClock) -> Result<(), String> {
         let JoinRequest { keys, proof, .. } = request;

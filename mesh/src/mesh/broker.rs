@@ -22,8 +22,8 @@ use zeroize::Zeroizing;
 
 use super::{MeshError, SigningNkey, Site, SiteSettings, now};
 use crate::client::bus::{Bus, Credentials, is_local, wants_tls};
-use crate::join::{MeshAddress, Trust};
-use crate::service::ServiceSettings;
+use crate::join::{JoinTrust, MeshAddress};
+use crate::service::ServeSettings;
 
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of an account, so the one
 /// in its configuration doesn't replace a later one.
@@ -35,7 +35,7 @@ const MAX_JOIN: i64 = 32 * 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerSettings {
-    pub trust: Trust,
+    pub trust: JoinTrust,
     pub replicas: usize,
     /// Increases when the keys of `quartermaster-mesh serve` are replaced.
     pub generation: u32,
@@ -57,13 +57,7 @@ named_enum! {
 
 impl MachineRole {
     /// Signs the JWT of a machine's key, valid for this many seconds.
-    pub(crate) fn login(
-        self,
-        service: &ServiceSettings,
-        node: &str,
-        key: PublicNkey,
-        seconds: i64,
-    ) -> String {
+    pub(crate) fn login(self, service: &ServeSettings, node: &str, key: PublicNkey, seconds: i64) -> String {
         let now = now().seconds();
         let nats =
             json!({"type": "user", "version": 2, "issuer_account": service.account, "tags": [self.name()]});
@@ -187,7 +181,7 @@ impl OwnBroker {
         MeshAddress { servers: self.servers.clone(), pin: self.controller.public(), login }
     }
 
-    pub fn service(&self) -> ServiceSettings {
+    pub fn service(&self) -> ServeSettings {
         let key = self.service_key("service");
         let login = |name, account| {
             user(
@@ -197,7 +191,7 @@ impl OwnBroker {
                 json!({"issuer_account": self.account_id(name)}),
             )
         };
-        ServiceSettings {
+        ServeSettings {
             servers: self.servers.clone(),
             pin: self.controller.public(),
             trust: self.settings.trust.clone(),
@@ -270,7 +264,7 @@ impl OwnBroker {
                 site.replace(&path, Credentials::new(&key, login).encode().as_bytes(), 0o600)?;
             }
         }
-        site.replace(&site.dir.join(ServiceSettings::FILE), &Zeroizing::new(encode(&self.service())), 0o600)?;
+        site.replace(&site.dir.join(ServeSettings::FILE), &Zeroizing::new(encode(&self.service())), 0o600)?;
         let vault = site.dir.join("vault");
         if !vault.exists() {
             std::fs::DirBuilder::new().mode(0o700).create(&vault).map_err(MeshError::write(&vault))?;

@@ -12,10 +12,13 @@ use quartermaster_proto::mesh::{esc, key, unesc};
 
 use super::entries::serial_after;
 use super::groups::ALL;
-use super::{BucketEntry, Declared, EntryWrite, Group, MeshError, Setting, SigningNkey, read_entries, save};
+use super::{
+    BucketEntry, DeclaredState, EntryWrite, MachineGroup, MeshError, ModuleSetting, SigningNkey,
+    read_entries, save,
+};
 use crate::client::bus::Bus;
 use crate::near::{hint, near};
-use crate::rollout::{Change, Rollout};
+use crate::rollout::{Change, ModuleRollout};
 use crate::service::Connections;
 
 /// Number of concurrent writes.
@@ -24,22 +27,22 @@ const WRITES: usize = 64;
 /// A change of what is declared for a target.
 pub(crate) enum Edit {
     /// `None` removes the value.
-    Value(Setting, Option<String>),
-    Group(Group),
+    Value(ModuleSetting, Option<String>),
+    Group(MachineGroup),
 }
 
 #[derive(Default)]
 pub(crate) struct DeclareResult {
     /// The machines that were changed at once.
     pub(crate) changed: BTreeSet<String>,
-    pub(crate) rollouts: Vec<Rollout>,
+    pub(crate) rollouts: Vec<ModuleRollout>,
 }
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-impl Declared {
+impl DeclaredState {
     /// Reads the bucket. Its keys are `<target>`, `<target>.<module>` and `<target>.<module>.<config>`. Entries are signed, because
     /// assignments are signed from them.
     pub async fn load(state: &Bus, controller: &PublicNkey) -> Result<Self, MeshError> {
@@ -56,7 +59,9 @@ impl Declared {
             let mut parts = row.key.split('.').map_while(unesc);
             let (Some(value), Some(target)) = (&row.value, parts.next()) else { continue };
             let edit = match parts.next() {
-                Some(module) => Edit::Value(Setting { module, config: parts.next() }, Some(text(value))),
+                Some(module) => {
+                    Edit::Value(ModuleSetting { module, config: parts.next() }, Some(text(value)))
+                }
                 None => Edit::Group(decode(value)?),
             };
             declared.edit(&target, &edit);
@@ -104,14 +109,15 @@ impl Declared {
     }
 
     fn assignment(&self, node: &str, module: &str) -> Result<Option<Assignment>, MeshError> {
-        let (targets, setting) = (self.targets(node), Setting { module: module.to_owned(), config: None });
+        let (targets, setting) =
+            (self.targets(node), ModuleSetting { module: module.to_owned(), config: None });
         let Some((target, value)) = self.sources(&targets, &setting).next() else { return Ok(None) };
         let (assignment, _) = read_assignment(&setting.key(target)?, value.as_bytes())?;
         Ok(Some(Assignment { node: node.to_owned(), ..assignment }))
     }
 
     /// The entry that a machine has to get.
-    fn resolve(&self, node: &str, setting: &Setting) -> Result<Option<String>, MeshError> {
+    fn resolve(&self, node: &str, setting: &ModuleSetting) -> Result<Option<String>, MeshError> {
         if setting.config.is_none() {
             return Ok(self.assignment(node, &setting.module)?.map(|assignment| text(&assignment.encode())));
         }
@@ -124,7 +130,7 @@ impl Declared {
 pub(crate) async fn declare(
     connections: &Connections,
     signer: &SigningNkey,
-    before: &Declared,
+    before: &DeclaredState,
     target: &str,
     edit: &Edit,
     at_once: bool,
@@ -184,17 +190,17 @@ pub(crate) async fn declare(
     }
 
     for module in affected.keys().map(|setting| &setting.module).collect::<BTreeSet<_>>() {
-        Rollout::supersede(&connections.state, module).await?;
+        ModuleRollout::supersede(&connections.state, module).await?;
     }
     let writes = stream::iter(&immediate).map(|(change, _)| change.apply.write(&connections.mesh, None));
     writes.buffered(WRITES).try_collect::<Vec<_>>().await?;
     for (module, (policy, changes)) in staged {
         let what = match edited {
-            Some(Setting { config: Some(name), .. }) => format!("config {name} of {target}"),
+            Some(ModuleSetting { config: Some(name), .. }) => format!("config {name} of {target}"),
             Some(_) => format!("assignment of {target}"),
             None => format!("members of {target}"),
         };
-        let mut rollout = Rollout::new(module, what, policy, changes.len());
+        let mut rollout = ModuleRollout::new(module, what, policy, changes.len());
         // A group may have changed other modules as well, so it stays as it is.
         if edited.is_some() {
             rollout.declared = Some(own.clone());
@@ -216,11 +222,11 @@ pub(crate) async fn declare(
 
 /// The machines whose value of each setting changes. Those that get the `edited` one are always included.
 fn affected<'a>(
-    before: &Declared,
-    after: &'a Declared,
+    before: &DeclaredState,
+    after: &'a DeclaredState,
     target: &str,
-    edited: Option<&Setting>,
-) -> BTreeMap<&'a Setting, Vec<String>> {
+    edited: Option<&ModuleSetting>,
+) -> BTreeMap<&'a ModuleSetting, Vec<String>> {
     let mut affected: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for node in before.machines(target).union(&after.machines(target)) {
         let (old_targets, new_targets) = (before.targets(node), after.targets(node));
@@ -238,8 +244,8 @@ fn affected<'a>(
 /// The policy for a change on a machine: that of the new plan, or else of the old one.
 /// There is none if it gets the module for the first time, or loses it.
 fn policy_of(
-    before: &Declared,
-    after: &Declared,
+    before: &DeclaredState,
+    after: &DeclaredState,
     node: &str,
     module: &str,
 ) -> Result<Option<RolloutPolicy>, MeshError> {
@@ -249,7 +255,7 @@ fn policy_of(
 
 async fn current_entries(
     bus: &Bus,
-    setting: &Setting,
+    setting: &ModuleSetting,
     nodes: &[String],
 ) -> Result<BTreeMap<String, BucketEntry>, MeshError> {
     let keys = match nodes {
@@ -261,7 +267,11 @@ async fn current_entries(
 }
 
 /// The value and the serial number of an entry; `None` if machines ignore it. Such a value must not be signed for a rollback.
-fn verified(row: &BucketEntry, setting: &Setting, controller: &PublicNkey) -> Option<(Option<String>, u64)> {
+fn verified(
+    row: &BucketEntry,
+    setting: &ModuleSetting,
+    controller: &PublicNkey,
+) -> Option<(Option<String>, u64)> {
     let serial = if setting.config.is_none() { row.serial(controller).ok()? } else { 0 };
     (!row.value.as_deref().is_some_and(is_broker_answer)).then(|| (row.value.as_deref().map(text), serial))
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub(super) const ALL: &str = "@all";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Group {
+pub struct MachineGroup {
     /// If several groups of a machine have a value, the highest priority wins, then the first name.
     pub priority: i32,
     pub machines: BTreeSet<String>,
@@ -17,13 +17,13 @@ pub struct Group {
 
 /// The assignment of a module, or one of its config values.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Setting {
+pub struct ModuleSetting {
     pub module: String,
     /// The name of the config value.
     pub config: Option<String>,
 }
 
-impl Setting {
+impl ModuleSetting {
     pub(crate) const fn bucket(&self) -> &'static str {
         if self.config.is_some() { key::CONFIG } else { key::ASSIGNMENTS }
     }
@@ -38,17 +38,17 @@ impl Setting {
 
 /// What operators have declared. A *target* is the name of a machine, or that of a group with its `@`.
 #[derive(Debug, Clone, Default)]
-pub struct Declared {
-    pub groups: BTreeMap<String, Group>,
+pub struct DeclaredState {
+    pub groups: BTreeMap<String, MachineGroup>,
     /// JSON by setting and target.
-    pub values: BTreeMap<Setting, BTreeMap<String, String>>,
+    pub values: BTreeMap<ModuleSetting, BTreeMap<String, String>>,
     /// Serial number and revision by key in the bucket.
     pub(super) versions: BTreeMap<String, (u64, u64)>,
 }
 
-impl Declared {
+impl DeclaredState {
     /// The groups in their order of precedence.
-    pub fn ordered_groups(&self) -> Vec<(&String, &Group)> {
+    pub fn ordered_groups(&self) -> Vec<(&String, &MachineGroup)> {
         let mut groups: Vec<_> = self.groups.iter().collect();
         groups.sort_by_key(|(name, group)| (*name == ALL, std::cmp::Reverse(group.priority)));
         groups
@@ -82,7 +82,7 @@ impl Declared {
     pub fn sources<'a>(
         &'a self,
         targets: &'a [&'a str],
-        setting: &Setting,
+        setting: &ModuleSetting,
     ) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
         let values = self.values.get(setting);
         targets.iter().filter_map(move |target| Some((*target, values?.get(*target)?.as_str())))

@@ -1,7 +1,7 @@
 //! The operator's decisions about machines that have joined.
 
 use quartermaster_proto::mesh::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use quartermaster_proto::mesh::join::{JoinRequest, Member, purpose};
+use quartermaster_proto::mesh::join::{JoinRequest, MeshMember, purpose};
 use quartermaster_proto::mesh::key::{self, MEMBERS};
 use quartermaster_proto::mesh::rollout::ServiceRequest;
 use quartermaster_proto::mesh::signature::PublicNkey;
@@ -13,7 +13,7 @@ use super::{MeshError, OwnBroker, api, load, load_all, now, save};
 use crate::client::bus::Bus;
 use crate::service::{Connections, MAX_LOGIN_SECONDS};
 
-/// The key of a [`Member`].
+/// The key of a [`MeshMember`].
 pub(crate) fn member_key(node: &str) -> String {
     format!("member.{}", esc(node))
 }
@@ -24,7 +24,7 @@ pub(crate) fn pending_key(node: &str) -> String {
 }
 
 /// Returns all members, including removed ones, and the requests that wait for [`accept`].
-pub async fn members(state: &Bus) -> Result<(Vec<Member>, Vec<JoinRequest>), MeshError> {
+pub async fn members(state: &Bus) -> Result<(Vec<MeshMember>, Vec<JoinRequest>), MeshError> {
     Ok((load_all(state, MEMBERS, "member.*").await?, load_all(state, MEMBERS, "pending.*").await?))
 }
 
@@ -37,7 +37,7 @@ pub async fn accept(
     key: Option<PublicNkey>,
 ) -> Result<PublicNkey, MeshError> {
     let (pending, _) = load::<JoinRequest>(state, MEMBERS, &pending_key(node)).await?;
-    let (member, revision) = load::<Member>(state, MEMBERS, &member_key(node)).await?;
+    let (member, revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?;
     let current = member.filter(|member| member.removed.is_none()).map(|member| member.request);
     let mut candidates = pending.into_iter().chain(key.and(current.clone()));
     let request = candidates.find(|request| {
@@ -61,7 +61,7 @@ pub async fn accept(
     }
     let (accepted, key) =
         (Some(broker.controller.sign(0, purpose::ACCEPT, &encode(&request.keys))), request.keys.client);
-    save(state, MEMBERS, &member_key(node), &Member { request, accepted, removed: None }, Some(revision))
+    save(state, MEMBERS, &member_key(node), &MeshMember { request, accepted, removed: None }, Some(revision))
         .await?;
     delete(state, MEMBERS, &pending_key(node), None).await.map(|_| key)
 }
@@ -73,7 +73,7 @@ pub async fn remove_member(
     node: &str,
 ) -> Result<bool, MeshError> {
     let Connections { mesh, state } = connections;
-    let (Some(mut member), revision) = load::<Member>(state, MEMBERS, &member_key(node)).await? else {
+    let (Some(mut member), revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await? else {
         return Ok(false);
     };
     // First, because it works even if the machine has filled the broker's store.

@@ -3,7 +3,7 @@
 //! In reading order: the [`Site`], which is the operator's folder of keys, and the broker's [`configuration`], generated from
 //! them; creation of the buckets ([`prepare`]) and the registry ([`register`]); template archives ([`bundle`],
 //! [`publish_archive`]); assignments ([`assign()`]); [`set_config`] and [`bind`], which write values in place of their owners;
-//! and the state of the [`modules`]. A mesh with its [`OwnBroker`] also has [`members()`], and groups ([`Declared`]).
+//! and the state of the [`modules`]. A mesh with its [`OwnBroker`] also has [`members()`], and groups ([`DeclaredState`]).
 
 mod archives;
 mod assign;
@@ -29,7 +29,7 @@ pub(crate) use declared::{Edit, declare};
 pub use entries::{BucketEntry, bind, read_entries, set_config, unbind, unset_config};
 pub(crate) use entries::{EntryWrite, api, get, load, load_all, now, publish, request, save};
 pub use error::MeshError;
-pub use groups::{Declared, Group, Setting};
+pub use groups::{DeclaredState, MachineGroup, ModuleSetting};
 pub use members::{accept, members, remove_member};
 pub(crate) use members::{member_key, pending_key};
 pub(crate) use setup::prepare_service;

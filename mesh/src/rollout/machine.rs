@@ -15,7 +15,7 @@ use quartermaster_proto::text::escape_bounded;
 use tokio::time::{Instant, sleep};
 
 use super::worker::{POLL, RolloutPhase};
-use super::{Change, MachineProgress, MachineState, Rollout, RolloutState};
+use super::{Change, MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
 use crate::client::bus::Bus;
 use crate::mesh::{EntryWrite, MeshError, get, load, save};
 
@@ -36,8 +36,8 @@ impl RolloutPhase<'_> {
         };
         if self.needs(&machine) {
             machine.state = match self.phase {
-                RolloutState::RollingBack => self.restore(&node).await?,
-                RolloutState::Finishing => {
+                ModuleRolloutState::RollingBack => self.restore(&node).await?,
+                ModuleRolloutState::Finishing => {
                     self.write_entries(&node).await.map(|_| MachineState::Unchecked)?
                 }
                 _ => self.change(&mut machine, &mut revision).await?,
@@ -45,7 +45,7 @@ impl RolloutPhase<'_> {
             save(bus, ROLLOUTS, &key, &machine, Some(revision)).await?;
         }
         // This is decided before the acknowledgement lets the next machine in.
-        if let (RolloutState::Running, MachineState::Failed, Some(reason)) =
+        if let (ModuleRolloutState::Running, MachineState::Failed, Some(reason)) =
             (self.phase, machine.state, machine.reason)
         {
             tracing::warn!(
@@ -54,17 +54,17 @@ impl RolloutPhase<'_> {
                 reason,
                 "a machine failed in a rollout"
             );
-            let count = |rollout: &mut Rollout| {
+            let count = |rollout: &mut ModuleRollout| {
                 if self.is_current(rollout)
                     && rollout.failed.insert(node.clone())
                     && rollout.failed.len() as u64 >= rollout.policy.max_failures
                 {
                     (rollout.state, rollout.reason) =
-                        (RolloutState::RollingBack, Some(format!("{node}: {reason}")));
+                        (ModuleRolloutState::RollingBack, Some(format!("{node}: {reason}")));
                 }
                 Ok(())
             };
-            Rollout::update(bus, &self.rollout.module, count).await?;
+            ModuleRollout::update(bus, &self.rollout.module, count).await?;
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl RolloutPhase<'_> {
     ) -> Result<MachineState, MeshError> {
         let (node, module) = (machine.node.clone(), &self.rollout.module);
         if machine.state != MachineState::Changing {
-            while self.state().await? == RolloutState::Paused {
+            while self.state().await? == ModuleRolloutState::Paused {
                 sleep(4 * POLL).await;
             }
             match self.settled_health(&node, &[], SILENCE_LIMIT).await? {
@@ -135,7 +135,7 @@ impl RolloutPhase<'_> {
     }
 
     /// The current state. It is an error if this phase is over.
-    async fn state(&self) -> Result<RolloutState, MeshError> {
+    async fn state(&self) -> Result<ModuleRolloutState, MeshError> {
         self.current()
             .await?
             .map(|rollout| rollout.state)
@@ -148,7 +148,7 @@ impl RolloutPhase<'_> {
             load::<Vec<Change>>(&self.connections.state, ROLLOUTS, &self.rollout.changes_key(node)).await?;
         let mut expected = Vec::new();
         for Change { apply, undo } in changes.unwrap_or_default() {
-            let entry = if self.phase == RolloutState::RollingBack { undo } else { apply };
+            let entry = if self.phase == ModuleRolloutState::RollingBack { undo } else { apply };
             self.write(&self.connections.mesh, &entry).await?;
             expected.push(ExpectedInput::Entry {
                 config: ConfigKey::read(&entry.key).map(|key| key.name),
@@ -173,8 +173,8 @@ impl RolloutPhase<'_> {
             ServiceReply::Version(version) => {
                 Ok(Some(ExpectedInput::Secret { name: secret.name.clone(), version }))
             }
-            ServiceReply::Refused(reason) if self.phase == RolloutState::Running => {
-                self.end(RolloutState::RollingBack, Some(reason)).await.map(|()| None)
+            ServiceReply::Refused(reason) if self.phase == ModuleRolloutState::Running => {
+                self.end(ModuleRolloutState::RollingBack, Some(reason)).await.map(|()| None)
             }
             _ => Ok(None),
         }

@@ -21,7 +21,7 @@ pub(super) const ALL_ROLLOUTS: &str = "rollout.*";
 named_enum! {
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "kebab-case")]
-    pub enum RolloutState {
+    pub enum ModuleRolloutState {
         Running = "running",
         /// No further machine is changed.
         Paused = "paused",
@@ -33,7 +33,7 @@ named_enum! {
     }
 }
 
-impl RolloutState {
+impl ModuleRolloutState {
     pub const fn is_active(self) -> bool {
         !matches!(self, Self::Done | Self::RolledBack)
     }
@@ -86,14 +86,14 @@ pub(crate) struct Change {
 
 /// The last rollout of a module.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Rollout {
+pub struct ModuleRollout {
     pub id: String,
     pub module: String,
     /// What changes, for people.
     pub what: String,
     pub policy: RolloutPolicy,
     pub machines: usize,
-    pub state: RolloutState,
+    pub state: ModuleRolloutState,
     /// Why it is rolled back.
     pub reason: Option<String>,
     /// An operator has decided not to wait for machines that are offline.
@@ -110,7 +110,7 @@ fn rollout_key(module: &str) -> String {
     format!("rollout.{}", esc(module))
 }
 
-impl Rollout {
+impl ModuleRollout {
     pub(crate) fn new(module: &str, what: String, policy: RolloutPolicy, machines: usize) -> Self {
         Self {
             id: format!("{:016x}", rand::random::<u64>()),
@@ -118,7 +118,7 @@ impl Rollout {
             what,
             policy,
             machines,
-            state: RolloutState::Running,
+            state: ModuleRolloutState::Running,
             reason: None,
             skips_offline: false,
             is_superseded: false,

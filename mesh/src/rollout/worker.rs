@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::records::ALL_ROLLOUTS;
-use super::{MachineProgress, MachineState, Rollout, RolloutState};
+use super::{MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
 use crate::client::bus::{StreamEvent, StreamFilter, watch};
 use crate::mesh::{MeshError, api, load_all, publish};
 use crate::service::Connections;
@@ -40,7 +40,7 @@ pub(crate) async fn run_rollouts(connections: Connections) -> Result<(), String>
             tokio::select! {
                 Some(event) = events.recv() => {
                     if let StreamEvent::Entry(entry) = event
-                        && let Ok(rollout) = decode::<Rollout>(&entry.body.unwrap_or_default())
+                        && let Ok(rollout) = decode::<ModuleRollout>(&entry.body.unwrap_or_default())
                         && rollout.state.is_active()
                         && let phase = RolloutPhase::new(&connections, rollout)
                         && names.insert(phase.name.clone())
@@ -76,15 +76,16 @@ pub(crate) async fn start_staged_secrets(connections: &Connections) -> Result<()
     };
     for secret in secrets {
         let Ok(SecretName::Own { module, name, .. }) = secret.name.parse() else { continue };
-        if Rollout::load(&connections.state, &module).await?.is_some_and(|last| last.state.is_active()) {
+        if ModuleRollout::load(&connections.state, &module).await?.is_some_and(|last| last.state.is_active())
+        {
             continue;
         }
         let ask = |action| connections.ask_vault(ServiceRequest::Staged(secret.clone(), action));
         match ask(StagingAction::ListMachines).await? {
             ServiceReply::Machines(nodes, policy) => {
-                let rollout = Rollout {
+                let rollout = ModuleRollout {
                     secret: Some(secret.clone()),
-                    ..Rollout::new(&module, format!("secret {name}"), policy, nodes.len())
+                    ..ModuleRollout::new(&module, format!("secret {name}"), policy, nodes.len())
                 };
                 rollout
                     .start(&connections.state, nodes.into_iter().map(|node| (node, Vec::new())).collect())
@@ -102,8 +103,8 @@ pub(crate) async fn start_staged_secrets(connections: &Connections) -> Result<()
 pub(super) struct RolloutPhase<'a> {
     pub(super) connections: &'a Connections,
     /// As it was when the phase began.
-    pub(super) rollout: Rollout,
-    pub(super) phase: RolloutState,
+    pub(super) rollout: ModuleRollout,
+    pub(super) phase: ModuleRolloutState,
     /// The name of the consumer.
     name: String,
 }
@@ -116,14 +117,14 @@ struct OfflineWait {
 }
 
 impl<'a> RolloutPhase<'a> {
-    fn new(connections: &'a Connections, rollout: Rollout) -> Self {
+    fn new(connections: &'a Connections, rollout: ModuleRollout) -> Self {
         let phase = rollout.state.phase();
         Self { name: format!("{}-{}", rollout.id, phase.name()), connections, rollout, phase }
     }
 
     /// Returns its name when the phase is over.
     async fn run(self) -> String {
-        let Rollout { module, what, machines, .. } = &self.rollout;
+        let ModuleRollout { module, what, machines, .. } = &self.rollout;
         tracing::info!(module, what, machines, "a rollout is {}", self.phase.name());
         let coordinate = async {
             let (mut offline, mut has_failed) = (OfflineWait::default(), false);
@@ -165,28 +166,32 @@ impl<'a> RolloutPhase<'a> {
         api(&self.connections.state, format!("CONSUMER.{verb}.{ROLLOUT_QUEUE}.{}", self.name), body).await
     }
 
-    pub(super) fn is_current(&self, rollout: &Rollout) -> bool {
+    pub(super) fn is_current(&self, rollout: &ModuleRollout) -> bool {
         rollout.id == self.rollout.id && rollout.state.phase() == self.phase
     }
 
     /// Reads the rollout. Returns `None` if this phase is over.
-    pub(super) async fn current(&self) -> Result<Option<Rollout>, MeshError> {
-        Ok(Rollout::load(&self.connections.state, &self.rollout.module)
+    pub(super) async fn current(&self) -> Result<Option<ModuleRollout>, MeshError> {
+        Ok(ModuleRollout::load(&self.connections.state, &self.rollout.module)
             .await?
             .filter(|rollout| self.is_current(rollout)))
     }
 
     /// Ends this phase, unless somebody else has.
-    pub(super) async fn end(&self, next: RolloutState, reason: Option<String>) -> Result<(), MeshError> {
-        let Rollout { module, what, .. } = &self.rollout;
-        let change = |rollout: &mut Rollout| {
+    pub(super) async fn end(
+        &self,
+        next: ModuleRolloutState,
+        reason: Option<String>,
+    ) -> Result<(), MeshError> {
+        let ModuleRollout { module, what, .. } = &self.rollout;
+        let change = |rollout: &mut ModuleRollout| {
             if self.is_current(rollout) {
                 rollout.state = next;
                 rollout.reason = reason.clone().or(rollout.reason.take());
             }
             Ok(())
         };
-        Rollout::update(&self.connections.state, module, change).await?;
+        ModuleRollout::update(&self.connections.state, module, change).await?;
         if !next.is_active() {
             tracing::info!(module, what, "a rollout is {}", next.name());
         }
@@ -197,13 +202,15 @@ impl<'a> RolloutPhase<'a> {
     pub(super) const fn needs(&self, machine: &MachineProgress) -> bool {
         use MachineState::{Changing, Failed, Healthy, NeverSeen, Offline, Unchecked, Waiting};
         match self.phase {
-            RolloutState::RollingBack => matches!(machine.state, Changing | Failed | Healthy | Unchecked),
+            ModuleRolloutState::RollingBack => {
+                matches!(machine.state, Changing | Failed | Healthy | Unchecked)
+            }
             _ => matches!(machine.state, Waiting | Changing | Offline | NeverSeen),
         }
     }
 
     /// Keeps the consumer's limit up to date. When the queue is empty, adds the machines that are left or ends the phase.
-    async fn coordinate(&self, rollout: &Rollout, offline: &mut OfflineWait) -> Result<(), MeshError> {
+    async fn coordinate(&self, rollout: &ModuleRollout, offline: &mut OfflineWait) -> Result<(), MeshError> {
         let state = &self.connections.state;
         let mut info = self.consumer("INFO", Value::Null).await?.unwrap_or_default();
         if info.pointer("/config/max_ack_pending") != Some(&json!(rollout.limit())) {
@@ -218,7 +225,7 @@ impl<'a> RolloutPhase<'a> {
         }
         let is_empty =
             ["num_pending", "num_ack_pending"].iter().all(|count| info.get(count) == Some(&json!(0)));
-        if rollout.state == RolloutState::Paused {
+        if rollout.state == ModuleRolloutState::Paused {
             *offline = OfflineWait::default();
             return Ok(());
         }
@@ -228,13 +235,17 @@ impl<'a> RolloutPhase<'a> {
         let machines = rollout.progress(state).await?;
         let has = |state| machines.iter().any(|machine| machine.state == state);
         let left: Vec<_> = machines.iter().filter(|machine| self.needs(machine)).collect();
-        if self.phase != RolloutState::Running && left.is_empty() {
+        if self.phase != ModuleRolloutState::Running && left.is_empty() {
             return self.complete().await;
         }
-        if self.phase == RolloutState::Running && !has(MachineState::Waiting) && !has(MachineState::Changing)
+        if self.phase == ModuleRolloutState::Running
+            && !has(MachineState::Waiting)
+            && !has(MachineState::Changing)
         {
             if has(MachineState::Failed) && !has(MachineState::Healthy) {
-                return self.end(RolloutState::RollingBack, Some("no machine is healthy".to_owned())).await;
+                return self
+                    .end(ModuleRolloutState::RollingBack, Some("no machine is healthy".to_owned()))
+                    .await;
             }
             let is_late =
                 offline.since.get_or_insert_with(Instant::now).elapsed() >= rollout.policy.offline_timeout.0;
@@ -242,7 +253,7 @@ impl<'a> RolloutPhase<'a> {
                 !has(MachineState::Offline) || rollout.skips_offline || is_late && has(MachineState::Healthy);
             // Those that are left must have just been tried again.
             if left.is_empty() || may_finish && offline.retry.is_some() {
-                return self.end(RolloutState::Finishing, None).await;
+                return self.end(ModuleRolloutState::Finishing, None).await;
             }
             offline.retry =
                 Some(Instant::now() + OFFLINE_RETRY + Duration::from_millis(machines.len() as u64));
@@ -263,13 +274,13 @@ impl<'a> RolloutPhase<'a> {
 
     async fn complete(&self) -> Result<(), MeshError> {
         let Connections { mesh, state } = self.connections;
-        if self.phase == RolloutState::Finishing {
+        if self.phase == ModuleRolloutState::Finishing {
             self.ask_vault(StagingAction::Commit).await?;
             // The command that started the rollout may have been interrupted.
             if let Some(declared) = &self.rollout.declared {
                 self.write(state, &declared.apply).await?;
             }
-            return self.end(RolloutState::Done, None).await;
+            return self.end(ModuleRolloutState::Done, None).await;
         }
         self.ask_vault(StagingAction::Discard).await?;
         for undo in load_all(state, ROLLOUTS, &self.rollout.unstaged_key("*")).await? {
@@ -278,7 +289,7 @@ impl<'a> RolloutPhase<'a> {
         if let Some(declared) = &self.rollout.declared {
             self.write(state, &declared.undo).await?;
         }
-        self.end(RolloutState::RolledBack, None).await
+        self.end(ModuleRolloutState::RolledBack, None).await
     }
 
     /// Processes the machines that the broker hands out. One that fails with an error isn't acknowledged, so it comes again.

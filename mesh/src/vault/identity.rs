@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{Member, purpose};
+use quartermaster_proto::mesh::join::{MeshMember, purpose};
 use quartermaster_proto::mesh::signature::{PublicNkey, SignatureError, next_serial, verify};
 use quartermaster_proto::time::WallClock;
 use sha2::{Digest as _, Sha256};
@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 use super::audit::{AuditEntry, AuditOutcome, Operation};
 use super::core::{ADMIN, SecretError, Vault};
 use super::store::{SecretValue, StorageError};
-use crate::join::Trust;
+use crate::join::JoinTrust;
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;
@@ -189,8 +189,8 @@ impl Vault {
     /// proof; everything else needs the controller's signature. The inner error is the reason for a refusal.
     pub fn update_member(
         &mut self,
-        member: &Member,
-        trust: &Trust,
+        member: &MeshMember,
+        trust: &JoinTrust,
         pins: &[PublicNkey],
         now: WallClock,
     ) -> Result<Result<(), String>, SecretError> {

@@ -143,7 +143,7 @@ impl Site {
         VaultConfig {
             store: folder.join("store"),
             key_file: folder.join("key"),
-            trust: quartermaster_mesh::join::Trust::default(),
+            trust: quartermaster_mesh::join::JoinTrust::default(),
             options: VaultOptions {
                 pins: vec![public_of(&SEED)],
                 audit: folder.join("audit"),

@@ -106,7 +106,7 @@ pub enum JoinReply {
 
 /// A machine that has joined, with the controller's signatures of its keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct MeshMember {
     pub request: JoinRequest,
     pub accepted: Option<String>,
     pub removed: Option<String>,

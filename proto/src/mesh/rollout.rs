@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, fields::Fields, join::Member, message::as_string};
+use super::{FieldError, fields::Fields, join::MeshMember, message::as_string};
 
 /// How changes of a module reach its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,7 +165,7 @@ pub struct StagedSecret {
 #[serde(rename_all = "kebab-case")]
 pub enum ServiceRequest {
     /// Register or remove the key of a machine. The vault verifies the proof itself.
-    Member(Box<Member>),
+    Member(Box<MeshMember>),
     ListStaged,
     Staged(StagedSecret, StagingAction),
 }

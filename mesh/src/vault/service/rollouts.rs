@@ -15,7 +15,7 @@ use quartermaster_proto::mesh::vault::MAX_VALUE;
 use super::AdminReply;
 use super::operations::VaultService;
 use crate::client::bus::Bus;
-use crate::join::Trust;
+use crate::join::JoinTrust;
 use crate::vault::core::ADMIN;
 use crate::vault::{SecretError, SecretValue};
 
@@ -26,7 +26,7 @@ const MAX_REQUESTS: usize = 16;
 pub(super) async fn serve_rollouts(
     service: Arc<VaultService>,
     bus: Bus,
-    trust: Trust,
+    trust: JoinTrust,
     pins: Vec<PublicNkey>,
 ) -> Result<(), String> {
     let requests = bus.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;

@@ -23,7 +23,7 @@ use crate::assigned::AssignmentWatcher;
 use crate::client::bus::{Bus, BusError, BusSettings, Credentials};
 use crate::client::seen::Seen;
 use crate::client::service::Clock;
-use crate::join::Trust;
+use crate::join::JoinTrust;
 use crate::peers::bind;
 use crate::tasks::Tasks;
 use crate::vault::external::keep_location;
@@ -52,7 +52,7 @@ pub struct VaultConfig {
     pub external: Option<Arc<dyn ExternalStore>>,
     pub metrics: Option<VaultMetrics>,
     /// Whose proofs are accepted from machines that join.
-    pub trust: Trust,
+    pub trust: JoinTrust,
 }
 
 /// Options of the vault. The comments are the help of `quartermaster-mesh vault`.
