@@ -32,9 +32,9 @@ impl WallClock {
         Self { nanos }
     }
 
-    /// Saturates beyond the year 2262.
+    /// Saturates at a whole second in the year 2262.
     pub const fn from_seconds(seconds: i64) -> Self {
-        Self { nanos: seconds.saturating_mul(1_000_000_000) }
+        Self { nanos: seconds.saturating_mul(1_000_000_000) / 1_000_000_000 * 1_000_000_000 }
     }
 
     /// Since the Unix epoch.
@@ -73,7 +73,9 @@ mod tests {
 
     #[test]
     fn far_times_saturate() {
-        assert_eq!(WallClock::from_seconds(i64::MAX).nanos(), i64::MAX);
+        for (seconds, limit) in [(i64::MAX, 9_223_372_036), (i64::MIN, -9_223_372_036)] {
+            assert_eq!(WallClock::from_seconds(seconds).nanos(), limit * 1_000_000_000);
+        }
         assert_eq!(WallClock::from_seconds(5).plus_seconds(-3), WallClock::from_seconds(2));
     }
 }
