@@ -7,7 +7,7 @@ use quartermaster_proto::mesh::plan::{Assignment, Planned, read_assignment};
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::report::Report;
 use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::{Kind, key};
+use quartermaster_proto::mesh::{Kind, esc, is_name, key};
 
 use super::entries::{BucketEntry, read_entries};
 use super::error::MeshError;
@@ -25,6 +25,14 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// A subject filter that includes the selected keys.
+    fn keys(&self) -> String {
+        self.node
+            .as_deref()
+            .filter(|node| is_name(node))
+            .map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)))
+    }
+
     pub fn takes(&self, node: &str, module: &str) -> bool {
         self.node.as_deref().is_none_or(|wanted| wanted == node)
             && self.module.as_deref().is_none_or(|wanted| wanted == module)
@@ -54,7 +62,7 @@ impl AssignedModule {
 
 /// Returns the latest reports, sorted by node and module.
 pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, MeshError> {
-    let found = read_entries(bus, key::APPLIED, ">").await?;
+    let found = read_entries(bus, key::APPLIED, &selection.keys()).await?;
     let read = |row: BucketEntry| Report::read(&row.value?).ok();
     let mut found: Vec<Report> = found.into_iter().filter_map(read).collect();
     found.retain(|report| selection.takes(&report.node, &report.module));
@@ -64,7 +72,7 @@ pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, Me
 
 /// Returns the needs, sorted by node, module, kind and name.
 pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshError> {
-    let found = read_entries(bus, key::NEEDS, ">").await?;
+    let found = read_entries(bus, key::NEEDS, &selection.keys()).await?;
     let mut found: Vec<Need> = found.into_iter().filter_map(|row| Need::read(&row.value?).ok()).collect();
     found.retain(|need| selection.takes(&need.node, &need.module));
     found.sort_by_cached_key(|need| [&need.node, &need.module, &need.kind, &need.name].map(Clone::clone));
@@ -81,7 +89,7 @@ pub async fn modules(
     let mut latest: BTreeMap<(String, String), Report> =
         latest.into_iter().map(|report| ((report.node.clone(), report.module.clone()), report)).collect();
     let mut found = Vec::new();
-    for row in read_entries(bus, key::ASSIGNMENTS, ">").await? {
+    for row in read_entries(bus, key::ASSIGNMENTS, &selection.keys()).await? {
         let Some(value) = &row.value else { continue };
         // Entries that are not assignments are ignored.
         let Ok((assignment, _)) = read_assignment(&row.key, value) else { continue };
