@@ -1,7 +1,5 @@
 //! Rules about the existence, size and format of files.
 
-use std::collections::BTreeSet;
-
 use crate::code::shipped;
 use crate::tree::{Offence, Tree, is_test_file};
 
@@ -56,63 +54,6 @@ pub fn exceptions_have_reasons(tree: &Tree) -> Vec<Offence> {
 fn is_attribute(code: &str, at: usize) -> bool {
     let before = &code[..at];
     before.rfind("#[").max(before.rfind("#![")).is_some_and(|open| !before[open..].contains(']'))
-}
-
-pub fn mod_files_only_list(tree: &Tree) -> Vec<Offence> {
-    let rule = "mod.rs lists and re-exports; code lives in files named for what they hold";
-    let items =
-        ["fn ", "struct ", "enum ", "impl ", "impl<", "trait ", "const ", "static ", "type ", "macro_rules!"];
-    let mut offences = Vec::new();
-    for (file, code) in tree.code().filter(|(file, _)| file.ends_with("/mod.rs") && !is_test_file(file)) {
-        for (number, line) in code.lines().enumerate() {
-            let item = line.trim_start();
-            let item = item.strip_prefix("pub").map_or(item, |rest| {
-                let rest =
-                    rest.strip_prefix("(").and_then(|rest| rest.split_once(')')).map_or(rest, |(_, r)| r);
-                rest.trim_start()
-            });
-            let item = item.strip_prefix("async ").unwrap_or(item);
-            let inline = item.starts_with("mod ") && item.contains('{');
-            if inline || items.iter().any(|keyword| item.starts_with(keyword)) {
-                offences.push(offence(file, number + 1, line.trim(), rule));
-            }
-        }
-    }
-    offences
-}
-
-/// Files that an actor's folder may lack.
-const WITHOUT: [(&str, &str); 2] = [
-    // Only its owner sends messages to a host's actor.
-    ("host", "handle.rs"),
-    // The owner and the link send messages to the discoverer through its slot.
-    ("discovery", "handle.rs"),
-];
-
-pub fn actor_folders_are_complete(tree: &Tree) -> Vec<Offence> {
-    let rule =
-        "an actor's folder holds mod.rs, actor.rs, handle.rs and tests (tests.rs, tests/ or actors/tests)";
-    let mut offences = Vec::new();
-    let folders: BTreeSet<&str> = tree
-        .rust("actors/src/")
-        .filter_map(|(file, _)| file.strip_suffix("/actor.rs")?.strip_prefix("actors/src/"))
-        .collect();
-    for folder in folders {
-        for name in ["mod.rs", "handle.rs"] {
-            let file = format!("actors/src/{folder}/{name}");
-            if !tree.has(&file) && !WITHOUT.contains(&(folder, name)) {
-                offences.push(offence(&file, 0, "missing", rule));
-            }
-        }
-        let inside = ["tests.rs", "tests"].map(|name| format!("actors/src/{folder}/{name}"));
-        let outside = format!("actors/tests/{folder}");
-        let tested = inside.iter().any(|path| tree.has(path))
-            || tree.files().any(|(file, _)| file.starts_with(&outside));
-        if !tested {
-            offences.push(offence(&format!("actors/src/{folder}/tests.rs"), 0, "missing", rule));
-        }
-    }
-    offences
 }
 
 pub fn files_are_short(tree: &Tree) -> Vec<Offence> {

@@ -215,34 +215,6 @@ fn an_exception_without_a_reason_offends() {
 }
 
 #[test]
-fn code_in_a_mod_file_offends() {
-    check(
-        layout::mod_files_only_list,
-        &[
-            ("a/mod.rs", "//! A.\nmod b;\npub use b::{\n    C,\n};\n#[cfg(test)]\nmod tests;"),
-            ("d/mod.rs", "mod e;\npub(crate) fn f() {}\nmod tests {"),
-        ],
-        &["d/mod.rs:2 pub(crate) fn f() {}", "d/mod.rs:3 mod tests {"],
-    );
-}
-
-#[test]
-fn an_actors_folder_without_a_handle_or_tests_offends() {
-    check(
-        layout::actor_folders_are_complete,
-        &[
-            ("actors/src/vault/mod.rs", ""),
-            ("actors/src/vault/actor.rs", ""),
-            ("actors/src/link/mod.rs", ""),
-            ("actors/src/link/actor.rs", ""),
-            ("actors/src/link/handle.rs", ""),
-            ("actors/tests/link.rs", ""),
-        ],
-        &["actors/src/vault/handle.rs:0 missing", "actors/src/vault/tests.rs:0 missing"],
-    );
-}
-
-#[test]
 fn a_long_file_offends() {
     check(
         layout::files_are_short,

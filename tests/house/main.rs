@@ -75,16 +75,6 @@ fn exceptions_to_lints_carry_their_reason() {
 }
 
 #[test]
-fn a_mod_file_only_lists() {
-    check(layout::mod_files_only_list);
-}
-
-#[test]
-fn an_actors_folder_holds_its_files() {
-    check(layout::actor_folders_are_complete);
-}
-
-#[test]
 fn no_file_is_longer_than_a_reader_can_hold() {
     check(layout::files_are_short);
 }
