@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::bench::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures};
 use crate::program;
-use crate::stage::{ProgressView, StageError, block_on, nats_server, until_interrupted, work_dir};
+use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
 use quartermaster::config::parse_cfg_duration;
 use quartermaster::exit::Exit;
 
@@ -42,9 +42,8 @@ pub struct DemoArgs {
     /// Give up after this long
     #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_cfg_duration)]
     timeout: Duration,
-    /// The nats-server to start [default: the one on the PATH, or one fetched by tools/get-nats-server]
-    #[arg(long, value_name = "FILE", env = "QM_NATS_SERVER")]
-    nats_server: Option<PathBuf>,
+    #[command(flatten)]
+    nats_server: NatsServerArg,
     /// Use this program instead of the provisioner; it is called with the same arguments
     #[arg(long, value_name = "FILE", hide = true)]
     provisioner: Option<PathBuf>,
@@ -65,7 +64,7 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     let programs = BenchPrograms {
         provisioner: own.map_err(StageError::Program)?,
         lab: program("quartermaster-lab").map_err(StageError::Program)?,
-        nats_server: nats_server(args.nats_server.as_deref()).await?,
+        nats_server: args.nats_server.find().await?,
         broker: None,
     };
     let (dir, _temporary) = work_dir(args.keep.as_deref())?;

@@ -1,5 +1,7 @@
 //! Test fleets, demos and measurements for Quartermaster.
 
+#![expect(clippy::cast_precision_loss, reason = "measured counts are far below 2^52")]
+
 pub mod bench;
 pub mod command;
 pub mod demo;

@@ -35,7 +35,6 @@ pub(super) struct Panel {
 pub(super) fn panels(reports: &[BenchReport]) -> Vec<Panel> {
     let line = |name: &'static str, figure: fn(&RunFigures) -> f64| {
         let point = |report: &BenchReport| {
-            #[expect(clippy::cast_precision_loss, reason = "servers of a fleet, far below 2^52")]
             let servers = report.setting.servers as f64;
             (servers, Spread::of(report.runs.iter().map(figure)).median)
         };
@@ -72,14 +71,12 @@ pub(super) fn panels(reports: &[BenchReport]) -> Vec<Panel> {
 
 /// Converts a total in seconds to milliseconds per server.
 fn ms_per_server(run: &RunFigures, seconds: f64) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "servers of a fleet, far below 2^52")]
     let servers = run.servers.max(1) as f64;
     seconds * 1000.0 / servers
 }
 
 /// All panels, two per row. Titles are constants and the rest are numbers, so nothing has to be escaped.
 pub(super) fn svg(panels: &[Panel]) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "a handful of pictures")]
     let (rows, columns) = (panels.len().div_ceil(2) as f64, panels.len().min(2) as f64);
     let (width, height) = (WIDTH * columns, HEIGHT * rows);
     let mut text = format!(
@@ -87,7 +84,6 @@ pub(super) fn svg(panels: &[Panel]) -> String {
          <rect width=\"{width}\" height=\"{height}\" fill=\"#ffffff\"/>\n"
     );
     for (position, panel) in panels.iter().enumerate() {
-        #[expect(clippy::cast_precision_loss, reason = "a handful of pictures")]
         let (x, y) = (WIDTH * (position % 2) as f64, HEIGHT * (position / 2) as f64);
         let _ = writeln!(text, "<g transform=\"translate({x} {y})\">\n{}</g>", draw_panel(panel));
     }
@@ -148,7 +144,6 @@ fn draw_panel(panel: &Panel) -> String {
                 level(*y)
             );
         }
-        #[expect(clippy::cast_precision_loss, reason = "a handful of lines")]
         let x = LEFT + 130.0 * position as f64;
         let _ = writeln!(text, "<text x=\"{x:.1}\" y=\"30\" fill=\"{colour}\">{}</text>", line.name);
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::latency::Latency;
+use super::probe::Latency;
 use crate::stage::Usage;
 
 /// Resource usage of one process.
@@ -19,7 +19,6 @@ pub(crate) struct Consumption {
 impl Consumption {
     /// Usage between two samples. The peak memory is that of the whole time until `after`.
     pub(crate) fn between(before: Usage, after: Usage) -> Self {
-        #[expect(clippy::cast_precision_loss, reason = "memory in KiB, far below 2^52")]
         let peak_rss_mib = after.peak_kib.unwrap_or(0) as f64 / 1024.0;
         Self { cpu_s: after.cpu.saturating_sub(before.cpu).as_secs_f64(), peak_rss_mib }
     }

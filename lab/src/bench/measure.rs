@@ -9,9 +9,8 @@ use tokio::process::{ChildStdout, Command};
 use tokio::time::Instant;
 
 use super::figures::{Consumption, RunFigures};
-use super::latency;
-use super::probe::Probe;
-use super::setting::{BenchSetting, StagingMode};
+use super::probe::{Probe, latency, step_latencies};
+use super::{BenchSetting, StagingMode};
 use crate::emulate::{
     FleetStats, FleetTimes, NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare,
 };
@@ -359,7 +358,6 @@ impl BenchRun<'_> {
             [&children.provisioner, &children.broker, &children.fleet].map(|running| usage(running.as_ref()));
         let elapsed = if self.setting.discovered() { fleet.times.served_ms } else { fleet.times.worked_ms };
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
-        #[expect(clippy::cast_precision_loss, reason = "servers of a fleet, far below 2^52")]
         let configured = fleet.stats.configures.min(servers) as f64;
         Ok(RunFigures {
             servers,
@@ -375,9 +373,9 @@ impl BenchRun<'_> {
             helpers_cpu_s: provisioner.children_cpu.saturating_sub(before[0].children_cpu).as_secs_f64(),
             broker: Consumption::between(before[1], broker),
             fleet: Consumption::between(Usage::default(), of_fleet),
-            steps: latency::steps(&baseline, probe.latest()),
-            helper_wait: latency::one(&baseline, probe.latest(), "quartermaster_helper_wait_seconds"),
-            queue_wait: latency::one(&baseline, probe.latest(), "quartermaster_queue_wait_seconds"),
+            steps: step_latencies(&baseline, probe.latest()),
+            helper_wait: latency(&baseline, probe.latest(), "quartermaster_helper_wait_seconds"),
+            queue_wait: latency(&baseline, probe.latest(), "quartermaster_queue_wait_seconds"),
             most_waiting,
             metrics_answer: probe.metrics_answer(),
             control_answer: probe.control_answer(),

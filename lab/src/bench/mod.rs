@@ -2,17 +2,378 @@
 //! results with another provisioner.
 
 mod chart;
-mod command;
 mod figures;
 mod helpers;
-mod latency;
 mod measure;
 mod probe;
 mod report;
-mod setting;
 mod soak;
 
-pub use command::{BenchArgs, run};
 pub(crate) use figures::RunFigures;
 pub(crate) use measure::{BenchPrograms, BenchRun, Children};
-pub(crate) use setting::BenchSetting;
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quartermaster::config::{parse_cfg_duration, split};
+use quartermaster::exit::Exit;
+use quartermaster_proto::time::whole_ms;
+use serde::{Serialize, Serializer};
+
+use self::report::{BenchReport, MachineInfo, StagingRuns, Versions};
+use crate::program;
+use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
+
+/// Arguments of `quartermaster-lab bench`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct BenchArgs {
+    #[command(flatten)]
+    setting: BenchSetting,
+    /// Number of runs, each with newly started processes
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    runs: u32,
+    /// Compare staged provisioning, no staging, and staging with the fleet login; the first is reported in full [default: on,off,fleet; with --sweep or --broker: on]
+    #[arg(long, value_name = "MODE,...", value_delimiter = ',', conflicts_with = "soak")]
+    staging: Vec<StagingMode>,
+    /// Then measure this provisioner in the same way; {config} and {choria_config} are replaced by its files
+    #[arg(long, value_name = "CMD")]
+    against: Option<String>,
+    /// Measure fleets of these sizes instead of --servers, and draw a chart of CPU, memory and response times
+    #[arg(long, value_name = "N,N,...", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
+    sweep: Vec<u32>,
+    /// With --sweep: file for the chart
+    #[arg(long, value_name = "FILE", default_value = "quartermaster-bench.svg", requires = "sweep")]
+    svg: PathBuf,
+    /// Instead, provision waves of --servers for this long, and check whether the provisioner's memory grows (10m: with --servers 4000)
+    #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration, conflicts_with_all = ["sweep", "against", "lone", "announce"])]
+    soak: Option<Duration>,
+    #[command(flatten)]
+    nats_server: NatsServerArg,
+    /// Start this broker instead, for example `choria broker run --config {choria_broker_config}`; {broker_config} is nats-server's
+    #[arg(long, value_name = "CMD")]
+    broker: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Keep the keys, configuration and logs of every run in this directory
+    #[arg(long, value_name = "DIR")]
+    keep: Option<PathBuf>,
+    /// The long-lived helper of a network in DIR
+    #[arg(long, value_name = "DIR", hide = true)]
+    provide_as: Option<PathBuf>,
+    /// What --provide-as is asked for: `schema`, or nothing
+    #[arg(last = true, hide = true, requires = "provide_as")]
+    rest: Vec<String>,
+    /// The helper of the x509 network: signs a request with the authority in DIR
+    #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
+    sign_as: Option<PathBuf>,
+}
+
+/// Runs the measurement and prints the result.
+pub fn run(args: &BenchArgs) -> Exit {
+    if let Some(dir) = &args.sign_as {
+        return helpers::answer(dir);
+    }
+    if let Some(dir) = &args.provide_as {
+        return helpers::serve(dir, &args.rest);
+    }
+    match commands(args) {
+        Ok([against, broker]) => block_on(bench(args, against, broker)),
+        Err(why) => {
+            let _ = writeln!(std::io::stderr(), "error: {why}");
+            Exit::Usage
+        }
+    }
+}
+
+/// The words of `--against` and `--broker`.
+fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
+    if args.setting.helper == "provider" && !args.setting.helper_delay.is_zero() {
+        return Err("--helper-delay cannot be used with the long-running helper".to_owned());
+    }
+    let against = words("--against", args.against.as_deref(), &["{config}", "{choria_config}"])?;
+    Ok([against, words("--broker", args.broker.as_deref(), &[])?])
+}
+
+/// Splits a command line like a shell, without running one. It must contain the given placeholders.
+fn words(option: &str, text: Option<&str>, placeholders: &[&str]) -> Result<Option<Vec<String>>, String> {
+    let Some(text) = text else { return Ok(None) };
+    let mut words = split(text).map_err(|error| format!("{option}: {error}"))?;
+    let Some(program) = words.first_mut().filter(|program| !program.is_empty()) else {
+        return Err(format!("{option}: it has no program"));
+    };
+    // The program is started in another directory.
+    *program = absolute(program);
+    match placeholders.iter().find(|needed| !words.iter().any(|word| word.contains(**needed))) {
+        Some(missing) => Err(format!("{option}: {missing} is missing")),
+        None => Ok(Some(words)),
+    }
+}
+
+async fn bench(
+    args: &BenchArgs,
+    against: Option<Vec<String>>,
+    broker: Option<Vec<String>>,
+) -> Result<Exit, StageError> {
+    let nats_server = match &broker {
+        Some(_) => PathBuf::new(),
+        None => args.nats_server.find().await?,
+    };
+    let provisioner = program("quartermaster").map_err(StageError::Program)?;
+    let lab = program("quartermaster-lab").map_err(StageError::Program)?;
+    let programs = BenchPrograms { provisioner, lab, nats_server, broker };
+    let mut bench = BenchRunner { args, programs, against, children: Children::default() };
+    let outcome = until_interrupted(Box::pin(bench.work())).await;
+    bench.children.stop().await;
+    let Some((text, good)) = outcome? else { return Ok(Exit::Failure) };
+    let _ = writeln!(std::io::stdout(), "{text}");
+    Ok(if good { Exit::Success } else { Exit::Failure })
+}
+
+struct BenchRunner<'a> {
+    args: &'a BenchArgs,
+    programs: BenchPrograms,
+    against: Option<Vec<String>>,
+    children: Children,
+}
+
+impl BenchRunner<'_> {
+    /// Runs the requested measurement. Returns the text to print and whether all runs succeeded.
+    async fn work(&mut self) -> Result<(String, bool), StageError> {
+        let args = self.args;
+        let as_json = |value: serde_json::Result<String>| value.unwrap_or_default();
+        if let Some(length) = args.soak {
+            let soak = self.soak(length).await?;
+            let text = if args.json { as_json(serde_json::to_string(&soak)) } else { soak.text() };
+            return Ok((text, soak.good()));
+        }
+        if args.sweep.is_empty() {
+            let report = self.report(args.setting.servers).await?;
+            let text = if args.json { as_json(serde_json::to_string(&report)) } else { report.text() };
+            return Ok((text, report.complete()));
+        }
+        let mut sizes: Vec<usize> =
+            args.sweep.iter().filter_map(|size| usize::try_from(*size).ok()).collect();
+        sizes.sort_unstable();
+        sizes.dedup();
+        let mut reports = Vec::new();
+        for servers in sizes {
+            reports.push(self.report(servers).await?);
+        }
+        std::fs::write(&args.svg, chart::svg(&chart::panels(&reports)))
+            .map_err(StageError::setup("the picture"))?;
+        let text = if args.json {
+            as_json(serde_json::to_string(&serde_json::json!({ "sweep": reports })))
+        } else {
+            let tables: Vec<String> = reports.iter().map(BenchReport::text).collect();
+            format!("{}\n\npicture: {}", tables.join("\n\n"), args.svg.display())
+        };
+        Ok((text, reports.iter().all(BenchReport::complete)))
+    }
+
+    fn setting(&self, servers: usize, staging: StagingMode) -> BenchSetting {
+        let setting = self.args.setting.clone();
+        // With discovery, the warm-up servers would be found together with the measured ones. With the fleet login, they would take
+        // the place of the canary servers, and end before they are confirmed.
+        let warm_up = if setting.discovered() || staging == StagingMode::Fleet {
+            0
+        } else {
+            setting.warm_up.min(servers)
+        };
+        BenchSetting { servers, warm_up, staging, helper: absolute(&setting.helper), ..setting }
+    }
+
+    async fn soak(&mut self, length: Duration) -> Result<self::soak::Soak, StageError> {
+        let setting = BenchSetting { warm_up: 0, ..self.setting(self.args.setting.servers, StagingMode::On) };
+        let (machine, versions) = (MachineInfo::here(), Versions::of(&self.programs, None));
+        let (dir, _temporary) = work_dir(self.args.keep.as_deref())?;
+        let mut view = ProgressView::new(length.as_secs());
+        view.say(&format!("waves of {} servers for {} s", setting.servers, length.as_secs()));
+        let mut run =
+            BenchRun { programs: &self.programs, setting: &setting, other: None, dir: &dir, view: &mut view };
+        let soak = run.soak(length, machine, versions, &mut self.children).await;
+        view.clear();
+        self.children.stop().await;
+        soak
+    }
+
+    async fn report(&mut self, servers: usize) -> Result<BenchReport, StageError> {
+        let args = self.args;
+        let (first, others): (_, &[_]) = match args.staging.split_first() {
+            Some((first, others)) => (*first, others),
+            None if args.sweep.is_empty() && args.broker.is_none() => {
+                (StagingMode::On, &[StagingMode::Off, StagingMode::Fleet])
+            }
+            None => (StagingMode::On, &[]),
+        };
+        let (setting, machine) = (self.setting(servers, first), MachineInfo::here());
+        let ours = self.runs(&setting, None).await?;
+        let mut staging = Vec::new();
+        for &mode in others {
+            staging.push(StagingRuns { mode, runs: self.runs(&self.setting(servers, mode), None).await? });
+        }
+        let theirs = match self.against.clone() {
+            Some(against) => self.runs(&setting, Some(&against)).await?,
+            None => Vec::new(),
+        };
+        let versions = Versions::of(&self.programs, self.args.against.clone());
+        Ok(BenchReport::new(machine, versions, setting, ours, staging, theirs))
+    }
+
+    /// All runs of one provisioner. Each starts and stops its own processes.
+    async fn runs(
+        &mut self,
+        setting: &BenchSetting,
+        other: Option<&[String]>,
+    ) -> Result<Vec<RunFigures>, StageError> {
+        let (name, title) = if other.is_none() {
+            let mode = setting.staging;
+            (format!("ours-{mode:?}").to_lowercase(), format!("quartermaster {}", mode.label()))
+        } else {
+            ("theirs".to_owned(), "the other".to_owned())
+        };
+        let (servers, runs) = (setting.servers, self.args.runs);
+        let mut all = Vec::new();
+        for number in 1..=runs {
+            let keep = self.args.keep.as_ref().map(|keep| keep.join(format!("{name}-{servers}-{number}")));
+            let (dir, _temporary) = work_dir(keep.as_deref())?;
+            let mut view = ProgressView::new(servers as u64);
+            view.say(&format!("{title}, run {number} of {runs}: {servers} servers"));
+            let mut run = BenchRun { programs: &self.programs, setting, other, dir: &dir, view: &mut view };
+            let setup = run.stage(&mut self.children).await?;
+            let figures = run.measure(&setup, &mut self.children).await;
+            view.clear();
+            self.children.stop().await;
+            self.children = Children::default();
+            all.push(figures?);
+        }
+        Ok(all)
+    }
+}
+
+// No doc comment: clap would use it as the description of the command.
+#[derive(Debug, Clone, Default, PartialEq, clap::Args, Serialize)]
+pub struct BenchSetting {
+    /// How many servers to provision
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    pub(crate) servers: usize,
+    /// Connections of the fleet; use the number of servers for one each
+    #[arg(long, value_name = "C", default_value_t = 1)]
+    pub(crate) connections: usize,
+    /// The provisioner's workers
+    #[arg(long, value_name = "W", default_value_t = 4)]
+    pub(crate) workers: usize,
+    /// The helper: a small shell script for each server (exec), a long-running one (provider), or your own program
+    #[arg(long, value_name = "exec|provider|PATH", default_value = "exec")]
+    pub(crate) helper: String,
+    /// Additional run time of the helper
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
+    #[serde(rename = "helper_delay_ms", serialize_with = "as_millis")]
+    pub(crate) helper_delay: Duration,
+    /// The kind of network
+    #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer", "x509"])]
+    pub(crate) network: String,
+    /// How servers are found: by their startup events (events), or by a discovery after the provisioner's start (discovery)
+    #[arg(long, value_name = "HOW", default_value = "events", value_parser = ["events", "discovery"])]
+    pub(crate) announce: String,
+    /// Delay before each reply of a server
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
+    #[serde(rename = "reply_delay_ms", serialize_with = "as_millis")]
+    pub(crate) reply_delay: Duration,
+    /// Restart time of the servers instead of the real 2 s
+    #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration)]
+    #[serde(rename = "restart_delay_ms", serialize_with = "as_millis")]
+    pub(crate) restart_delay: Option<Duration>,
+    /// Period over which the servers announce themselves
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
+    #[serde(rename = "ramp_ms", serialize_with = "as_millis")]
+    pub(crate) ramp: Duration,
+    /// Faults of the servers, see `quartermaster-lab emulate`
+    #[arg(long, value_name = "FAULTS")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) fault: Vec<String>,
+    /// Servers to provision before the measurement; not with --announce discovery
+    #[arg(long, value_name = "N", default_value_t = 50)]
+    pub(crate) warm_up: usize,
+    /// Save the provisioner's state on disk (`state_dir`)
+    #[arg(long = "on-disk")]
+    pub(crate) state: bool,
+    /// Add one server after all others and measure how long it waits
+    #[arg(long)]
+    pub(crate) lone: bool,
+    /// One of the modes of `--staging`.
+    #[arg(skip)]
+    pub(crate) staging: StagingMode,
+    /// Give up a run after this long
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_cfg_duration)]
+    #[serde(skip)]
+    pub(crate) timeout: Duration,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StagingMode {
+    #[default]
+    On,
+    Off,
+    Fleet,
+}
+
+impl StagingMode {
+    const fn label(self) -> &'static str {
+        match self {
+            Self::On => "with staging",
+            Self::Off => "without staging",
+            Self::Fleet => "with staging and fleet login",
+        }
+    }
+}
+
+/// For durations and optional ones.
+fn as_millis<T: Copy + Into<Option<Duration>>, S: Serializer>(
+    time: &T,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let time: Option<Duration> = (*time).into();
+    time.map(whole_ms).serialize(serializer)
+}
+
+impl BenchSetting {
+    /// The highest possible number of servers per minute with this helper delay; `None` without a delay.
+    fn helper_limit(&self) -> Option<f64> {
+        let workers = self.workers as f64;
+        (!self.helper_delay.is_zero()).then(|| workers * 60.0 / self.helper_delay.as_secs_f64())
+    }
+
+    /// Whether the servers are running before the provisioner starts.
+    fn discovered(&self) -> bool {
+        self.announce == "discovery"
+    }
+}
+
+/// Makes a relative path absolute. A plain name stays, because it is looked up in the PATH.
+fn absolute(program: &str) -> String {
+    let absolute = std::path::absolute(program).ok().filter(|_| program.contains('/'));
+    absolute.as_deref().map_or(program, |path: &Path| path.to_str().unwrap_or(program)).to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn a_command_that_cannot_know_its_configuration_is_refused() {
+        let against = |text| words("--against", Some(text), &["{config}", "{choria_config}"]);
+        assert_eq!(against("p --a {config} {choria_config}").unwrap().unwrap().len(), 4);
+        for (text, expected) in [
+            ("peer --choria-config {choria_config}", "--against: {config} is missing"),
+            ("peer --config {config}", "--against: {choria_config} is missing"),
+            ("  ", "--against: it has no program"),
+        ] {
+            assert_eq!(against(text), Err(expected.to_owned()), "{text}");
+        }
+        assert!(against("peer 'x").is_err());
+    }
+}

@@ -9,9 +9,9 @@ use quartermaster::cli::table;
 use serde::Serialize;
 
 use super::figures::{Ratio, RunFigures, Spread, ratios, spreads};
-use super::latency::Latency;
 use super::measure::BenchPrograms;
-use super::setting::{BenchSetting, StagingMode};
+use super::probe::Latency;
+use super::{BenchSetting, StagingMode};
 
 /// The machine the measurement ran on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -175,11 +175,8 @@ impl BenchReport {
 
     fn figures(&self) -> Table {
         let mut table = table(&["", "min", "median", "max"]);
-        let counted = |count: fn(&RunFigures) -> u64| {
-            #[expect(clippy::cast_precision_loss, reason = "servers of a fleet, far below 2^52")]
-            let spread = Spread::of(self.runs.iter().map(|run| count(run) as f64));
-            spread
-        };
+        let counted =
+            |count: fn(&RunFigures) -> u64| Spread::of(self.runs.iter().map(|run| count(run) as f64));
         add(&mut table, "provisioned", counted(|run| run.provisioned));
         add(&mut table, "duplicate configures", counted(|run| run.duplicate_configures));
         add(&mut table, "cycles that failed", counted(|run| run.failures));
@@ -238,7 +235,7 @@ impl BenchReport {
     }
 }
 
-fn row(table: &mut Table, name: &str, values: &[String]) {
+pub(super) fn row(table: &mut Table, name: &str, values: &[String]) {
     let right = values.iter().map(|value| Cell::new(value).set_alignment(CellAlignment::Right));
     table.add_row(std::iter::once(Cell::new(name)).chain(right));
 }

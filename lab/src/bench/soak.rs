@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use comfy_table::{Cell, CellAlignment};
 use quartermaster::cli::table;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use super::BenchSetting;
 use super::measure::{BenchRun, Children, GRACE, set_key};
-use super::report::{MachineInfo, Versions, number};
-use super::setting::BenchSetting;
+use super::report::{MachineInfo, Versions, number, row};
 use crate::stage::{ProvisioningProgress, StageError, Usage};
 
 /// Interval between waves. A wave starts later if the previous one is not provisioned yet.
@@ -77,11 +76,7 @@ pub(super) struct Soak {
 impl Soak {
     pub(super) fn text(&self) -> String {
         let mut table = table(&["provisioner", "second quarter", "last quarter"]);
-        let mut add = |name: &str, course: Trend| {
-            let right = [course.early, course.late]
-                .map(|value| Cell::new(number(value)).set_alignment(CellAlignment::Right));
-            table.add_row(std::iter::once(Cell::new(name)).chain(right));
-        };
+        let mut add = |name, trend: Trend| row(&mut table, name, &[trend.early, trend.late].map(number));
         add("memory, KiB", self.memory_kib);
         add("descriptors", self.descriptors);
         add("threads", self.threads);
@@ -110,7 +105,6 @@ struct ResourceSamples {
 }
 
 impl ResourceSamples {
-    #[expect(clippy::cast_precision_loss, reason = "figures of one process, far below 2^52")]
     fn add(&mut self, usage: Usage) {
         self.memory.push(usage.rss_kib.unwrap_or(0) as f64);
         self.descriptors.push(usage.descriptors.unwrap_or(0) as f64);

@@ -36,11 +36,7 @@ pub(super) enum BrokerLogin {
 pub enum FleetConnectError {
     /// The broker's address can't be used.
     #[error("could not connect to {broker}")]
-    Connect {
-        broker: String,
-        #[source]
-        source: async_nats::ConnectError,
-    },
+    Connect { broker: String, source: async_nats::ConnectError },
     #[error("could not subscribe")]
     Subscribe(#[source] async_nats::SubscribeError),
     /// The broker did not confirm the subscriptions.

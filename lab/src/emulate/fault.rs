@@ -10,8 +10,8 @@ use clap::ValueEnum as _;
 use quartermaster_proto::choria::identity::Identity;
 use rand::RngExt as _;
 
-use super::malformation::Malformation;
 use super::network::seeded;
+use super::reply::Malformation;
 use quartermaster::config::parse_cfg_duration;
 
 /// A fault of one server, with its argument.

@@ -11,10 +11,10 @@ use serde::Serialize;
 use tokio::sync::{Barrier, mpsc};
 use tokio::task::JoinSet;
 
-use super::certificates::KeyPool;
 use super::connection::{Connector, FleetConnectError};
 use super::fault::FaultPlan;
 use super::group::{Group, GroupTask, PowerCommand};
+use super::network::KeyPool;
 use super::network::Network;
 use super::record::{FleetStats, FleetTimes, ServerPhase, ServerRecord, Totals};
 use super::server::EmulatedServer;
@@ -93,11 +93,7 @@ impl EmulatorSettings {
 pub enum FleetError {
     /// The identity format gives an invalid name.
     #[error("`{name}` is not a valid server name")]
-    Identity {
-        name: String,
-        #[source]
-        source: IdentityError,
-    },
+    Identity { name: String, source: IdentityError },
     /// The identity format has no place for the number.
     #[error("the identity format `{format}` gives every server the same name: add {{}} for the number")]
     SameName { format: String },

@@ -9,7 +9,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::certificates::{CertificateError, create_authority};
+use super::network::{CertificateError, create_authority};
 use super::network::{issued, provisioning_claims, seeded, sign};
 use quartermaster::clock;
 
@@ -75,11 +75,7 @@ pub struct PreparedNetworks {
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     #[error("could not write {}", path.display())]
-    Write {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Write { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Certificate(#[from] CertificateError),
 }

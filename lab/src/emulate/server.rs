@@ -18,10 +18,10 @@ use rand::rngs::Xoshiro256PlusPlus;
 use super::agents::{self, Refusal};
 use super::fault::{DrawnFault, ServerFault};
 use super::fleet::EmulatorSettings;
-use super::malformation::Malformation;
 use super::network::seeded;
 use super::record::{Configured, FleetEvent, ServerPhase, ServerRecord};
-use super::wire;
+use super::reply;
+use super::reply::Malformation;
 
 /// The agents of a server in provisioning mode, in the order in which it subscribes.
 pub const AGENTS: [&str; 4] = ["discovery", "rpcutil", "choria_util", "choria_provision"];
@@ -196,7 +196,7 @@ impl EmulatedServer {
             Ok(call) => call,
             Err(error) => {
                 let refused = Err(Refusal::Error(4, format!("Could not process request: {error}")));
-                let payload = wire::payload("", &refused).unwrap_or_default();
+                let payload = reply::payload("", &refused).unwrap_or_default();
                 return self.reply(open, payload, &ReplyFaults::default(), now);
             }
         };
@@ -227,7 +227,7 @@ impl EmulatedServer {
             });
         }
         if !faults.lost
-            && let Some(payload) = wire::payload(&call.action, &result)
+            && let Some(payload) = reply::payload(&call.action, &result)
         {
             self.reply(open, payload, &faults, now);
         }
@@ -277,14 +277,14 @@ impl EmulatedServer {
     fn reply(&mut self, open: &OpenRequest, payload: Vec<u8>, faults: &ReplyFaults, now: WallClock) {
         let delay = self.settings.reply_delay + faults.delay;
         let subject = || open.reply_to.clone();
-        let other = if faults.contradicted { wire::other_payload(&payload) } else { None };
-        let payload = wire::seal(self, open, payload, faults.malformation, now);
+        let other = if faults.contradicted { reply::other_payload(&payload) } else { None };
+        let payload = reply::seal(self, open, payload, faults.malformation, now);
         if faults.duplicate {
             self.act(ServerAction::Publish { subject: subject(), payload: payload.clone(), delay });
         }
         self.act(ServerAction::Publish { subject: subject(), payload, delay });
         if let Some(other) = other {
-            let payload = wire::seal(self, open, other, None, now);
+            let payload = reply::seal(self, open, other, None, now);
             self.act(ServerAction::Publish { subject: subject(), payload, delay });
         }
         self.record.replies += 1;

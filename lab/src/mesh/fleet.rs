@@ -17,8 +17,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
-use super::demo::MeshCli;
-use super::programs::Programs;
+use super::Programs;
+use super::cli::MeshCli;
 use crate::program;
 pub use crate::stage::StageError;
 use crate::stage::quiet_port;

@@ -1,5 +1,183 @@
-//! Demo and measurements of `quartermaster-mesh`.
+//! Runs the programs of a mesh on this machine, for the demo and measurements: broker, vault, and engines and clients.
+
 pub mod bench;
+mod cli;
 pub mod demo;
 pub mod fleet;
-mod programs;
+
+use std::fs;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::select_all;
+use quartermaster_mesh::client::bus::Bus;
+use quartermaster_mesh::client::service::NodeError;
+use quartermaster_mesh::mesh::Site;
+use quartermaster_proto::mesh::accounts::Account;
+use tokio::process::Command;
+
+use crate::stage::{ChildProcess, StageError, Usage, quiet_port, start_broker};
+
+/// Time limit for stopping a program.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// What the programs of a mesh have in common.
+struct LocalMesh {
+    /// `quartermaster-mesh`.
+    program: PathBuf,
+    /// Contains the operator's directory `mesh`, the vault's directory `vault`, and one directory for each machine.
+    dir: PathBuf,
+    site: Site,
+    servers: String,
+    pin: String,
+}
+
+impl LocalMesh {
+    /// Opens the operator's directory in `dir`, for a broker on this port.
+    fn open(program: PathBuf, dir: &Path, port: u16) -> Result<Self, StageError> {
+        let site = Site::open(&dir.join("mesh"))?;
+        let pin = site.signer()?.public().to_string();
+        Ok(Self { program, dir: dir.to_owned(), site, servers: format!("127.0.0.1:{port}"), pin })
+    }
+
+    async fn connect(&self, account: &Account) -> Result<Bus, StageError> {
+        let login = self.site.login(account, &self.servers)?;
+        Ok(Bus::connect(login).await.map_err(NodeError::from)?)
+    }
+
+    /// The command that starts the client of a machine.
+    fn client(&self, machine: &str, credentials: &Path) -> Command {
+        let folder = self.dir.join(machine);
+        let mut command = self.command("node", credentials);
+        command.args(["--node", machine]).arg("--socket").arg(folder.join("fill.sock"));
+        command.arg("--state-dir").arg(folder.join("client"));
+        command
+    }
+
+    fn command(&self, name: &str, credentials: &Path) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args([name, "--server", &self.servers, "--pin", &self.pin, "--creds"]).arg(credentials);
+        command
+    }
+}
+
+/// Creates the key of the vault in `dir`.
+fn write_vault_key(dir: &Path) -> std::io::Result<()> {
+    let folder = dir.join("vault");
+    fs::create_dir_all(&folder)?;
+    let path = folder.join("key");
+    fs::write(&path, zeroize::Zeroizing::new(rand::random::<[u8; 32]>()))?;
+    fs::set_permissions(&path, Permissions::from_mode(0o600))
+}
+
+/// The running programs of a mesh. They are stopped in the reverse order of their start, and killed on drop.
+#[derive(Default)]
+struct Programs(Vec<ChildProcess>);
+
+impl Programs {
+    /// Starts the broker with the accounts in `dir/mesh` and additional settings. Returns its port.
+    async fn broker(&mut self, nats: &Path, dir: &Path, more: &str) -> Result<u16, StageError> {
+        let port = quiet_port()?;
+        let config = format!(
+            "listen: \"127.0.0.1:{port}\"\njetstream {{ store_dir: \"{}\" }}\n{more}include \"mesh/broker.conf\"\n",
+            dir.join("broker").display()
+        );
+        let file = dir.join("nats.conf");
+        fs::write(&file, config).map_err(StageError::setup("the broker's configuration"))?;
+        let mut command = Command::new(nats);
+        command.arg("--config").arg(file);
+        self.0.push(start_broker(command, dir, port).await?);
+        Ok(port)
+    }
+
+    /// Starts the broker with the configuration that `init --broker` has written.
+    async fn own_broker(
+        &mut self,
+        nats: &Path,
+        dir: &Path,
+        port: u16,
+        more: &[&str],
+    ) -> Result<(), StageError> {
+        let mut command = Command::new(nats);
+        command.arg("--config").arg(dir.join("mesh/nats.conf")).args(more);
+        self.0.push(start_broker(command, dir, port).await?);
+        Ok(())
+    }
+
+    /// Kills a program and waits for its end.
+    async fn kill(&mut self, name: &str) {
+        for mut program in self.0.extract_if(.., |program| program.name == name) {
+            program.kill().await;
+        }
+    }
+
+    /// Starts the vault and waits until its admin socket exists.
+    async fn vault(&mut self, mesh: &LocalMesh) -> Result<(), StageError> {
+        let folder = mesh.dir.join("vault");
+        let mut command = mesh.command("vault", &mesh.site.path_of(&Account::Vault));
+        command.arg("--store").arg(folder.join("store")).arg("--key-file").arg(folder.join("key"));
+        command.arg("--audit").arg(folder.join("audit.jsonl"));
+        self.start_with_socket("vault", command, mesh, &folder.join("admin.sock")).await
+    }
+
+    /// Starts the engine of a machine and waits until its socket exists. `client` is the user that may connect to it.
+    async fn engine(
+        &mut self,
+        mesh: &LocalMesh,
+        machine: &str,
+        credentials: &Path,
+        client: &str,
+        user_units: bool,
+    ) -> Result<(), StageError> {
+        let folder = mesh.dir.join(machine);
+        let mut command = mesh.command("engine", credentials);
+        command.args(["--node", machine, "--client", client]).arg("--root").arg(folder.join("root"));
+        command.arg("--commands").arg(folder.join("commands"));
+        command.arg("--state-dir").arg(folder.join("engine"));
+        if user_units {
+            command.arg("--user-units");
+        }
+        self.start_with_socket(&format!("engine-{machine}"), command, mesh, &folder.join("fill.sock")).await
+    }
+
+    fn push(&mut self, program: ChildProcess) {
+        self.0.push(program);
+    }
+
+    async fn start_with_socket(
+        &mut self,
+        name: &str,
+        mut command: Command,
+        mesh: &LocalMesh,
+        socket: &Path,
+    ) -> Result<(), StageError> {
+        command.arg("--socket").arg(socket);
+        self.0.push(ChildProcess::start(name, command, &mesh.dir, false)?);
+        let Some(program) = self.0.last_mut() else { return Ok(()) };
+        program.wait_until("a program did not open its socket", async || socket.exists()).await
+    }
+
+    /// The resource usage of a program, zero if it isn't running.
+    fn usage(&self, name: &str) -> Usage {
+        let program = self.0.iter().find(|program| program.name == name);
+        program.and_then(ChildProcess::usage).unwrap_or_default()
+    }
+
+    /// Completes when one of them ends unexpectedly.
+    async fn exited(&mut self) -> StageError {
+        select_all(self.0.iter_mut().map(|program| Box::pin(program.exited()))).await.0
+    }
+
+    /// The last log lines of each program, to explain a failure.
+    fn tails(&self, lines: usize) -> Vec<String> {
+        self.0.iter().flat_map(|program| program.tail(lines)).collect()
+    }
+
+    async fn stop(&mut self) {
+        while let Some(mut program) = self.0.pop() {
+            program.stop(GRACE).await;
+        }
+    }
+}

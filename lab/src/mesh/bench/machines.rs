@@ -1,7 +1,7 @@
 //! The command `quartermaster-lab bench-mesh`: many machines with one module each.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use quartermaster::cli::out::Out;
@@ -10,7 +10,7 @@ use quartermaster::exit::Exit;
 use serde_json::{Value, json};
 
 use crate::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};
-use crate::stage::{StageError, block_on, nats_server, until_interrupted, work_dir};
+use crate::stage::{NatsServerArg, StageError, block_on, until_interrupted, work_dir};
 
 /// Time limit of each step.
 const LIMIT: Duration = Duration::from_mins(5);
@@ -26,9 +26,8 @@ pub struct MeshBenchArgs {
     /// Seconds without changes, to measure idle load
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     idle: u32,
-    /// The nats-server to start [default: the one on the PATH, or one fetched by tools/get-nats-server]
-    #[arg(long, value_name = "FILE", env = "QM_NATS_SERVER")]
-    nats_server: Option<PathBuf>,
+    #[command(flatten)]
+    nats_server: NatsServerArg,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -39,7 +38,7 @@ type Figure = (String, f64, Option<f64>);
 
 pub fn bench_mesh(args: &MeshBenchArgs) -> Exit {
     block_on(async {
-        let nats = nats_server(args.nats_server.as_deref()).await?;
+        let nats = args.nats_server.find().await?;
         let (dir, _temporary) = work_dir(None)?;
         let Some(figures) = until_interrupted(Box::pin(measure(args, &nats, &dir))).await? else {
             return Ok(Exit::Failure);

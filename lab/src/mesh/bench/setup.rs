@@ -17,7 +17,7 @@ use quartermaster_proto::mesh::plan::Digest;
 use quartermaster_proto::mesh::value::Json;
 use tempfile::TempDir;
 
-use crate::mesh::programs::{LocalMesh, Programs, write_vault_key};
+use crate::mesh::{LocalMesh, Programs, write_vault_key};
 use crate::program;
 use crate::stage::{ChildProcess, StageError, quiet_port};
 

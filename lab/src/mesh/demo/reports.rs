@@ -1,7 +1,6 @@
 //! Collects and shows the reports of the machines' clients.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
 use std::time::Duration;
 
 use async_nats::Subscriber;
@@ -10,32 +9,12 @@ use quartermaster_mesh::client::bus::Bus;
 use quartermaster_proto::mesh::report::{Action, FileReport, MissingReason, Outcome, ProgramResult, Report};
 use tokio::time::Instant;
 
+use crate::mesh::cli::ProgressLog;
 use crate::stage::StageError;
-use quartermaster::telemetry::plain_text;
 use quartermaster_mesh::command::summarize;
 
 /// How often files are checked while waiting for a report.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-
-/// Prints progress with the time since the start.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ProgressLog(Instant);
-
-impl ProgressLog {
-    pub(super) fn new() -> Self {
-        Self(Instant::now())
-    }
-
-    pub(super) fn say(self, text: &str) {
-        // Ignore a closed stderr.
-        let _ = writeln!(
-            std::io::stderr(),
-            "{:>6.1} s  {}",
-            self.0.elapsed().as_secs_f64(),
-            plain_text(text, false)
-        );
-    }
-}
 
 pub(super) struct ReportLog {
     log: ProgressLog,

@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::catalogue::{COLLECTED, Catalogue, DB, DemoModule, WEB};
-use super::cli::MeshCli;
 use super::reports::ReportLog;
-use super::results::{DemoCheck, DemoFile, DemoResults};
 use super::system::WebAppUnit;
+use super::{DemoCheck, DemoFile, DemoResults};
+use crate::mesh::cli::MeshCli;
 use crate::mesh::fleet::{APP, write_app};
 use crate::stage::StageError;
 

@@ -1,19 +1,21 @@
 //! Runs commands of `quartermaster-mesh` like an operator, and prints each before it runs.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::time::Instant;
 
+use quartermaster::telemetry::plain_text;
 use quartermaster_proto::mesh::pattern::NamePattern;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use zeroize::Zeroizing;
 
-use super::reports::ProgressLog;
 use crate::mesh::fleet::EmulatedMachines;
 use crate::stage::{ChildProcess, StageError};
 
 /// Runs `quartermaster-mesh` commands.
-pub(in crate::mesh) struct MeshCli {
+pub(super) struct MeshCli {
     /// `quartermaster-mesh`.
     pub(super) program: PathBuf,
     /// The demo's directory.
@@ -24,24 +26,24 @@ pub(in crate::mesh) struct MeshCli {
 }
 
 impl MeshCli {
-    pub(in crate::mesh) fn quiet(program: PathBuf, dir: &Path) -> Self {
+    pub(super) fn quiet(program: PathBuf, dir: &Path) -> Self {
         Self { program, dir: dir.to_owned(), is_quiet: true, log: ProgressLog::new() }
     }
 
     /// Runs an operator's command and returns its output.
-    pub(in crate::mesh) async fn mesh(&self, arguments: &[&str]) -> Result<String, StageError> {
+    pub(super) async fn mesh(&self, arguments: &[&str]) -> Result<String, StageError> {
         self.run(arguments, None).await
     }
 
     /// Like [`Self::mesh`]. Words are separated by spaces; text after ` < ` is the input.
-    pub(in crate::mesh) async fn line(&self, line: &str) -> Result<String, StageError> {
+    pub(super) async fn line(&self, line: &str) -> Result<String, StageError> {
         let (words, input) =
             line.split_once(" < ").map_or((line, None), |(words, input)| (words, Some(input)));
         self.run(&words.split(' ').collect::<Vec<_>>(), input).await
     }
 
     /// Starts a command that keeps running. For the vault, waits until it accepts requests.
-    pub(in crate::mesh) async fn start(&self, name: &str, line: &str) -> Result<ChildProcess, StageError> {
+    pub(super) async fn start(&self, name: &str, line: &str) -> Result<ChildProcess, StageError> {
         self.say(&format!("$ quartermaster-mesh {line} &"));
         let mut program =
             ChildProcess::start(name, self.command(&line.split(' ').collect::<Vec<_>>()), &self.dir, false)?;
@@ -54,7 +56,7 @@ impl MeshCli {
         Ok(program)
     }
 
-    pub(in crate::mesh) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, StageError> {
+    pub(super) async fn machines(&self, pattern: &str) -> Result<EmulatedMachines, StageError> {
         let token = Zeroizing::new(self.mesh(&["invite", pattern]).await?);
         let names: Vec<_> = pattern.parse().iter().flat_map(NamePattern::names).collect();
         EmulatedMachines::start(&self.dir, &token, &names)
@@ -123,6 +125,26 @@ fn output_of(shown: &str, output: std::io::Result<Output>) -> Result<String, Sta
         .map(str::to_owned)
         .collect();
     Err(StageError::Ended { how: format!("{shown} ended with {}", output.status), log })
+}
+
+/// Prints progress with the time since the start.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ProgressLog(Instant);
+
+impl ProgressLog {
+    pub(super) fn new() -> Self {
+        Self(Instant::now())
+    }
+
+    pub(super) fn say(self, text: &str) {
+        // Ignore a closed stderr.
+        let _ = writeln!(
+            std::io::stderr(),
+            "{:>6.1} s  {}",
+            self.0.elapsed().as_secs_f64(),
+            plain_text(text, false)
+        );
+    }
 }
 
 #[cfg(test)]
