@@ -29,7 +29,12 @@ fn pauses(log: &EventLog) -> Vec<bool> {
 async fn a_pause_records_who_why_and_when() {
     let (control, journal, log) = control();
     control.pause("kim".to_owned(), "maintenance".to_owned(), 1_700_000_000).await;
-    let by = PausedBy { who: "kim".to_owned(), why: "maintenance".to_owned(), since: 1_700_000_000 };
+    let by = PausedBy {
+        who: "kim".to_owned(),
+        why: "maintenance".to_owned(),
+        since: 1_700_000_000,
+        automatic: false,
+    };
     let paused = RunState { paused: Some(Arc::new(by)), ..RunState::working() };
     assert_eq!(control.state(), paused);
     assert!(paused.is_paused() && !paused.admits());

@@ -169,7 +169,7 @@ async fn starting_is_retried_while_the_file_is_missing() {
 #[actix::test]
 async fn a_paused_instance_starts_no_helper() {
     let bench = Bench::start(script(&format!("touch $HELPER_DIR/started; {ANSWER}"))).up().await;
-    let by = PausedBy { who: "op".into(), why: "repair".into(), since: 0 };
+    let by = PausedBy { who: "op".into(), why: "repair".into(), since: 0, automatic: false };
     let paused = RunState { paused: Some(Arc::new(by)), ..RunState::working() };
     let standby = RunState { leading: false, ..RunState::working() };
     for state in [paused, standby] {

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_actors::control::PausedBy;
 use quartermaster_actors::journal::{
-    CycleStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, StoredPause,
-    Unfinished,
+    CycleStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, Unfinished,
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::supervise::{
@@ -106,7 +106,7 @@ async fn when_a_step_may_be_taken_its_intent_is_on_the_disk() {
     let bench = Bench::start();
     bench.commit("web1", 1).await;
     assert_eq!(bench.on_disk(), ["web1"]);
-    let pause = StoredPause { who: "ann".into(), why: String::new(), since: 3 };
+    let pause = PausedBy { who: "ann".into(), why: String::new(), since: 3, automatic: false };
     assert!(bench.journal.pause(Some(pause)).await);
     assert_eq!(bench.on_disk(), ["web1", "paused by ann"]);
     bench.stop().await;

@@ -8,9 +8,7 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::CycleContext;
-use quartermaster_actors::journal::{
-    HistoryLimits, JournalHandle, RestoredState, StateDirError, StoredPause,
-};
+use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkEvent, LinkHandle, LinkParts, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::provider::ProviderHandle;
@@ -226,10 +224,10 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
 }
 
 /// Restores an operator's pause from before the restart.
-fn restored_pause(stored: Option<StoredPause>) -> Option<Arc<PausedBy>> {
-    let StoredPause { who, why, since } = stored?;
+fn restored_pause(stored: Option<PausedBy>) -> Option<Arc<PausedBy>> {
+    let PausedBy { who, why, since, .. } = stored.as_ref()?;
     tracing::warn!(who, why, since, "still paused");
-    Some(Arc::new(PausedBy { who, why, since }))
+    stored.map(Arc::new)
 }
 
 fn discoverer(

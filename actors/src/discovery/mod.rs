@@ -1,13 +1,244 @@
-//! Finds hosts with periodic discovery broadcasts and with the lifecycle events that servers publish. Only reports what was seen;
-//! the fleet decides what to do.
-//!
-//! `plan.rs` decides when to send a broadcast, `event.rs` reads events (both without I/O), `actor.rs` does the work.
-mod actor;
-mod event;
+//! Finds hosts with periodic discovery broadcasts and with the lifecycle events that servers publish. Only reports what was
+//! seen; the fleet decides what to do. `plan.rs` decides when to send a broadcast.
+
 mod plan;
 #[cfg(test)]
 mod tests;
 
-pub use actor::{
-    Discoverer, DiscoveryPort, DiscoverySettings, EventArrived, SeenHost, SeenSink, StartDiscovery,
-};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
+use bytes::Bytes;
+use quartermaster_proto::choria::event;
+use quartermaster_proto::choria::event::{EventError, EventKind};
+use quartermaster_proto::choria::identity::{Identity, IdentityError};
+use tokio::time::Instant;
+
+use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
+use crate::control::RunStateReceiver;
+use crate::host::Boxed;
+use crate::link::LinkHandle;
+use crate::metrics::Recorder;
+use crate::supervise::{ExitNotice, SendRefused};
+use crate::text::chain;
+
+/// The component name in events of ordinary servers.
+const SERVER: &str = "server";
+/// Mailbox capacity for events and commands. Senders count rejected messages; the next discovery finds the missed hosts.
+const MAILBOX: usize = 16_384;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SeenHost {
+    /// The host answered a discovery broadcast.
+    Answered(Identity),
+    /// The host started in provisioning mode. Contains a digest of the event's id and its timestamp.
+    Started(Identity, u64, i64),
+    /// The host runs as an ordinary server.
+    Serves(Identity),
+    /// Another instance has provisioned the host.
+    Elsewhere(Identity),
+    /// The host was told to return to provisioning mode.
+    CalledBack(Identity),
+}
+
+/// Receives discovered hosts. Fails if the fleet's mailbox is full.
+pub type SeenSink = Arc<dyn Fn(SeenHost) -> Result<(), SendRefused> + Send + Sync>;
+
+/// Sends discovery broadcasts.
+pub trait DiscoveryPort: Send + Sync {
+    /// Sends one broadcast and calls `each` for every host as soon as it answers. Returns the number of hosts.
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>>;
+    /// Completes when a connection to the broker is established.
+    fn connected(&self) -> Boxed<()>;
+}
+
+impl DiscoveryPort for LinkHandle {
+    fn broadcast(&self, each: Arc<dyn Fn(Identity) + Send + Sync>) -> Boxed<Result<usize, String>> {
+        let handle = self.clone();
+        Box::pin(async move {
+            let discovered = handle.discover(move |identity| {
+                each(identity);
+                Ok(())
+            });
+            discovered.await.map(|discovered| discovered.found).map_err(|error| chain(&error))
+        })
+    }
+
+    fn connected(&self) -> Boxed<()> {
+        let mut client = self.watch_client();
+        Box::pin(async move {
+            client.changed().await;
+            // Returns `None` only if the link has ended for good, because the process is shutting down.
+            client.connected().await;
+        })
+    }
+}
+
+/// The settings of the discovery actor.
+#[derive(Clone)]
+pub struct DiscoverySettings {
+    /// The time between two discoveries.
+    pub interval: Duration,
+    /// The component name in events of hosts in provisioning mode (`lifecycle_component`).
+    pub component: String,
+    pub link: Arc<dyn DiscoveryPort>,
+    /// Receives the discovered hosts.
+    pub seen: SeenSink,
+    /// Whether the instance may work.
+    pub run_state: RunStateReceiver,
+    /// Receives events for the log and the metrics.
+    pub recorder: Recorder,
+}
+
+pub struct Discoverer {
+    settings: DiscoverySettings,
+    plan: DiscoveryPlan,
+    timer: Option<SpawnHandle>,
+    _notice: ExitNotice,
+}
+
+impl Discoverer {
+    pub fn new(settings: DiscoverySettings, notice: ExitNotice) -> Self {
+        let plan = DiscoveryPlan::new(settings.interval, Instant::now().into_std());
+        Self { settings, plan, timer: None, _notice: notice }
+    }
+
+    fn feed(&mut self, input: DiscoveryInput, ctx: &mut Context<Self>) {
+        let paused = !self.settings.run_state.borrow().admits();
+        match self.plan.handle(input, paused, Instant::now().into_std()) {
+            Effect::Start(cause) => self.start_discovery(cause, ctx),
+            Effect::ReportPaused => self.settings.recorder.discovery_skipped(),
+            Effect::Nothing => {}
+        }
+        self.set_timer(ctx);
+    }
+
+    fn set_timer(&mut self, ctx: &mut Context<Self>) {
+        if let Some(old) = self.timer.take() {
+            ctx.cancel_future(old);
+        }
+        let wait = self.plan.due().saturating_duration_since(Instant::now().into_std());
+        self.timer = Some(ctx.run_later(wait, |me, ctx| me.feed(DiscoveryInput::Due, ctx)));
+    }
+
+    fn start_discovery(&self, cause: &'static str, ctx: &mut Context<Self>) {
+        tracing::debug!(cause, "started a discovery");
+        let began = Instant::now();
+        let (seen, recorder) = (Arc::clone(&self.settings.seen), self.settings.recorder.clone());
+        let each = Arc::new(move |identity| {
+            if seen(SeenHost::Answered(identity)).is_err() {
+                recorder.sighting_dropped("discovery");
+            }
+        });
+        let broadcast = self.settings.link.broadcast(each).into_actor(self);
+        ctx.spawn(broadcast.map(move |result, me, ctx| {
+            let ok = result.is_ok();
+            match result {
+                Ok(found) => me.settings.recorder.discovery_ended(found, began.elapsed()),
+                Err(error) => me.settings.recorder.discovery_failed(&error),
+            }
+            me.feed(DiscoveryInput::Ended { ok }, ctx);
+        }));
+    }
+
+    /// Starts a discovery whenever the instance may work again. `watch_link` does the same for new connections.
+    fn watch(&self, ctx: &mut Context<Self>) {
+        let mut run_state = self.settings.run_state.clone();
+        let changed = async move { run_state.changed().await.is_ok() };
+        ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
+            if alive {
+                if me.settings.run_state.borrow_and_update().admits() {
+                    me.feed(DiscoveryInput::Requested("resumed"), ctx);
+                }
+                me.watch(ctx);
+            }
+        }));
+    }
+
+    fn watch_link(&self, ctx: &mut Context<Self>) {
+        let connected = self.settings.link.connected().into_actor(self);
+        ctx.spawn(connected.map(|(), me, ctx| {
+            me.feed(DiscoveryInput::Requested("connected"), ctx);
+            me.watch_link(ctx);
+        }));
+    }
+}
+
+impl Actor for Discoverer {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        self.watch(ctx);
+        self.watch_link(ctx);
+        self.feed(DiscoveryInput::Due, ctx);
+    }
+}
+
+/// Requests a discovery, with the reason for the log.
+#[derive(Debug, Message)]
+#[rtype(result = "()")]
+pub struct StartDiscovery(pub &'static str);
+
+impl Handler<StartDiscovery> for Discoverer {
+    type Result = ();
+
+    fn handle(&mut self, StartDiscovery(cause): StartDiscovery, ctx: &mut Self::Context) {
+        self.feed(DiscoveryInput::Requested(cause), ctx);
+    }
+}
+
+/// A lifecycle event has arrived.
+#[derive(Debug, Message)]
+#[rtype(result = "()")]
+pub struct EventArrived(pub Bytes);
+
+impl Handler<EventArrived> for Discoverer {
+    type Result = ();
+
+    fn handle(&mut self, EventArrived(bytes): EventArrived, ctx: &mut Self::Context) {
+        let seen = match read_event(&bytes, &self.settings.component) {
+            Ok(Some(seen)) => seen,
+            Ok(None) => return,
+            Err(error) => return self.settings.recorder.event_rejected(&chain(&error)),
+        };
+        if matches!(seen, SeenHost::Started(..)) && self.plan.note_start() {
+            self.set_timer(ctx);
+        }
+        if (self.settings.seen)(seen).is_err() {
+            self.settings.recorder.sighting_dropped("events");
+        }
+    }
+}
+
+crate::supervised!(Discoverer);
+
+/// Why an event was rejected.
+#[derive(Debug, thiserror::Error)]
+enum EventRefused {
+    /// It isn't a valid lifecycle event.
+    #[error("could not read a lifecycle event")]
+    Unreadable(#[from] EventError),
+    /// The sender's name isn't a valid identity.
+    #[error("a lifecycle event has an invalid identity")]
+    Identity(#[from] IdentityError),
+}
+
+/// Reads a lifecycle event; `None` if it doesn't concern the fleet. `component` is that of hosts in provisioning mode.
+fn read_event(bytes: &[u8], component: &str) -> Result<Option<SeenHost>, EventRefused> {
+    let event = event::decode(bytes)?;
+    let provisioning = event.component == component;
+    Ok(match event.kind {
+        EventKind::Startup if provisioning => {
+            let mut digest = DefaultHasher::new();
+            event.id.hash(&mut digest);
+            Some(SeenHost::Started(Identity::parse(&event.identity)?, digest.finish(), event.timestamp))
+        }
+        EventKind::Startup | EventKind::Alive if !provisioning && event.component == SERVER => {
+            Some(SeenHost::Serves(Identity::parse(&event.identity)?))
+        }
+        _ => None,
+    })
+}

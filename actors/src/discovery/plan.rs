@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 /// The delay after a failed discovery. It doubles with each further failure, up to the interval.
-const FAILED_LOOK_WAIT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// After a startup event, the next discovery happens within this fraction of the interval (1/4): the event may be forged, or
 /// others may have been lost.
@@ -37,17 +37,17 @@ pub enum Effect {
 #[derive(Debug)]
 pub struct DiscoveryPlan {
     interval: Duration,
-    looking: bool,
-    wanted: Option<&'static str>,
+    is_running: bool,
+    requested: Option<&'static str>,
     failures: u32,
-    looked: Option<Instant>,
+    last_start: Option<Instant>,
     due: Instant,
 }
 
 impl DiscoveryPlan {
     /// Schedules the first discovery immediately, then one every `interval`.
     pub const fn new(interval: Duration, now: Instant) -> Self {
-        Self { interval, looking: false, wanted: None, failures: 0, looked: None, due: now }
+        Self { interval, is_running: false, requested: None, failures: 0, last_start: None, due: now }
     }
 
     /// When [`DiscoveryInput::Due`] is due next.
@@ -57,7 +57,7 @@ impl DiscoveryPlan {
 
     /// Handles the startup event of a server. Returns true if [`Self::due`] is earlier now.
     pub fn note_start(&mut self) -> bool {
-        let due = self.looked.map_or(self.due, |looked| looked + self.interval / SOONER);
+        let due = self.last_start.map_or(self.due, |last_start| last_start + self.interval / SOONER);
         let sooner = due < self.due;
         self.due = self.due.min(due);
         sooner
@@ -72,29 +72,29 @@ impl DiscoveryPlan {
                 if paused {
                     return Effect::ReportPaused;
                 }
-                self.wanted.get_or_insert("interval");
+                self.requested.get_or_insert("interval");
             }
             DiscoveryInput::Requested(cause) => {
-                self.wanted.get_or_insert(cause);
+                self.requested.get_or_insert(cause);
             }
             DiscoveryInput::Ended { ok } => {
-                self.looking = false;
+                self.is_running = false;
                 if ok {
                     self.failures = 0;
                 } else {
-                    let wait = FAILED_LOOK_WAIT.saturating_mul(2u32.saturating_pow(self.failures.min(16)));
+                    let wait = RETRY_DELAY.saturating_mul(2u32.saturating_pow(self.failures.min(16)));
                     self.failures = self.failures.saturating_add(1);
                     self.due = now + wait.min(self.interval);
                 }
             }
         }
-        if self.looking || paused {
+        if self.is_running || paused {
             return Effect::Nothing;
         }
-        match self.wanted.take() {
+        match self.requested.take() {
             Some(cause) => {
-                self.looking = true;
-                self.looked = Some(now);
+                self.is_running = true;
+                self.last_start = Some(now);
                 Effect::Start(cause)
             }
             None => Effect::Nothing,

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::event::{HostEvent, read_event};
 use super::plan::{DiscoveryInput, DiscoveryPlan, Effect};
+use super::{SeenHost, read_event};
 
 const INTERVAL: Duration = Duration::from_mins(1);
 
@@ -61,9 +61,10 @@ fn inner(component: &str, identity: &str) -> String {
 
 fn check(bytes: &str, expected: &str) {
     let got = match read_event(bytes.as_bytes(), "provision_mode_server") {
-        Ok(HostEvent::WantsProvisioning { identity, stamp, .. }) => format!("wants {identity} {stamp}"),
-        Ok(HostEvent::Serves { identity }) => format!("serves {identity}"),
-        Ok(HostEvent::Other) => "other".to_owned(),
+        Ok(Some(SeenHost::Started(identity, _, stamp))) => format!("wants {identity} {stamp}"),
+        Ok(Some(SeenHost::Serves(identity))) => format!("serves {identity}"),
+        Ok(Some(seen)) => format!("{seen:?}"),
+        Ok(None) => "other".to_owned(),
         Err(error) => format!("refused: {error}"),
     };
     assert_eq!(got, expected);

@@ -1,20 +1,27 @@
-//! Starts the actors of cycles, monitors them and handles their results.
+//! Starts the actors of cycles, monitors them and their threads, and handles their results.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
-use actix::{Actor, ActorFutureExt, AsyncContext, Context, WrapFuture};
+use actix::fut::wrap_future;
+use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler};
+use actix_rt::Arbiter;
+use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
 use rand::RngExt;
-use tokio::time::Instant;
+use tokio::time::{sleep, timeout};
 
-use super::actor::{FleetKeeper, RunningCycle};
-use super::entry::RosterEntry;
 use super::roster::AbandonedSteps;
-use super::thread::{HostThread, MISSED_PINGS};
-use super::types::{Admission, AfterCycle};
-use crate::host::{CycleError, CycleOutcome, CycleProgress, CycleStart, HostProvisioner};
-use crate::journal::{AttemptRecord, CycleStarted};
-use crate::supervise::{ChildId, ExitCause, ExitNotice, Ping};
+use super::{Admission, AfterCycle, FleetKeeper, RosterEntry, RunningCycle, now};
+use crate::host::{
+    CycleError, CycleEvent, CycleOutcome, CycleProgress, CycleReport, CycleStart, HostProvisioner,
+};
+use crate::journal::{AttemptRecord, Clocks, CycleStarted};
+use crate::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
+
+/// An actor or thread that has missed this many pings is considered blocked.
+const MISSED_PINGS: u32 = 3;
 
 impl FleetKeeper {
     pub(super) fn start_cycle(&mut self, admission: Admission, ctx: &mut Context<Self>) {
@@ -22,7 +29,7 @@ impl FleetKeeper {
         let context = self.settings.cycles.clone();
         let clocks = self.clocks();
         let (server, steps) = {
-            let mut roster = self.settings.roster.lock();
+            let mut roster = self.roster();
             // Create a step log in the roster only if steps are enabled. Otherwise use an existing one.
             let known = roster.get(&identity).and_then(|entry| entry.steps.clone());
             let steps = match known {
@@ -67,18 +74,16 @@ impl FleetKeeper {
     }
 
     /// Handles the end of a cycle. `running` is `None` if the roster has replaced it.
-    pub(super) fn end_cycle(
+    fn end_cycle(
         &mut self,
         cycle: u64,
         running: Option<RunningCycle>,
         outcome: CycleOutcome,
         ctx: &mut Context<Self>,
     ) {
-        let (span, progress) = running.map_or_else(
-            || (tracing::Span::none(), CycleProgress::default()),
-            |running| (running.span, running.progress),
-        );
-        span.in_scope(|| self.record_end(cycle, &progress, outcome));
+        if let Some(RunningCycle { span, progress, .. }) = running {
+            span.in_scope(|| self.record_end(cycle, &progress, outcome));
+        }
         if !self.was_leading {
             // Another instance is the leader now, so this one must not continue the server later.
             self.forget_idle();
@@ -87,13 +92,7 @@ impl FleetKeeper {
     }
 
     /// Handles a cycle whose actor ended without a result or was replaced.
-    pub(super) fn lose_cycle(
-        &mut self,
-        cycle: u64,
-        running: RunningCycle,
-        cause: ExitCause,
-        ctx: &mut Context<Self>,
-    ) {
+    fn lose_cycle(&mut self, cycle: u64, running: RunningCycle, cause: ExitCause, ctx: &mut Context<Self>) {
         self.settings.cycles.recorder.actor_ended("host", cause, "its server will be retried");
         let error = match cause {
             ExitCause::Stuck => CycleError::ActorStuck,
@@ -104,7 +103,7 @@ impl FleetKeeper {
 
     /// Forgets all servers that are not in a cycle, because another instance is responsible for them now.
     pub(super) fn forget_idle(&self) {
-        let gone = self.settings.roster.lock().forget_idle(Instant::now().into_std());
+        let gone = self.roster().forget_idle(now());
         self.record_finished_steps();
         self.settings.cycles.journal.change(|journal| {
             for identity in gone {
@@ -115,10 +114,8 @@ impl FleetKeeper {
 
     /// Reports finished and abandoned provider steps to the journal and the log.
     pub(super) fn record_finished_steps(&self) {
-        let (finished, abandoned) = {
-            let mut roster = self.settings.roster.lock();
-            (roster.take_finished_steps(), roster.take_abandoned_steps())
-        };
+        let finished = self.roster().take_finished_steps();
+        let abandoned = self.roster().take_abandoned_steps();
         let context = &self.settings.cycles;
         if !finished.is_empty() {
             context.journal.change(|journal| finished.iter().for_each(|host| journal.drop_steps(host)));
@@ -131,8 +128,7 @@ impl FleetKeeper {
     }
 
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
-        let may_be_configured =
-            self.settings.roster.lock().get(identity).is_some_and(RosterEntry::must_continue);
+        let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
         if let Some(rollout) = &self.settings.cycles.rollout {
             rollout.cycle_ended(identity, outcome, may_be_configured);
         }
@@ -140,11 +136,11 @@ impl FleetKeeper {
 
     /// Records the result of a cycle in the roster, the journal and the log.
     fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
-        let (now, random) = (Instant::now().into_std(), rand::rng().random());
+        let (now, random) = (now(), rand::rng().random());
         // The helper's message for a deferral is not an error of the step.
         progress.close(outcome.error().map(CycleError::message).as_deref(), now);
         let (identity, attempt, began, after) = {
-            let mut roster = self.settings.roster.lock();
+            let mut roster = self.roster();
             let Some(identity) = roster.host_of(cycle).cloned() else { return };
             let Some(entry) = roster.get(&identity) else { return };
             let (attempt, began) = (entry.attempt(), entry.state.since());
@@ -170,9 +166,9 @@ impl FleetKeeper {
             ending: outcome.result(),
             cause: outcome.error().map(|error| error.cause().to_owned()),
             error: outcome.message(),
-            ..progress.attempt(attempt, cycle, took, now, clocks.wall_ms)
+            ..progress.attempt(attempt, cycle, took, Clocks { now, ..clocks })
         };
-        let saved = self.settings.roster.lock().saved(&identity, clocks);
+        let saved = self.roster().saved(&identity, clocks);
         journal.change(|journal| journal.end_cycle(identity.clone(), &record, saved, clocks.wall_ms));
         // Only after the cycle's end is recorded: otherwise the journal could contain an unfinished cycle without its
         // steps.
@@ -181,9 +177,9 @@ impl FleetKeeper {
         let is_done = matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some();
         let outcome = if is_done { CycleOutcome::AlreadyServing } else { outcome };
         let (is_provisioned, is_failed) = (outcome == CycleOutcome::Provisioned, outcome.error().is_some());
-        self.settings.publish.send_if_modified(|numbers| {
-            numbers.provisioned += u64::from(is_provisioned);
-            numbers.failed += u64::from(is_failed);
+        self.settings.publish.send_if_modified(|snapshot| {
+            snapshot.provisioned += u64::from(is_provisioned);
+            snapshot.failed += u64::from(is_failed);
             is_provisioned || is_failed
         });
         recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, retry_in);
@@ -212,17 +208,113 @@ impl FleetKeeper {
         for (cycle, running) in stuck {
             self.lose_cycle(cycle, running, ExitCause::Stuck, ctx);
         }
-        let mut asked = Vec::with_capacity(self.running.len());
-        for (cycle, running) in &mut self.running {
+        for (&cycle, running) in &mut self.running {
             running.unanswered += 1;
-            asked.push((*cycle, running.addr.send(Ping)));
-        }
-        for (cycle, pong) in asked {
-            ctx.spawn(pong.into_actor(self).map(move |answer, me, _| {
+            ctx.spawn(wrap_future(running.addr.send(Ping)).map(move |answer, me: &mut Self, _| {
                 if let (Ok(_), Some(running)) = (answer, me.running.get_mut(&cycle)) {
                     running.unanswered = 0;
                 }
             }));
         }
+    }
+}
+
+impl Handler<CycleReport> for FleetKeeper {
+    type Result = ();
+
+    fn handle(&mut self, CycleReport { cycle, event }: CycleReport, ctx: &mut Self::Context) {
+        match event {
+            CycleEvent::Silent => {
+                self.roster().went_silent(cycle);
+                self.roster_changed(ctx);
+            }
+            CycleEvent::Answered => self.roster().answered(cycle),
+            CycleEvent::Ended(end) => {
+                self.roster().note_end(cycle, end.unfinished, end.decision);
+                let running = self.running.remove(&cycle);
+                self.end_cycle(cycle, running, end.outcome, ctx);
+            }
+        }
+    }
+}
+
+impl Handler<ChildExited> for FleetKeeper {
+    type Result = ();
+
+    fn handle(&mut self, exited: ChildExited, ctx: &mut Self::Context) {
+        let cycle = exited.child.generation;
+        // A cycle that ended normally has already reported its result and been removed from the list.
+        if let Some(running) = self.running.remove(&cycle) {
+            self.lose_cycle(cycle, running, exited.cause, ctx);
+        }
+    }
+}
+
+/// A thread that is shared by the actors of several cycles. It is pinged separately, because one blocked actor does not
+/// mean that the thread is blocked.
+pub(super) struct HostThread {
+    pub(super) number: u64,
+    arbiter: Arbiter,
+    answered: Arc<AtomicU32>,
+    asked: u32,
+}
+
+impl HostThread {
+    pub(super) fn start(number: u64) -> Self {
+        Self { number, arbiter: Arbiter::new(), answered: Arc::new(AtomicU32::new(0)), asked: 0 }
+    }
+
+    /// Stops the thread when all these cycles have ended. Checks them once per `every`, and does not wait for cycles
+    /// that stopped responding.
+    pub(super) fn stop_after(&self, cycles: Vec<Addr<HostProvisioner>>, every: Duration) {
+        // Fails only if the thread has already ended.
+        let _ = self.arbiter.spawn(async move {
+            let mut left: Vec<_> = cycles.into_iter().map(|cycle| (cycle, 0)).collect();
+            while !left.is_empty() {
+                sleep(every).await;
+                let pings = left.into_iter().map(|(cycle, missed)| async move {
+                    match timeout(every, cycle.send(Ping)).await {
+                        Ok(Ok(_)) => Some((cycle, 0)),
+                        Err(_) if missed + 1 < MISSED_PINGS => Some((cycle, missed + 1)),
+                        Ok(Err(_)) | Err(_) => None,
+                    }
+                });
+                left = join_all(pings).await.into_iter().flatten().collect();
+            }
+            Arbiter::current().stop();
+        });
+    }
+
+    fn ping(&mut self) {
+        self.asked = self.asked.wrapping_add(1);
+        let (answered, asked) = (Arc::clone(&self.answered), self.asked);
+        // Fails only if the thread has ended. It then counts as blocked.
+        let _ = self.arbiter.spawn_fn(move || answered.store(asked, Ordering::Relaxed));
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.asked.wrapping_sub(self.answered.load(Ordering::Relaxed)) >= MISSED_PINGS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[actix::test]
+    async fn a_thread_without_cycles_ends_with_all_that_is_on_it() {
+        let thread = HostThread::start(1);
+        let (on_it, ended) = oneshot::channel::<()>();
+        let kept = thread.arbiter.spawn(async move {
+            let _on_it = on_it;
+            std::future::pending::<()>().await;
+        });
+        assert!(kept);
+        thread.stop_after(Vec::new(), Duration::from_millis(10));
+        let ended = timeout(Duration::from_secs(20), ended).await.expect("the thread has ended");
+        assert!(ended.is_err(), "its work was dropped");
     }
 }

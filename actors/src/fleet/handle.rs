@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use actix::Context;
+use actix::{Context, Handler, Message, MessageResult};
 use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::watch;
 
-use super::actor::FleetKeeper;
-use super::messages::{CallKeeper, FleetSnapshot};
-use super::view::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView, RetriedHosts};
+use super::{
+    FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView, RetriedHosts,
+    now,
+};
 use crate::discovery::SeenHost;
 use crate::journal::AttemptRecord;
 use crate::supervise::{AskError, SendRefused, Slot};
@@ -103,7 +104,7 @@ impl FleetHandle {
     /// Retries all servers that fail with this cause, except those that need an operator's decision.
     pub async fn retry_cause(&self, cause: &str) -> Result<RetriedHosts, AskError> {
         // Don't retry or count servers again that fail in the meantime.
-        let before = tokio::time::Instant::now().into_std();
+        let before = now();
         in_batches(|| {
             let cause = cause.to_owned();
             self.call(move |keeper, ctx| keeper.retry_cause(&cause, before, RETRY_BATCH, ctx))
@@ -141,6 +142,23 @@ where
             }
             Err(error) => return Err(error),
         }
+    }
+}
+
+type Call<R> = dyn FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send;
+
+/// Calls a method of the keeper: all queries, operator commands and notifications.
+struct CallKeeper<R>(Box<Call<R>>);
+
+impl<R: 'static> Message for CallKeeper<R> {
+    type Result = R;
+}
+
+impl<R: Send + 'static> Handler<CallKeeper<R>> for FleetKeeper {
+    type Result = MessageResult<CallKeeper<R>>;
+
+    fn handle(&mut self, CallKeeper(call): CallKeeper<R>, ctx: &mut Self::Context) -> Self::Result {
+        MessageResult(call(self, ctx))
     }
 }
 

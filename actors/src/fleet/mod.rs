@@ -1,37 +1,429 @@
 //! The roster of servers and the scheduling of their cycles.
 //!
-//! `roster.rs` makes the decisions and has no side effects. `actor.rs` carries them out: it starts and owns one
-//! `HostProvisioner` per cycle.
-mod actor;
+//! The [`Roster`] makes the decisions and has no side effects. The [`FleetKeeper`] carries them out: it starts and owns one
+//! [`HostProvisioner`] per cycle.
+
 mod cycles;
-mod entry;
 mod handle;
-mod messages;
 #[cfg(test)]
 mod operator_tests;
 #[cfg(test)]
-mod provided_tests;
+mod provider_steps_tests;
 mod queries;
 #[cfg(test)]
 mod restore_tests;
-mod retry;
 mod roster;
 #[cfg(test)]
 mod tests;
-mod thread;
-mod types;
 mod view;
 
-pub use actor::{FleetKeeper, FleetSettings, HOST_PING_EVERY, SharedRoster};
-pub use entry::{ContactPhase, HostState, RosterEntry, ServerState};
 pub use handle::FleetHandle;
-pub use messages::FleetSnapshot;
-#[cfg(feature = "testing")]
-pub use messages::ForceHosts;
-pub use retry::{RetryError, RetryPolicy};
-pub use roster::{Clocks, Roster};
-pub use types::{Admission, AfterCycle, Counts, RosterEvent, RosterSettings, Sighting, SightingOutcome};
-pub use view::{
-    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
-    MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
+pub use roster::{
+    Admission, AfterCycle, ContactPhase, RetryError, RetryPolicy, Roster, RosterEntry, RosterEvent,
+    RosterSettings, ServerState, Sighting, SightingOutcome,
 };
+pub use view::{
+    CANNOT_CONFIRM, Counts, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery,
+    HostState, HostView, MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
+};
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, WrapFuture};
+use quartermaster_proto::choria::identity::Identity;
+use rand::RngExt;
+use tokio::sync::watch;
+
+use self::cycles::HostThread;
+use crate::discovery::SeenHost;
+use crate::host::{
+    CommitPort, CycleContext, CycleError, CycleOutcome, CycleProgress, HostProvisioner, StopCycle,
+};
+use crate::journal::{Clocks, RestoredState};
+use crate::supervise::ExitNotice;
+
+/// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
+const MAILBOX: usize = 65_536;
+/// Default interval for checking that the cycles' actors respond.
+pub const HOST_PING_EVERY: Duration = Duration::from_secs(10);
+/// Maximum number of roster entries handled per timer event.
+const TIMEOUT_BATCH: usize = 1000;
+
+/// Parameters of a [`FleetKeeper`].
+#[derive(Clone)]
+pub struct FleetSettings {
+    /// What all cycles use. The keeper uses the same journal, recorder, run state and clock.
+    pub cycles: CycleContext,
+    /// Number of threads for the cycles' actors. With 0, they run on the keeper's own thread, as tests with paused time
+    /// require.
+    pub threads: usize,
+    /// Interval for checking that the cycles' actors respond.
+    pub host_ping_every: Duration,
+    /// The roster, stored outside the actor so that it survives a panic.
+    pub roster: SharedRoster,
+    /// Where the counters are published.
+    pub publish: Arc<watch::Sender<FleetSnapshot>>,
+}
+
+/// The fleet's counters, as last published.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FleetSnapshot {
+    /// Number of servers per state.
+    pub counts: Counts,
+    /// Cycles since the start of the process that configured and restarted their server.
+    pub provisioned: u64,
+    /// Failed cycles.
+    pub failed: u64,
+    /// Sightings dropped because the queue was full.
+    pub turned_away: u64,
+    /// True if any server was seen after its restart. Otherwise an unconfirmed server may well be running.
+    pub sees_restarts: bool,
+}
+
+/// The roster, stored outside the actor. Only the current keeper and its cycles lock it, and only briefly.
+#[derive(Debug, Clone)]
+pub struct SharedRoster(Arc<Mutex<Roster>>);
+
+impl SharedRoster {
+    /// Creates an empty roster.
+    pub fn new(settings: RosterSettings) -> Self {
+        Self(Arc::new(Mutex::new(Roster::new(settings))))
+    }
+
+    /// Creates a roster from the contents of the journal.
+    pub fn restored(settings: RosterSettings, found: RestoredState, wall_ms: i64) -> Self {
+        let mut roster = Roster::new(settings);
+        let clocks = Clocks { now: now(), wall_ms };
+        roster.count_cycles_from(found.next_cycle);
+        for host in found.hosts {
+            roster.restore(host, clocks);
+        }
+        for (host, ledger) in found.only_steps {
+            roster.restore_only_steps(host, ledger, clocks.now);
+        }
+        Self(Arc::new(Mutex::new(roster)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Roster> {
+        // After a panic, the roster is still usable. At worst, a server is in a state that ends with a timeout.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct RunningCycle {
+    addr: Addr<HostProvisioner>,
+    thread: u64,
+    unanswered: u32,
+    progress: CycleProgress,
+    span: tracing::Span,
+}
+
+pub struct FleetKeeper {
+    settings: FleetSettings,
+    /// Its number in the roster.
+    number: u64,
+    running: HashMap<u64, RunningCycle>,
+    threads: Vec<HostThread>,
+    next_thread: usize,
+    threads_started: u64,
+    commit: CommitPort,
+    timer: Option<(Instant, SpawnHandle)>,
+    was_leading: bool,
+    /// Whether the journal has room for the entries of new cycles.
+    room: watch::Receiver<bool>,
+    _notice: ExitNotice,
+}
+
+impl FleetKeeper {
+    pub fn new(settings: FleetSettings, notice: ExitNotice) -> Self {
+        let was_leading = settings.cycles.run_state.borrow().leading;
+        let roster = settings.roster.clone();
+        let room = settings.cycles.journal.room();
+        Self {
+            settings,
+            number: 0,
+            running: HashMap::new(),
+            threads: Vec::new(),
+            next_thread: 0,
+            threads_started: 0,
+            // Ask the roster directly, not this keeper: a keeper that has been replaced must not allow a host to be
+            // configured.
+            commit: Arc::new(move |cycle, resume| roster.lock().commit(cycle, resume)),
+            timer: None,
+            was_leading,
+            room,
+            _notice: notice,
+        }
+    }
+
+    fn roster(&self) -> MutexGuard<'_, Roster> {
+        self.settings.roster.lock()
+    }
+
+    /// The next server whose cycle may start.
+    fn admit(&self, now: Instant) -> Option<Admission> {
+        let state = self.settings.cycles.run_state.borrow();
+        let mut roster = self.roster();
+        // A keeper that was stuck may still handle a message after it has been replaced.
+        if roster.keeper() != self.number {
+            None
+        } else if state.admits() {
+            roster.admit(now)
+        } else if state.finishes() {
+            roster.admit_unfinished(now)
+        } else {
+            None
+        }
+    }
+
+    /// Starts all cycles that may start, publishes the counters and sets the timer. Must be called after every change
+    /// of the roster.
+    fn roster_changed(&mut self, ctx: &mut Context<Self>) {
+        let now = now();
+        while *self.room.borrow() {
+            let Some(admission) = self.admit(now) else { break };
+            self.start_cycle(admission, ctx);
+        }
+        self.record_events();
+        self.record_finished_steps();
+        self.publish();
+        self.set_timer(ctx);
+    }
+
+    /// Reports state changes that happened outside of a cycle to the journal and the log.
+    fn record_events(&self) {
+        let events = self.roster().take_events();
+        let sees_restarts = self.roster().sees_restarts();
+        let recorder = &self.settings.cycles.recorder;
+        for event in events {
+            let (RosterEvent::Released(host) | RosterEvent::AgedOut(host) | RosterEvent::Unconfirmed(host)) =
+                &event;
+            self.save_server(host);
+            match event {
+                RosterEvent::Released(_) => {}
+                RosterEvent::AgedOut(host) => recorder.host_aged_out(host.as_str()),
+                RosterEvent::Unconfirmed(host) => recorder.host_unconfirmed(host.as_str(), sees_restarts),
+            }
+        }
+    }
+
+    fn publish(&self) {
+        let counts = self.roster().counts();
+        let sees_restarts = self.roster().sees_restarts();
+        let changed = self.settings.publish.send_if_modified(|snapshot| {
+            let changed = (snapshot.counts, snapshot.sees_restarts) != (counts, sees_restarts);
+            (snapshot.counts, snapshot.sees_restarts) = (counts, sees_restarts);
+            changed
+        });
+        if changed {
+            self.settings.cycles.recorder.fleet_counted(counts);
+        }
+    }
+
+    fn set_timer(&mut self, ctx: &mut Context<Self>) {
+        let due = self.roster().next_due();
+        if self.timer.as_ref().map(|(when, _)| *when) == due {
+            return;
+        }
+        if let Some((_, timer)) = self.timer.take() {
+            ctx.cancel_future(timer);
+        }
+        if let Some(when) = due {
+            let wait = when.saturating_duration_since(now());
+            let timer = ctx.run_later(wait, |me, ctx| {
+                me.timer = None;
+                me.roster().handle_timeouts(now(), TIMEOUT_BATCH);
+                me.roster_changed(ctx);
+            });
+            self.timer = Some((when, timer));
+        }
+    }
+
+    fn clocks(&self) -> Clocks {
+        Clocks { now: now(), wall_ms: (self.settings.cycles.wall_ms)() }
+    }
+
+    /// Writes the current state of a server to the journal.
+    fn save_server(&self, identity: &Identity) {
+        // First record which provider steps are finished. Otherwise the journal could contain steps without their
+        // server.
+        self.record_finished_steps();
+        let server = self.roster().saved(identity, self.clocks());
+        self.settings.cycles.journal.change(|journal| journal.save(identity.clone(), server));
+    }
+
+    /// Starts waiting cycles when this instance may work again or the journal has room again. Empties the queue when
+    /// this instance loses leadership.
+    fn watch(&self, ctx: &mut Context<Self>) {
+        let (mut run_state, mut room) = (self.settings.cycles.run_state.clone(), self.room.clone());
+        let changed = async move {
+            let changed = tokio::select! {
+                changed = run_state.changed() => changed,
+                changed = room.changed() => changed,
+            };
+            changed.is_ok()
+        };
+        ctx.spawn(changed.into_actor(self).map(|alive, me, ctx| {
+            if !alive {
+                return;
+            }
+            me.room.mark_unchanged();
+            let leading = me.settings.cycles.run_state.borrow_and_update().leading;
+            if me.was_leading && !leading {
+                me.forget_idle();
+            }
+            me.was_leading = leading;
+            me.roster_changed(ctx);
+            me.watch(ctx);
+        }));
+    }
+
+    /// Ends all cycles at their next safe point. Those between `configure` and the restart run to their end.
+    fn end_cycles(&self) {
+        for running in self.running.values() {
+            running.addr.do_send(StopCycle);
+        }
+    }
+
+    /// Handles a sighting of a server.
+    fn notice(&mut self, seen: SeenHost, ctx: &mut Context<Self>) {
+        let now = now();
+        let recorder = &self.settings.cycles.recorder;
+        let rollout = self.settings.cycles.rollout.as_deref();
+        if let SeenHost::CalledBack(host) | SeenHost::Answered(host) | SeenHost::Started(host, ..) = &seen
+            && rollout.is_some_and(|rollout| rollout.expects(host))
+        {
+            self.roster().called_back(host, now);
+        }
+        let (identity, sighting) = match seen {
+            SeenHost::CalledBack(identity) => {
+                self.save_server(&identity);
+                return self.roster_changed(ctx);
+            }
+            SeenHost::Serves(identity) if rollout.is_some_and(|rollout| rollout.verifies(&identity)) => {
+                return;
+            }
+            SeenHost::Serves(identity) => {
+                let took = self.roster().confirm(&identity, now);
+                if let Some(took) = took {
+                    self.save_server(&identity);
+                    recorder.host_confirmed(identity.as_str(), took);
+                    self.roster_changed(ctx);
+                }
+                return;
+            }
+            SeenHost::Elsewhere(identity) => {
+                self.roster().provisioned_elsewhere(&identity);
+                return self.roster_changed(ctx);
+            }
+            _ if !self.settings.cycles.run_state.borrow().admits() => return,
+            SeenHost::Answered(identity) => (identity, Sighting::Answered),
+            SeenHost::Started(identity, event, stamp) => {
+                let now = (self.settings.cycles.wall_ms)().div_euclid(1000);
+                (identity, Sighting::Started { event, stamp, now })
+            }
+        };
+        let random = rand::rng().random();
+        let outcome = self.roster().notice(&identity, sighting, now, random);
+        match outcome {
+            SightingOutcome::Queued if sighting == Sighting::Answered => {
+                recorder.host_discovered(identity.as_str());
+            }
+            SightingOutcome::Queued => recorder.host_announced(identity.as_str()),
+            SightingOutcome::QueueFull => {
+                // Don't notify the subscribers: a flood causes thousands of these per second.
+                self.settings.publish.send_if_modified(|snapshot| {
+                    snapshot.turned_away += 1;
+                    false
+                });
+                return recorder.sighting_dropped("queue");
+            }
+            SightingOutcome::Known | SightingOutcome::Replayed => return,
+            SightingOutcome::CameBack { attempt, retry_in } => {
+                if let Some(rollout) = rollout {
+                    rollout.came_back(&identity);
+                }
+                self.save_server(&identity);
+                self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
+                let failed = CycleOutcome::Failed(CycleError::CameBack);
+                recorder.cycle_ended(identity.as_str(), &failed, attempt, Duration::ZERO, retry_in);
+            }
+        }
+        self.roster_changed(ctx);
+    }
+}
+
+impl Actor for FleetKeeper {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        self.threads = (1..).take(self.settings.threads).map(HostThread::start).collect();
+        self.threads_started = self.threads.last().map_or(0, |thread| thread.number);
+        let lost = {
+            let mut roster = self.settings.roster.lock();
+            let lost = roster.recover(now());
+            self.number = roster.keeper();
+            lost
+        };
+        if !lost.is_empty() {
+            tracing::warn!(
+                hosts = lost.len(),
+                "provisioning was interrupted by an internal error and starts again"
+            );
+        }
+        let clocks = self.clocks();
+        for (cycle, identity) in lost {
+            self.report_to_rollout(&identity, &CycleOutcome::Interrupted);
+            let server = self.roster().saved(&identity, clocks);
+            let journal = &self.settings.cycles.journal;
+            journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
+        }
+        ctx.run_interval(self.settings.host_ping_every, Self::ping_hosts);
+        self.watch(ctx);
+        self.roster_changed(ctx);
+    }
+}
+
+impl Drop for FleetKeeper {
+    fn drop(&mut self) {
+        self.end_cycles();
+        // Those cycles finish on a thread that is not used for anything else.
+        let every = self.settings.host_ping_every;
+        for thread in self.threads.drain(..) {
+            let on_it = self.running.values().filter(|running| running.thread == thread.number);
+            thread.stop_after(on_it.map(|running| running.addr.clone()).collect(), every);
+        }
+    }
+}
+
+/// Makes the actors of up to `most` cycles end abnormally. Returns their number.
+#[cfg(feature = "testing")]
+#[derive(Debug, actix::Message)]
+#[rtype(result = "usize")]
+pub struct ForceHosts {
+    pub ending: crate::supervise::Ending,
+    pub most: usize,
+}
+
+#[cfg(feature = "testing")]
+impl actix::Handler<ForceHosts> for FleetKeeper {
+    type Result = usize;
+
+    fn handle(&mut self, force: ForceHosts, _: &mut Self::Context) -> usize {
+        let forced: Vec<_> = self.running.values().take(force.most).collect();
+        for running in &forced {
+            running.addr.do_send(crate::supervise::Force(force.ending));
+        }
+        forced.len()
+    }
+}
+
+crate::supervised!(FleetKeeper);
+
+/// The time on tokio's clock, which tests can pause.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}

@@ -4,13 +4,9 @@ use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::entry::HostState;
-use super::retry::RetryPolicy;
-use super::roster::Roster;
 use super::tests::{MINUTE, configure, failed, id, settings};
-use super::types::{AfterCycle, RosterSettings, Sighting};
-use super::view::{ForgetOutcome, HostQuery};
-use crate::host::{CycleError, CycleOutcome, Step};
+use super::{AfterCycle, ForgetOutcome, HostQuery, HostState, RetryPolicy, Roster, RosterSettings, Sighting};
+use crate::host::{CallFailure, CycleError, CycleOutcome, Step};
 
 /// A roster in which these servers wait, and its start time.
 fn waiting(hosts: &[&str]) -> (Roster, Instant) {
@@ -66,7 +62,7 @@ fn a_page_of_one_cause_holds_those_that_fail_for_it() {
 fn failing() -> (Roster, Instant) {
     let (mut roster, start) = waiting(&["a", "b", "c", "d"]);
     let (step, reason) = (Step::Jwt, "it failed".into());
-    let jwt = CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason, silent: false });
+    let jwt = CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason, kind: CallFailure::Other });
     let deferred = CycleOutcome::Deferred { message: "not before the move".into() };
     for (outcome, seconds) in [failed(), failed(), jwt, deferred].into_iter().zip(0..) {
         let now = start + Duration::from_secs(seconds);

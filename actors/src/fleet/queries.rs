@@ -7,15 +7,13 @@ use actix::Context;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::time::whole_ms;
 
-use super::actor::FleetKeeper;
-use super::entry::{HostState, RosterEntry, ServerState};
-use super::roster::{Clocks, Roster};
-use super::view::{
-    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
-    MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
+use super::{
+    CANNOT_CONFIRM, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome, HostPage,
+    HostQuery, HostState, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry, ServerState,
+    SlowestStep, now,
 };
 use crate::host::StopCycle;
-use crate::journal::{AttemptFailure, AttemptRecord, LastCommand};
+use crate::journal::{AttemptFailure, AttemptRecord, Clocks, LastCommand};
 use crate::steps::{Ledger, LedgerRecord};
 
 impl FleetKeeper {
@@ -26,6 +24,7 @@ impl FleetKeeper {
             _ => None,
         };
         let step = running.and_then(|running| running.progress.current());
+        let rollout = self.settings.cycles.rollout.as_ref();
         HostView {
             identity: identity.clone(),
             state: entry.state.name(),
@@ -46,12 +45,7 @@ impl FleetKeeper {
             },
             first_seen_ms: since(entry.history.first_seen),
             last_seen_ms: since(entry.history.last_seen),
-            credential: self
-                .settings
-                .cycles
-                .rollout
-                .as_ref()
-                .and_then(|rollout| rollout.credential(identity)),
+            credential: rollout.and_then(|rollout| rollout.credential(identity)),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
@@ -64,16 +58,12 @@ impl FleetKeeper {
     /// A short explanation of the server's state, if there is one.
     fn note(&self, entry: &RosterEntry) -> Option<String> {
         let note = match entry.state {
-            ServerState::Restarting { command: LastCommand::Restart, .. } => "configured and restarting",
-            ServerState::Restarting { command: LastCommand::Update, .. } => {
-                "updating itself; it will return with the new version"
-            }
-            ServerState::Restarting { command: LastCommand::ShutDown, .. } => {
-                "shut down at the helper's request"
-            }
-            ServerState::Restarting { command: LastCommand::Reprovision, .. } => {
-                "called back into provisioning mode"
-            }
+            ServerState::Restarting { command, .. } => match command {
+                LastCommand::Restart => "configured and restarting",
+                LastCommand::Update => "updating itself; it will return with the new version",
+                LastCommand::ShutDown => "shut down at the helper's request",
+                LastCommand::Reprovision => "called back into provisioning mode",
+            },
             ServerState::Unconfirmed { command: LastCommand::Reprovision, .. } => {
                 "not seen since it was called back: check its provisioning.jwt"
             }
@@ -87,7 +77,7 @@ impl FleetKeeper {
                 "not seen since its restart: check that it runs and can reach its broker"
             }
             ServerState::Unconfirmed { .. } => CANNOT_CONFIRM,
-            ServerState::Retrying { deferred: true, .. } => match &entry.history.failure {
+            ServerState::Retrying { deferred: true, .. } => match entry.history.failure.as_deref() {
                 Some(AttemptFailure { error, .. }) if !error.is_empty() => {
                     return Some(format!("deferred by the helper: {error}"));
                 }
@@ -130,7 +120,7 @@ impl FleetKeeper {
 
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
         let now = now();
-        let roster = self.settings.roster.lock();
+        let roster = self.roster();
         let (names, total) = roster.page(query);
         let hosts: Vec<_> = names
             .iter()
@@ -145,9 +135,7 @@ impl FleetKeeper {
             if query.matches(&host.identity, host.state, host.failure.as_ref().map(|failure| &*failure.cause))
             {
                 total += 1;
-                if hosts.len() < query.most.clamp(1, MAX_PAGE)
-                    && Some(host.identity.as_str()) > query.after.as_deref()
-                {
+                if hosts.len() < query.page_size() && Some(host.identity.as_str()) > query.after.as_deref() {
                     hosts.push(host);
                 }
             }
@@ -157,7 +145,7 @@ impl FleetKeeper {
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
         let Clocks { now, wall_ms } = self.clocks();
-        if let Some(entry) = self.settings.roster.lock().get(identity) {
+        if let Some(entry) = self.roster().get(identity) {
             return Some(self.view(identity, entry, now));
         }
         // After a day, only the credential is known of a server.
@@ -177,7 +165,7 @@ impl FleetKeeper {
 
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
-        let roster = self.settings.roster.lock();
+        let roster = self.roster();
         FleetOverview {
             counts: roster.counts(),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
@@ -191,14 +179,14 @@ impl FleetKeeper {
 
     pub(super) fn running_attempt(&self, identity: &Identity) -> Option<AttemptRecord> {
         let (attempt, cycle, since) = {
-            let roster = self.settings.roster.lock();
+            let roster = self.roster();
             let entry = roster.get(identity)?;
             let ServerState::Provisioning { cycle, since, .. } = entry.state else { return None };
             (entry.attempt(), cycle, since)
         };
-        let Clocks { now, wall_ms } = self.clocks();
-        let took = now.saturating_duration_since(since);
-        Some(self.running.get(&cycle)?.progress.attempt(attempt, cycle, took, now, wall_ms))
+        let clocks = self.clocks();
+        let took = clocks.now.saturating_duration_since(since);
+        Some(self.running.get(&cycle)?.progress.attempt(attempt, cycle, took, clocks))
     }
 
     /// Retries a server now, whatever it is waiting for. Returns false if the server is unknown.
@@ -216,7 +204,7 @@ impl FleetKeeper {
         most: usize,
         ctx: &mut Context<Self>,
     ) -> RetriedHosts {
-        let (hosts, undecided) = self.settings.roster.lock().failing_for(cause, before, most);
+        let (hosts, undecided) = self.roster().failing_for(cause, before, most);
         for identity in &hosts {
             self.requeue(identity);
         }
@@ -226,7 +214,7 @@ impl FleetKeeper {
 
     fn requeue(&self, identity: &Identity) -> bool {
         let (decided, is_known) = {
-            let mut roster = self.settings.roster.lock();
+            let mut roster = self.roster();
             (roster.decide_steps(identity), roster.retry(identity, now()))
         };
         let context = &self.settings.cycles;
@@ -242,7 +230,7 @@ impl FleetKeeper {
 
     /// Removes a server and its history, unless its cycle is between `configure` and the restart.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
-        let (mut outcome, ended) = self.settings.roster.lock().forget(identity);
+        let (mut outcome, ended) = self.roster().forget(identity);
         if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
             running.addr.do_send(StopCycle);
         }
@@ -259,11 +247,7 @@ impl FleetKeeper {
 }
 
 fn page(hosts: Vec<HostView>, total: usize, query: &HostQuery) -> HostPage {
-    let is_full = hosts.len() >= query.most.clamp(1, MAX_PAGE);
+    let is_full = hosts.len() >= query.page_size();
     let next = hosts.last().map(|host| host.identity.clone()).filter(|_| is_full);
     HostPage { hosts, next, total }
-}
-
-fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
 }

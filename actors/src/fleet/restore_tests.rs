@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use zeroize::Zeroizing;
 
-use super::roster::{Clocks, Roster};
 use super::tests::{MINUTE, configure, settings};
-use super::types::{Admission, AfterCycle, RosterEvent, Sighting, SightingOutcome};
-use crate::host::{CycleError, CycleOutcome, Resume, Step};
+use super::{Admission, AfterCycle, Roster, RosterEvent, Sighting, SightingOutcome};
+use crate::host::{CallFailure, CycleError, CycleOutcome, Resume, Step};
 use crate::journal::{
-    AttemptFailure, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState, ServerHistory,
-    Unfinished,
+    AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
+    ServerHistory, Unfinished,
 };
 
 const RESTART: i64 = 1000;
@@ -25,12 +24,14 @@ fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> Sa
         failures,
         lost: 0,
         failing_since: (failures > 0).then_some(900_000),
-        failure: (failures > 0).then(|| AttemptFailure {
-            cause: "helper".into(),
-            error: "it failed".into(),
-            at: 900_000,
-            since: 900_000,
-            helper: None,
+        failure: (failures > 0).then(|| {
+            Box::new(AttemptFailure {
+                cause: "helper".into(),
+                error: "it failed".into(),
+                at: 900_000,
+                since: 900_000,
+                helper: None,
+            })
         }),
         first_seen: 800_000,
         last_seen: (RESTART - 5) * 1000,
@@ -213,7 +214,12 @@ fn committed(resume: Resume) -> (Bench, u64) {
 }
 
 fn failed(step: Step) -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason: "no reply".into(), silent: true })
+    CycleOutcome::Failed(CycleError::Call {
+        step,
+        tries: 1,
+        reason: "no reply".into(),
+        kind: CallFailure::NoReply,
+    })
 }
 
 /// Checks what the next cycle has to finish after this one failed.

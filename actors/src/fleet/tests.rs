@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use zeroize::Zeroizing;
 
-use super::retry::RetryPolicy;
-use super::roster::Roster;
-use super::types::{AfterCycle, RosterEvent, RosterSettings, Sighting, SightingOutcome};
-use super::view::HostQuery;
-use crate::host::{CycleError, CycleOutcome, Material, Resume, RetryRule, Step};
+use super::{
+    AfterCycle, HostQuery, RetryPolicy, Roster, RosterEvent, RosterSettings, Sighting, SightingOutcome,
+};
+use crate::host::{CallFailure, CycleError, CycleOutcome, Material, Resume, RetryRule, Step};
 use crate::supervise::ExitCause;
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
@@ -301,7 +300,8 @@ fn a_server_not_seen_after_two_minutes_is_unconfirmed_and_serves_when_it_comes_u
 fn a_lost_restart_reply_is_made_good_by_the_servers_own_event() {
     let mut b = bench();
     let (step, reason) = (Step::Restart, "no reply".into());
-    b.run("a", CycleOutcome::Failed(CycleError::Call { step, tries: 3, reason, silent: true }), 0);
+    let error = CycleError::Call { step, tries: 3, reason, kind: CallFailure::NoReply };
+    b.run("a", CycleOutcome::Failed(error), 0);
     let now = b.at(5);
     assert!(b.roster.confirm(&id("a"), now).is_some());
     assert_eq!(b.state("a"), "serving");

@@ -1,6 +1,5 @@
 //! One server's cycle: its state, how it ends, and the code shared by all remote calls.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,14 +16,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::actor::{CommitPort, CycleStart};
-use super::messages::{CycleEnd, CycleEvent, CycleReport};
-use super::outcome::{CycleError, CycleOutcome, REFUSED};
+use super::outcome::{CallFailure, CycleError, CycleOutcome};
 use super::ports::{ClaimEnd, ClaimedHost};
 use super::progress::CycleProgress;
 use super::provision::{ServerData, Step};
-use super::resume::Resume;
-use super::settings::{CycleContext, Features};
+use super::{CommitPort, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
 use crate::steps::{Ledger, StepLog};
@@ -32,8 +28,6 @@ use crate::text::chain;
 
 /// How long to wait for the first answer before the roster gives the server's slot to another one.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
-/// Delay after failed attempt k, in milliseconds, before a jitter of ±50 %. Index 0 is unused.
-const TRY_BACKOFF_MS: [u64; 11] = [500, 750, 1000, 1500, 2000, 2500, 3000, 3500, 4000, 4500, 5000];
 /// Maximum length of the recorded reason of a failed attempt, in characters.
 const MAX_REASON: usize = 300;
 /// How often delayed requests may replace the server's key before the cycle fails.
@@ -106,29 +100,23 @@ impl RemoteAction {
 struct FailedAttempt {
     reason: String,
     can_retry: bool,
-    /// The request was sent, but no reply arrived in time.
-    is_silent: bool,
+    kind: CallFailure,
     /// The request may have reached the server.
     may_have_arrived: bool,
-    /// There was no connection to the broker. This says nothing about the server.
-    is_disconnected: bool,
 }
 
 impl From<LinkError> for FailedAttempt {
     fn from(error: LinkError) -> Self {
-        let (may_have_arrived, is_disconnected) = match error {
-            LinkError::TimedOut { .. } | LinkError::Malformed { .. } => (true, false),
-            LinkError::ConnectionLost | LinkError::Down => (true, true),
-            LinkError::NotConnected { .. } => (false, true),
-            LinkError::TooLarge { .. } | LinkError::Sign { .. } | LinkError::QueueFull => (false, false),
+        let (kind, may_have_arrived) = match error {
+            LinkError::TimedOut { .. } => (CallFailure::NoReply, true),
+            LinkError::Malformed { .. } => (CallFailure::Other, true),
+            LinkError::ConnectionLost | LinkError::Down => (CallFailure::Disconnected, true),
+            LinkError::NotConnected { .. } => (CallFailure::Disconnected, false),
+            LinkError::TooLarge { .. } | LinkError::Sign { .. } | LinkError::QueueFull => {
+                (CallFailure::Other, false)
+            }
         };
-        Self {
-            reason: chain(&error),
-            can_retry: error.can_retry(),
-            is_silent: matches!(error, LinkError::TimedOut { .. }),
-            may_have_arrived,
-            is_disconnected,
-        }
+        Self { reason: chain(&error), can_retry: error.can_retry(), kind, may_have_arrived }
     }
 }
 
@@ -332,24 +320,24 @@ impl Cycle {
                     self.record_intent(step, unfinished.as_ref()).await?;
                 }
             }
-            let failed = match self.request(action, input).await? {
-                Ok(output) => return Ok(output),
-                Err(failed) => failed,
-            };
+            let FailedAttempt { reason, can_retry, kind, may_have_arrived } =
+                match self.request(action, input).await? {
+                    Ok(output) => return Ok(output),
+                    Err(failed) => failed,
+                };
             // An earlier attempt may have reached the server, even if a later one was not sent.
-            self.reply_lost |= failed.may_have_arrived && action.changes_server;
-            if failed.is_silent && action.may_be_gone {
+            self.reply_lost |= may_have_arrived && action.changes_server;
+            if kind == CallFailure::NoReply && action.may_be_gone {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             let is_last = number >= tries;
-            if failed.is_disconnected && is_last {
-                return Err(CycleError::Connection { step, reason: failed.reason }.into());
+            if kind == CallFailure::Disconnected && is_last {
+                return Err(CycleError::Connection { step, reason }.into());
             }
-            if is_last || !failed.can_retry {
-                let (reason, silent) = (failed.reason, failed.is_silent);
-                return Err(CycleError::Call { step, tries: number, reason, silent }.into());
+            if is_last || !can_retry {
+                return Err(CycleError::Call { step, tries: number, reason, kind }.into());
             }
-            let reason = escape_bounded(&failed.reason, MAX_REASON);
+            let reason = escape_bounded(&reason, MAX_REASON);
             self.progress.note(step, number, Some(&reason), Instant::now().into_std());
             last_error = Some(reason);
             let pause = sleep(backoff(number));
@@ -432,24 +420,19 @@ impl Cycle {
         if error.is_lock_refusal() {
             return Err(CycleOutcome::Busy.into());
         }
-        let (reason, can_retry) = match error {
+        let (kind, reason, can_retry) = match error {
             RpcError::Refused { message, .. }
                 if message.contains(NOT_PROVISIONING) && (action.may_be_gone || !self.committed) =>
             {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
-                (format!("{REFUSED}: {message}"), !message.contains(WRONG_TOKEN))
+                let can_retry = !message.contains(WRONG_TOKEN);
+                (CallFailure::Refused, format!("the server refused: {message}"), can_retry)
             }
-            error => (format!("invalid reply: {}", chain(error)), true),
+            error => (CallFailure::Other, format!("invalid reply: {}", chain(error)), true),
         };
-        Ok(FailedAttempt {
-            reason,
-            can_retry,
-            is_silent: false,
-            may_have_arrived: false,
-            is_disconnected: false,
-        })
+        Ok(FailedAttempt { reason, can_retry, kind, may_have_arrived: false })
     }
 }
 
@@ -465,9 +448,8 @@ const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
     }
 }
 
-/// The delay after failed attempt `number`, with a jitter of ±50 %.
+/// The delay after failed attempt `number`: 0.75 s, 1 s, 1.5 s and so on up to 5 s, with a jitter of ±50 %.
 fn backoff(number: u32) -> Duration {
-    let index = usize::try_from(number).unwrap_or(usize::MAX).min(TRY_BACKOFF_MS.len() - 1);
-    let base = TRY_BACKOFF_MS.get(index).copied().unwrap_or(5000);
+    let base = (500 * u64::from(number)).clamp(750, 5000);
     Duration::from_millis(base).mul_f64(rand::rng().random_range(0.5..1.5))
 }

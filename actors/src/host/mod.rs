@@ -1,25 +1,219 @@
-//! One server's provisioning cycle. `provision.rs` contains the list of steps and their sequence, `cycle.rs` the code
-//! that all steps share, `outcome.rs` the ways a cycle can end, and `actor.rs` runs the cycle.
-mod actor;
+//! One server's provisioning cycle, and the actor that runs it, which the fleet can stop, monitor and replace.
+//!
+//! `provision.rs` contains the steps and their sequence, `cycle.rs` the code that all steps share, and `outcome.rs` the ways
+//! a cycle can end.
+
 mod cycle;
-mod messages;
 mod outcome;
 mod ports;
 mod progress;
 mod provider_steps;
 mod provision;
-mod resume;
-mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use actor::{CommitPort, CycleStart, HostProvisioner};
-pub use messages::{CycleEnd, CycleEvent, CycleReport, StopCycle};
-pub use outcome::{CycleError, CycleOutcome, RetryRule};
+pub use outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
 pub use ports::{
     Boxed, ClaimEnd, ClaimPort, ClaimedHost, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
 };
 pub use progress::{CycleProgress, StepProgress};
 pub use provision::{CALLS, Step};
-pub use resume::{Material, Resume};
-pub use settings::{CycleContext, CycleSettings, Features, SiteSteps};
+
+use std::fmt;
+use std::sync::Arc;
+
+use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, Recipient, WrapFuture};
+use quartermaster_proto::choria::csr::CsrPolicy;
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::helper::HelperReply;
+use secrecy::SecretString;
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument as _, Span};
+use zeroize::Zeroizing;
+
+use self::cycle::Cycle;
+use crate::control::RunStateReceiver;
+use crate::journal::JournalHandle;
+use crate::link::ReservedNames;
+use crate::metrics::Recorder;
+use crate::rollout::Rollout;
+use crate::steps::{StepLog, StepPort, StepSpec};
+use crate::supervise::ExitNotice;
+
+pub use quartermaster_proto::helper::Features;
+
+/// The settings of all cycles, and everything they use.
+#[derive(Clone)]
+pub struct CycleContext {
+    pub settings: Arc<CycleSettings>,
+    pub link: Arc<dyn LinkPort>,
+    pub helper: Arc<dyn HelperPort>,
+    pub vault: Arc<dyn VaultPort>,
+    pub journal: JournalHandle,
+    /// `None` if only one instance works at a time.
+    pub claims: Option<Arc<dyn ClaimPort>>,
+    /// Runs provider steps; `None` if none are configured.
+    pub steps: Option<Arc<dyn StepPort>>,
+    /// `None` only in tests.
+    pub rollout: Option<Arc<Rollout>>,
+    pub run_state: RunStateReceiver,
+    pub recorder: Recorder,
+    /// The wall clock, in Unix milliseconds.
+    pub wall_ms: fn() -> i64,
+}
+
+#[derive(Debug, Default)]
+pub struct CycleSettings {
+    /// Which optional steps are enabled.
+    pub features: Features,
+    /// The configured `token`. It is sent with every `choria_provision` call.
+    pub token: SecretString,
+    /// Rules for certificate requests.
+    pub csr: CsrPolicy,
+    /// Names for which no server may get a certificate.
+    pub reserved_names: ReservedNames,
+    /// URL from which servers download updates.
+    pub upgrades_repository: Option<String>,
+    /// Continue the cycle if an update fails.
+    pub upgrades_optional: bool,
+    pub steps: SiteSteps,
+}
+
+/// The provider steps of a cycle, in order.
+#[derive(Debug, Clone, Default)]
+pub struct SiteSteps {
+    /// Steps before `configure`.
+    pub before: Arc<[StepSpec]>,
+    /// Steps between `configure` and the restart.
+    pub after: Arc<[StepSpec]>,
+}
+
+/// Records in the roster where the next cycle continues if this one is interrupted from now on; `None` means that it
+/// starts over. Returns false if the roster has replaced this cycle, so that another one may be running.
+pub type CommitPort = Arc<dyn Fn(u64, Option<Resume>) -> bool + Send + Sync>;
+
+/// A cycle to run.
+pub struct CycleStart {
+    pub identity: Identity,
+    /// The cycle's number in the roster.
+    pub number: u64,
+    pub context: CycleContext,
+    /// The helper's decision from an earlier cycle, if it can be reused.
+    pub decision: Option<Arc<HelperReply>>,
+    /// What an interrupted earlier cycle left to finish.
+    pub resume: Option<Resume>,
+    /// Called before the server is changed.
+    pub commit: CommitPort,
+    /// Where the cycle publishes its progress.
+    pub progress: CycleProgress,
+    /// The log of the provider steps for this server.
+    pub steps: StepLog,
+    /// Receives the reports of the cycle.
+    pub owner: Recipient<CycleReport>,
+    /// The tracing span for all log messages of this cycle.
+    pub span: Span,
+}
+
+/// Runs one cycle.
+pub struct HostProvisioner {
+    /// `None` once the actor has started.
+    cycle: Option<(Cycle, Span)>,
+    stop: CancellationToken,
+    _notice: ExitNotice,
+}
+
+impl HostProvisioner {
+    /// `notice` tells the owner when the actor ends, including by a panic.
+    pub fn new(start: CycleStart, notice: ExitNotice) -> Self {
+        let (stop, span) = (CancellationToken::new(), start.span.clone());
+        Self { cycle: Some((Cycle::new(start, stop.clone()), span)), stop, _notice: notice }
+    }
+}
+
+impl Actor for HostProvisioner {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        let Some((cycle, span)) = self.cycle.take() else { return };
+        ctx.spawn(cycle.run().instrument(span).into_actor(self).map(|(), _, ctx| ctx.stop()));
+    }
+}
+
+impl Handler<StopCycle> for HostProvisioner {
+    type Result = ();
+
+    fn handle(&mut self, _: StopCycle, _: &mut Self::Context) {
+        self.stop.cancel();
+    }
+}
+
+crate::supervised!(HostProvisioner);
+
+/// A report of a cycle to its owner.
+#[derive(Debug, actix::Message)]
+#[rtype(result = "()")]
+pub struct CycleReport {
+    /// The cycle's number in the roster.
+    pub cycle: u64,
+    pub event: CycleEvent,
+}
+
+#[derive(Debug)]
+pub enum CycleEvent {
+    /// The server has not answered its first call soon.
+    Silent,
+    /// The server has answered for the first time.
+    Answered,
+    Ended(CycleEnd),
+}
+
+/// The end of a cycle, and what the next one needs to know.
+#[derive(Debug)]
+pub struct CycleEnd {
+    pub outcome: CycleOutcome,
+    /// True if the next cycle has to finish something: the last request changes the server and got no reply, or the
+    /// server has not confirmed its restart.
+    pub unfinished: bool,
+    /// The helper's decision for a server that was busy, if it can be reused.
+    pub decision: Option<Arc<HelperReply>>,
+}
+
+/// Asks a cycle to end at its next safe point.
+#[derive(Debug, actix::Message)]
+#[rtype(result = "()")]
+pub struct StopCycle;
+
+/// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the same data
+/// again. `Debug` does not print the content, because it contains secrets.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Material(Arc<Zeroizing<String>>);
+
+impl Material {
+    pub fn new(json: Zeroizing<String>) -> Self {
+        Self(Arc::new(json))
+    }
+
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Material {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Material(..)")
+    }
+}
+
+/// Where a cycle continues, instead of starting with the first step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Resume {
+    /// `configure` may have been sent, but no reply arrived: send the same data again.
+    Configure(Material),
+    /// The server is configured: only finish the steps after `configure` and restart it.
+    Restart {
+        /// The restart may have been sent already, so a missing reply is not a failure.
+        sent: bool,
+    },
+    /// Only undo the provider steps of the earlier cycle.
+    Undo,
+}

@@ -8,8 +8,6 @@ use crate::supervise::ExitCause;
 
 /// Maximum length of an error message, in characters.
 const MAX_ERROR: usize = 500;
-/// Starts the reason of a call that the server answered with an error.
-pub(super) const REFUSED: &str = "the server refused";
 
 /// How a cycle ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,18 +63,10 @@ impl CycleOutcome {
 
     /// All values of the metric label `cause`.
     pub fn labels() -> impl Iterator<Item = &'static str> {
+        use AttemptResult::{Elsewhere, Failed, Lost, Running, Undone};
         // Failures are counted by their cause, and cycles that did not try to provision the server are not counted.
-        let is_counted = |result: &AttemptResult| {
-            !matches!(
-                result,
-                AttemptResult::Failed
-                    | AttemptResult::Lost
-                    | AttemptResult::Running
-                    | AttemptResult::Elsewhere
-                    | AttemptResult::Undone
-            )
-        };
-        let results = AttemptResult::ALL.into_iter().filter(is_counted);
+        let uncounted = [Failed, Lost, Running, Elsewhere, Undone];
+        let results = AttemptResult::ALL.into_iter().filter(move |result| !uncounted.contains(result));
         // Provider steps have a cause of their own, and waiting for a slot doesn't fail.
         let steps =
             Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After | Step::Staging));
@@ -122,6 +112,19 @@ pub enum RetryRule {
     Operator,
 }
 
+/// How an attempt of a call failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallFailure {
+    /// The request was sent, but no reply arrived in time.
+    NoReply,
+    /// The server answered with an error.
+    Refused,
+    /// There was no connection to the broker. This says nothing about the server.
+    Disconnected,
+    /// The request could not be sent, or the reply is invalid.
+    Other,
+}
+
 /// Why a cycle failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CycleError {
@@ -133,8 +136,7 @@ pub enum CycleError {
         tries: u32,
         /// Error of the last attempt.
         reason: String,
-        /// True if the last request was sent but got no reply.
-        silent: bool,
+        kind: CallFailure,
     },
     /// There was no connection to the broker.
     #[error("{} was not requested: {reason}", step.name())]
@@ -272,7 +274,7 @@ impl CycleError {
 
     /// Servers refuse to restart if their new configuration is invalid.
     pub fn is_refused_restart(&self) -> bool {
-        matches!(self, Self::Call { step: Step::Restart, reason, .. } if reason.starts_with(REFUSED))
+        matches!(self, Self::Call { step: Step::Restart, kind: CallFailure::Refused, .. })
     }
 
     /// The error message, truncated and without control characters.

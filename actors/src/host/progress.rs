@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::time::whole_ms;
 
 use super::provision::Step;
-use crate::journal::{AttemptRecord, AttemptResult, HelperRecord, StepRecord};
+use crate::journal::{AttemptRecord, AttemptResult, Clocks, HelperRecord, StepRecord};
 use crate::steps::LedgerRecord;
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
@@ -129,15 +129,9 @@ impl CycleProgress {
         self.lock().helper.clone()
     }
 
-    /// The record of the attempt, which has been running for `took`. `wall_ms` is the wall-clock time at `now`.
-    pub fn attempt(
-        &self,
-        attempt: u32,
-        cycle: u64,
-        took: Duration,
-        now: Instant,
-        wall_ms: i64,
-    ) -> AttemptRecord {
+    /// The record of the attempt, which has been running for `took`.
+    pub fn attempt(&self, attempt: u32, cycle: u64, took: Duration, clocks: Clocks) -> AttemptRecord {
+        let Clocks { now, wall_ms } = clocks;
         let took_ms = whole_ms(took);
         AttemptRecord {
             attempt,

@@ -143,9 +143,10 @@ impl Cycle {
         let may_stop = !forward || may_pause;
         Arc::new(move || {
             let (state, claim) = (run_state.borrow(), claim.as_deref());
-            let barred = state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
+            let lost_authority =
+                state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
             let paused = may_pause && (state.is_paused() || claim.is_some_and(|claim| !claim.holds()));
-            barred || paused || (may_stop && stop.is_cancelled())
+            lost_authority || paused || (may_stop && stop.is_cancelled())
         })
     }
 

@@ -15,17 +15,16 @@ use quartermaster_proto::choria::csr::{self, CheckedCsr};
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::{sign, version};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
-use quartermaster_proto::json;
-use quartermaster_proto::named_enum;
 use quartermaster_proto::text::escape_bounded;
+use quartermaster_proto::{json, named_enum};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
 use super::cycle::{Cycle, CycleStop, RemoteAction};
-use super::outcome::{CycleError, CycleOutcome, RetryRule};
+use super::outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
-use super::resume::{Material, Resume};
+use super::{Material, Resume};
 use crate::rollout::{PlannedChange, ServerCredential};
 use crate::vault::SealedKey;
 
@@ -129,7 +128,7 @@ impl Cycle {
         let digest = self.context.rollout.as_ref().map(|rollout| rollout.digest()).unwrap_or_default();
         let decision = self.ask_helper().await?;
         if decision.shutdown {
-            return self.shutdown().await;
+            return self.shutdown(&decision).await;
         }
         let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
         let key = match &decision.key {
@@ -266,13 +265,12 @@ impl Cycle {
     }
 
     /// Shuts the server down at the helper's request.
-    async fn shutdown(&mut self) -> Result<CycleOutcome, CycleStop> {
+    async fn shutdown(&mut self, decision: &HelperReply) -> Result<CycleOutcome, CycleStop> {
         let input = ShutdownInput { token: self.token().into() }.to_json();
-        let message = self.decision.as_ref().map(|decision| escape_bounded(&decision.msg, MAX_MESSAGE));
         match self.call::<MessageReply>(SHUTDOWN, &input, None).await {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it again.
-            Ok(_) | Err(CycleStop::Failed(CycleError::Call { silent: true, .. })) => {
-                Ok(CycleOutcome::ShutDown { message: message.unwrap_or_default() })
+            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
+                Ok(CycleOutcome::ShutDown { message: escape_bounded(&decision.msg, MAX_MESSAGE) })
             }
             Err(stop) => Err(stop),
         }
@@ -364,12 +362,8 @@ impl Cycle {
     }
 
     fn update_input(&self, version: &str) -> Result<Zeroizing<String>, &'static str> {
-        let repository = self
-            .context
-            .settings
-            .upgrades_repository
-            .as_deref()
-            .ok_or("upgrades_repository is not configured")?;
+        let repository = self.context.settings.upgrades_repository.as_deref();
+        let repository = repository.ok_or("upgrades_repository is not configured")?;
         let inventory = self.server.inventory.as_ref().filter(|inventory| !inventory.version.is_empty());
         if !inventory.ok_or("its inventory has no version")?.upgradable {
             return Err("it does not support upgrades");

@@ -1,10 +1,11 @@
-//! What the journal stores of a server and of its running cycle. Times are in Unix milliseconds.
+//! What the journal stores of a server and of its running cycle. Times are in Unix milliseconds; [`Clocks`] converts them.
 
 use std::borrow::Cow;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::record::{HelperRecord, StepRecord};
+use super::attempts::{HelperRecord, StepRecord};
 
 /// The start of a cycle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,8 +49,8 @@ pub struct ServerHistory<T> {
     /// Time of the first of the consecutive failures.
     #[serde(rename = "failing_since_ms")]
     pub failing_since: Option<T>,
-    /// The last failure, until an attempt succeeds.
-    pub failure: Option<AttemptFailure<T>>,
+    /// The last failure, until an attempt succeeds. Boxed, because most servers have none.
+    pub failure: Option<Box<AttemptFailure<T>>>,
     #[serde(rename = "first_seen_ms")]
     pub first_seen: T,
     #[serde(rename = "last_seen_ms")]
@@ -74,12 +75,15 @@ pub struct AttemptFailure<T> {
     pub helper: Option<HelperRecord>,
 }
 
-impl<T> ServerHistory<T> {
+impl<T: Copy> AttemptFailure<T> {
+    pub const fn new(cause: &'static str, error: String, at: T) -> Self {
+        Self { cause: Cow::Borrowed(cause), error, at, since: at, helper: None }
+    }
+}
+
+impl<T: Copy> ServerHistory<T> {
     /// The history of a server that was first seen now.
-    pub const fn new(now: T) -> Self
-    where
-        T: Copy,
-    {
+    pub const fn new(now: T) -> Self {
         Self {
             failures: 0,
             lost: 0,
@@ -97,12 +101,9 @@ impl<T> ServerHistory<T> {
             failures: self.failures,
             lost: self.lost,
             failing_since: self.failing_since.map(&convert),
-            failure: self.failure.map(|failure| AttemptFailure {
-                cause: failure.cause,
-                error: failure.error,
-                at: convert(failure.at),
-                since: convert(failure.since),
-                helper: failure.helper,
+            failure: self.failure.map(|failure| {
+                let AttemptFailure { cause, error, at, since, helper } = *failure;
+                Box::new(AttemptFailure { cause, error, at: convert(at), since: convert(since), helper })
             }),
             first_seen: convert(self.first_seen),
             last_seen: convert(self.last_seen),
@@ -155,11 +156,32 @@ pub enum Unfinished {
     Restarted,
 }
 
-/// An operator's pause.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredPause {
-    pub who: String,
-    pub why: String,
-    /// Unix time in seconds.
-    pub since: i64,
+/// The same moment on both clocks, to convert between them.
+#[derive(Debug, Clone, Copy)]
+pub struct Clocks {
+    /// Tokio's clock.
+    pub now: Instant,
+    /// Unix time in milliseconds.
+    pub wall_ms: i64,
+}
+
+impl Clocks {
+    pub fn wall(self, then: Instant) -> i64 {
+        let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+        match then.checked_duration_since(self.now) {
+            Some(ahead) => self.wall_ms.saturating_add(ms(ahead)),
+            None => self.wall_ms.saturating_sub(ms(self.now.duration_since(then))),
+        }
+    }
+
+    /// Converts a time in the past. A time in the future becomes now; it means that the wall clock was set back.
+    pub fn past(self, wall_ms: i64) -> Instant {
+        let ago = u64::try_from(self.wall_ms.saturating_sub(wall_ms)).unwrap_or(0);
+        self.now.checked_sub(Duration::from_millis(ago)).unwrap_or(self.now)
+    }
+
+    /// The time remaining until then.
+    pub fn until(self, wall_ms: i64) -> Duration {
+        Duration::from_millis(u64::try_from(wall_ms.saturating_sub(self.wall_ms)).unwrap_or(0))
+    }
 }

@@ -9,10 +9,9 @@ use rustix::fs::{Access, access};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-use super::error::{StateDirError, StoreError};
 use super::journal::RowChange;
-use super::seal::{KEY_BYTES, Seal};
-use super::store::JournalFile;
+use super::secrets::{KEY_BYTES, Seal};
+use super::store::{JournalFile, StoreError};
 
 pub(super) const FILE: &str = "journal.redb";
 /// The new journal while it is being written.
@@ -25,6 +24,21 @@ const LOCK: &str = "lock";
 const KEY: &str = "journal.key";
 /// Maximum number of unusable journals to keep. The oldest ones are deleted.
 const MAX_ASIDE: usize = 5;
+
+/// Why the state folder can't be used. The program does not start in this case.
+#[derive(Debug, thiserror::Error)]
+pub enum StateDirError {
+    #[error("another instance uses the state folder {}: give each instance its own `state_dir`", path.display())]
+    Taken { path: PathBuf },
+    /// The folder can't be created or accessed.
+    #[error("cannot use the state folder {}", path.display())]
+    Unusable {
+        /// The folder, or the file in it that can't be accessed.
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+}
 
 /// A state folder that is locked for this instance until this is dropped.
 #[derive(Debug)]

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::entry::{CycleStarted, Intent, SavedServer, StoredPause, Unfinished};
-use super::history::{AttemptHistory, HistoryLimits};
-use super::record::{AttemptRecord, AttemptResult};
+use super::attempts::{AttemptHistory, AttemptRecord, AttemptResult, HistoryLimits};
+use super::entry::{CycleStarted, Intent, SavedServer, Unfinished};
+use crate::control::PausedBy;
 
 /// Once this step is about to start, the host may be configured.
 const CONFIGURE: &str = "configure";
@@ -118,18 +118,18 @@ pub struct InterruptedCycle {
 }
 
 /// The state of the journal.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Journal {
     servers: BTreeMap<Identity, SavedServer>,
     cycles: BTreeMap<u64, OpenCycle>,
     materials: BTreeMap<Identity, Vec<u8>>,
-    history: AttemptHistory,
+    pub(super) history: AttemptHistory,
     /// The encoded records of each host's provider steps, by position, until the steps are finished or undone.
-    steps: BTreeMap<Identity, BTreeMap<u32, String>>,
+    pub(super) steps: BTreeMap<Identity, BTreeMap<u32, String>>,
     /// The values of staging and renewal, as JSON.
     pub(super) values: BTreeMap<String, String>,
-    paused: Option<StoredPause>,
-    next_cycle: u64,
+    pub(super) paused: Option<PausedBy>,
+    last_cycle: u64,
     /// Rows that can't be read, probably because a newer version wrote them, and copies of such rows. A new file gets
     /// them, too.
     unreadable: Vec<RowChange>,
@@ -139,18 +139,7 @@ pub struct Journal {
 
 impl Journal {
     pub fn new(limits: HistoryLimits) -> Self {
-        Self {
-            servers: BTreeMap::new(),
-            cycles: BTreeMap::new(),
-            materials: BTreeMap::new(),
-            history: AttemptHistory::new(limits),
-            steps: BTreeMap::new(),
-            values: BTreeMap::new(),
-            paused: None,
-            next_cycle: 1,
-            unreadable: Vec::new(),
-            writes: Vec::new(),
-        }
+        Self { history: AttemptHistory::new(limits), ..Self::default() }
     }
 
     /// Returns and clears the changes to write to the file.
@@ -158,13 +147,9 @@ impl Journal {
         std::mem::take(&mut self.writes)
     }
 
-    pub const fn paused(&self) -> Option<&StoredPause> {
-        self.paused.as_ref()
-    }
-
     /// The first unused cycle number.
     pub const fn next_cycle(&self) -> u64 {
-        self.next_cycle
+        self.last_cycle.saturating_add(1)
     }
 
     /// All saved hosts.
@@ -182,20 +167,10 @@ impl Journal {
         self.materials.get(host).map(Vec::as_slice)
     }
 
-    /// The finished attempts.
-    pub const fn history(&self) -> &AttemptHistory {
-        &self.history
-    }
-
-    /// The records of all unfinished provider steps, by host and position.
-    pub(super) const fn step_records(&self) -> &BTreeMap<Identity, BTreeMap<u32, String>> {
-        &self.steps
-    }
-
     /// Records the start of a cycle.
     pub fn start_cycle(&mut self, host: Identity, started: CycleStarted) {
         let cycle = started.cycle;
-        self.next_cycle = self.next_cycle.max(cycle.saturating_add(1));
+        self.last_cycle = self.last_cycle.max(cycle);
         let entry = CycleEntry::Started { host: host.clone(), started: started.clone() };
         let (intent, done, written) = (None, None, Vec::new());
         let open = OpenCycle { host, started, intent, done, written, has_unreadable_entry: false };
@@ -299,7 +274,7 @@ impl Journal {
     }
 
     /// Saves an operator's pause, or its end.
-    pub fn pause(&mut self, pause: Option<StoredPause>) {
+    pub fn pause(&mut self, pause: Option<PausedBy>) {
         self.unreadable.retain(|row| !matches!(row, RowChange::Pause(_)));
         self.writes.push(RowChange::Pause(pause.as_ref().and_then(text)));
         self.paused = pause;
@@ -342,7 +317,7 @@ impl Journal {
     }
 
     fn add_attempt(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) {
-        self.next_cycle = self.next_cycle.max(attempt.cycle.saturating_add(1));
+        self.last_cycle = self.last_cycle.max(attempt.cycle);
         let gone = self.history.add(host, attempt, now_ms);
         if let Some(text) = self.history.stored(attempt.cycle) {
             let (cycle, text) = (attempt.cycle, text.to_owned());
@@ -366,7 +341,7 @@ impl Journal {
     fn read(&mut self, row: &RowChange) -> Result<(), String> {
         match row {
             RowChange::Cycle { cycle, text, .. } => {
-                self.next_cycle = self.next_cycle.max(cycle.saturating_add(1));
+                self.last_cycle = self.last_cycle.max(*cycle);
                 match parse("the entry of a cycle", text) {
                     Ok(CycleEntry::Started { host, started }) => self.start_cycle(host, started),
                     Ok(_) if !self.cycles.contains_key(cycle) => {
@@ -386,7 +361,7 @@ impl Journal {
                 self.servers.insert(host.clone(), parse("the state of a server", text)?);
             }
             RowChange::Attempt { cycle, host, text } => {
-                self.next_cycle = self.next_cycle.max(cycle.saturating_add(1));
+                self.last_cycle = self.last_cycle.max(*cycle);
                 let attempt: AttemptRecord = parse("the entry of an attempt", text)?;
                 self.history.put(host, *cycle, attempt.began_ms, text.clone());
             }
@@ -398,7 +373,7 @@ impl Journal {
             }
             RowChange::Pause(Some(text)) => {
                 let why = "the pause in the journal cannot be read, so it is still in force".to_owned();
-                self.paused = Some(StoredPause { who: "unknown".to_owned(), why, since: 0 });
+                self.paused = Some(PausedBy { who: "unknown".to_owned(), why, since: 0, automatic: false });
                 self.paused = Some(parse("the pause", text)?);
             }
             RowChange::Value { key, text } => self.set_value(key.clone(), text.clone()),

@@ -1,35 +1,355 @@
 //! The journal: the history of each host, and the state that must survive a restart of the process. That is running
 //! cycles, attempts, retry delays and an operator's pause.
 //!
-//! `journal.rs` keeps the state and the changes to write, without side effects. `handle.rs` is used by all other code,
-//! `actor.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs` manages the state folder.
-mod actor;
+//! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by all other code,
+//! `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs` manages the state folder.
+
+mod attempts;
 mod entry;
-mod error;
 mod folder;
-mod handle;
-mod history;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
 mod journal;
-mod messages;
-mod record;
-mod seal;
-mod shared;
-mod step_records;
+mod keeper;
+mod secrets;
 mod store;
 #[cfg(test)]
 mod tests;
 
-pub use actor::JournalKeeper;
+pub use attempts::{AttemptHistory, AttemptRecord, AttemptResult, HelperRecord, HistoryLimits, StepRecord};
 pub use entry::{
-    AttemptFailure, CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory, StoredPause,
+    AttemptFailure, Clocks, CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory,
     Unfinished,
 };
-pub use error::{StateDirError, StoreError};
-pub use folder::{examine, is_in_use, read_key};
-pub use handle::{JournalHandle, RestoredServer, RestoredState};
-pub use history::{AttemptHistory, HistoryLimits};
+pub use folder::{StateDirError, examine, is_in_use, read_key};
 pub use journal::{InterruptedCycle, Journal, RowChange};
-pub use messages::WritesDue;
-pub use record::{AttemptRecord, AttemptResult, HelperRecord, StepRecord};
-pub use seal::Seal;
+pub use keeper::JournalKeeper;
+pub use secrets::Seal;
+pub use store::StoreError;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quartermaster_proto::choria::identity::Identity;
+use tokio::sync::{oneshot, watch};
+use zeroize::Zeroizing;
+
+use self::folder::StateFolder;
+use self::keeper::WritesDue;
+use self::secrets::{decode_ledger, encode_record};
+use self::store::JournalFile;
+use crate::control::PausedBy;
+use crate::steps::{Ledger, LedgerRecord};
+use crate::supervise::Slot;
+use crate::text::chain;
+
+/// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
+const MAX_QUEUED: usize = 8192;
+
+/// A host that was restored from the journal at the start.
+#[derive(Debug)]
+pub struct RestoredServer {
+    pub host: Identity,
+    pub server: SavedServer,
+    /// The host's interrupted cycle, if the instance ended during it.
+    pub interrupted: Option<InterruptedCycle>,
+    /// The input of `configure`, if it may have to be sent again and can be decrypted.
+    pub material: Option<Zeroizing<String>>,
+    /// The host's unfinished provider steps; `None` if there are none.
+    pub steps: Option<Ledger>,
+}
+
+/// The contents of the journal at the start.
+#[derive(Debug, Default)]
+pub struct RestoredState {
+    pub hosts: Vec<RestoredServer>,
+    pub paused: Option<PausedBy>,
+    /// Hosts of which only provider steps are known.
+    pub only_steps: Vec<(Identity, Ledger)>,
+    /// The first unused cycle number; at least 1.
+    pub next_cycle: u64,
+}
+
+/// The journal and its queue of changes to write. Survives restarts of the actor.
+#[derive(Debug, Default)]
+struct JournalState {
+    journal: Journal,
+    queue: Vec<RowChange>,
+    /// Callers that wait for the next commit. Each of them receives whether its entry is on disk.
+    waiters: Vec<oneshot::Sender<bool>>,
+    /// Callers that wait for the batch being written. They are stored here so that they don't depend on an actor that
+    /// blocks.
+    batch_waiters: Vec<oneshot::Sender<bool>>,
+    /// Number of the actor instance that may write. An older instance that was blocked must not.
+    generation: u64,
+    /// Whether to write changes to disk. False without a state folder, and after a disk error.
+    durable: bool,
+    /// The file opened at the start, for the first instance of the actor.
+    file: Option<JournalFile>,
+}
+
+/// A handle of the journal. Clones share the same journal. Only the methods that say so wait for the disk.
+#[derive(Debug, Clone)]
+pub struct JournalHandle {
+    state: Arc<Mutex<JournalState>>,
+    slot: Slot<JournalKeeper>,
+    folder: Option<Arc<StateFolder>>,
+    /// Whether there is room in the queue.
+    room: watch::Sender<bool>,
+}
+
+impl JournalHandle {
+    /// Creates a journal that is not saved to disk.
+    pub fn in_memory() -> Self {
+        Self::new(Journal::default(), None, None)
+    }
+
+    /// Locks the state folder and reads its journal. An unusable journal is renamed and logged; an unusable folder is
+    /// an error.
+    pub fn open(
+        path: &Path,
+        limits: HistoryLimits,
+        now_ms: i64,
+    ) -> Result<(Self, RestoredState), StateDirError> {
+        let folder = StateFolder::take(path)?;
+        if folder.seal.is_none() {
+            tracing::error!(
+                "could not save the journal's key in {}: after a crash, helpers have to run again",
+                path.display()
+            );
+        }
+        let mut journal = Journal::new(limits);
+        let file = match read(&folder, &mut journal) {
+            Ok(file) => Some(file),
+            Err(error) => {
+                journal = Journal::new(limits);
+                start_over(&folder, &error, now_ms)
+            }
+        };
+        let interrupted = journal.interrupt_cycles(now_ms);
+        journal.expire(now_ms);
+        let restored = restored(&journal, interrupted, folder.seal.as_ref(), now_ms);
+        Ok((Self::new(journal, Some(folder), file), restored))
+    }
+
+    fn new(mut journal: Journal, folder: Option<StateFolder>, file: Option<JournalFile>) -> Self {
+        let (durable, writes) = (file.is_some(), journal.take_writes());
+        let queue = if durable { writes } else { Vec::new() };
+        let state = JournalState { journal, queue, durable, file, ..JournalState::default() };
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            slot: Slot::new("journal", 1),
+            folder: folder.map(Arc::new),
+            room: watch::Sender::new(true),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, JournalState> {
+        // After a panic, the data is still usable. At worst, one entry is missing.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Publishes whether there is room in the queue.
+    fn publish_room(&self, state: &JournalState) {
+        let has_room = state.queue.len() < MAX_QUEUED;
+        self.room.send_if_modified(|room| std::mem::replace(room, has_room) != has_room);
+    }
+
+    /// The supervisor's slot for the actor.
+    pub fn slot(&self) -> &Slot<JournalKeeper> {
+        &self.slot
+    }
+
+    /// True while entries are saved to disk.
+    pub fn is_durable(&self) -> bool {
+        self.lock().durable
+    }
+
+    /// Returns a receiver that tells whether there is room for the entries of new cycles.
+    pub fn room(&self) -> watch::Receiver<bool> {
+        self.room.subscribe()
+    }
+
+    /// Changes the journal. The change is written soon.
+    pub fn change(&self, change: impl FnOnce(&mut Journal)) {
+        let mut state = self.lock();
+        change(&mut state.journal);
+        let writes = state.journal.take_writes();
+        if state.durable {
+            state.queue.extend(writes);
+            self.publish_room(&state);
+        }
+    }
+
+    /// Records that a step is about to change the host. Waits until the entry is on disk, however long that takes.
+    /// `secret` is the input of `configure`; it is encrypted before it is written.
+    pub async fn intend(&self, host: &Identity, cycle: u64, intent: Intent, secret: Option<&str>) {
+        let material = self.seal().zip(secret).and_then(|(seal, secret)| seal.close(host.as_str(), secret));
+        self.commit(|journal| journal.intend(cycle, intent, material)).await;
+    }
+
+    /// Records a provider step, before or after its execution. Waits until the entry is on disk, however long that takes.
+    /// Secrets are encrypted before they are written.
+    pub async fn commit_step(&self, host: &Identity, record: &LedgerRecord) {
+        let text = encode_record(record, host.as_str(), self.seal());
+        self.commit(|journal| journal.add_step(host.clone(), text)).await;
+    }
+
+    /// Like [`Self::commit_step`], but does not wait.
+    pub fn add_step(&self, host: &Identity, record: &LedgerRecord) {
+        let text = encode_record(record, host.as_str(), self.seal());
+        self.change(|journal| journal.add_step(host.clone(), text));
+    }
+
+    /// Removes a host. Returns true if it had a history.
+    pub fn forget(&self, host: &Identity) -> bool {
+        let mut is_known = false;
+        self.change(|journal| is_known = journal.forget(host));
+        is_known
+    }
+
+    /// Saves an operator's pause, or its end. Waits until it is on disk. Returns false if it is in memory only.
+    pub async fn pause(&self, pause: Option<PausedBy>) -> bool {
+        // Changes the state immediately, so that the pause is written later even if the caller stops waiting.
+        self.change(|journal| journal.pause(pause));
+        self.flushed().await
+    }
+
+    pub fn paused(&self) -> Option<PausedBy> {
+        self.lock().journal.paused.clone()
+    }
+
+    /// Saves a value for the next start of the process. It is written soon.
+    pub fn put(&self, key: String, value: &impl serde::Serialize) {
+        if self.folder.is_some() {
+            self.change(|journal| journal.set_value(key, serde_json::to_string(value).ok()));
+        }
+    }
+
+    pub fn delete(&self, key: &str) {
+        self.change(|journal| journal.set_value(key.to_owned(), None));
+    }
+
+    /// The saved values whose key starts with `prefix`, each with the rest of its key.
+    pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
+        let read = |(key, text): (&String, &String)| {
+            let rest = key.strip_prefix(prefix)?.to_owned();
+            let value = serde_json::from_str(text).inspect_err(|error| {
+                tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
+            });
+            Some((rest, value.ok()?))
+        };
+        self.lock().journal.values.iter().filter_map(read).collect()
+    }
+
+    /// The finished attempts of a host, oldest first.
+    pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
+        self.lock().journal.history.of(host)
+    }
+
+    fn seal(&self) -> Option<&Seal> {
+        self.folder.as_ref()?.seal.as_ref()
+    }
+
+    /// Changes the journal and waits until the change is on disk. Returns false if it is in memory only.
+    async fn commit(&self, change: impl FnOnce(&mut Journal)) -> bool {
+        let mut room = self.room();
+        // This can't fail, because this handle keeps the sender alive.
+        drop(room.wait_for(|room| *room).await);
+        self.change(change);
+        self.flushed().await
+    }
+
+    /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if nothing is
+    /// written to disk.
+    fn flush(&self) -> Option<oneshot::Receiver<bool>> {
+        let (waiter, written) = oneshot::channel();
+        {
+            let mut state = self.lock();
+            if !state.durable {
+                return None;
+            }
+            state.waiters.push(waiter);
+        }
+        // This can fail: an actor that is down writes the queue when it starts, and a full mailbox already contains a
+        // wake-up.
+        let _ = self.slot.try_send(WritesDue);
+        Some(written)
+    }
+
+    /// Waits until all changes so far are on disk. Returns false if they are in memory only.
+    pub async fn flushed(&self) -> bool {
+        while let Some(written) = self.flush() {
+            if let Ok(durable) = written.await {
+                return durable;
+            }
+            // The actor ended before it had written the entry. Its next instance writes the whole state.
+        }
+        false
+    }
+}
+
+fn read(folder: &StateFolder, journal: &mut Journal) -> Result<JournalFile, StoreError> {
+    let file = folder.open()?;
+    file.read(journal)?;
+    Ok(file)
+}
+
+/// Renames the file and creates a new one. Returns `None` if that fails too; it is then retried later.
+fn start_over(folder: &StateFolder, error: &StoreError, now_ms: i64) -> Option<JournalFile> {
+    let kept = folder.set_aside(now_ms);
+    tracing::error!(
+        "the journal in {} cannot be used: {}; {kept}; servers will be discovered again, and an earlier \
+         pause is lost",
+        folder.path.display(),
+        chain(error)
+    );
+    let refused = |error: &StoreError| {
+        tracing::error!("could not create a new journal: {}; the state is kept in memory only", chain(error));
+    };
+    folder.open().inspect_err(refused).ok()
+}
+
+/// A host whose saved state can't be read. It is marked as failed, so that an operator sees it.
+fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServer {
+    let error = "its entry in the journal cannot be read; a newer version may have written it";
+    let failure = Box::new(AttemptFailure::new("journal", error.to_owned(), now_ms));
+    let history = ServerHistory {
+        failures: 1,
+        failing_since: Some(now_ms),
+        failure: Some(failure),
+        ..ServerHistory::new(now_ms)
+    };
+    let server = SavedServer { state: SavedState::Failed { since_ms: now_ms }, history, unfinished: None };
+    RestoredServer { host, server, interrupted: None, material: None, steps: Some(steps) }
+}
+
+fn restored(
+    journal: &Journal,
+    mut interrupted: BTreeMap<Identity, InterruptedCycle>,
+    seal: Option<&Seal>,
+    now_ms: i64,
+) -> RestoredState {
+    let records = journal.steps.iter();
+    let mut ledgers: BTreeMap<Identity, Ledger> = records
+        .map(|(host, records)| (host.clone(), decode_ledger(records.values(), host.as_str(), seal)))
+        .collect();
+    let hosts = journal.servers().map(|(host, server)| {
+        let is_needed = server.unfinished == Some(Unfinished::Configure);
+        let sealed = journal.material(host).filter(|_| is_needed);
+        RestoredServer {
+            host: host.clone(),
+            server: server.clone(),
+            interrupted: interrupted.remove(host),
+            material: sealed.zip(seal).and_then(|(sealed, seal)| seal.open(host.as_str(), sealed)),
+            steps: ledgers.remove(host),
+        }
+    });
+    let mut hosts: Vec<RestoredServer> = hosts.collect();
+    // These hosts may already use the results of their provider steps, so don't undo anything without an operator.
+    let (unreadable, only_steps): (Vec<_>, Vec<_>) =
+        ledgers.into_iter().partition(|(host, _)| journal.is_unreadable(host));
+    hosts.extend(unreadable.into_iter().map(|(host, steps)| unreadable_server(host, steps, now_ms)));
+    let paused = journal.paused.clone();
+    RestoredState { hosts, paused, only_steps, next_cycle: journal.next_cycle() }
+}

@@ -1,11 +1,11 @@
 //! The journal's file: a redb database, with one transaction per batch.
 
+use std::io;
 use std::path::Path;
 
 use quartermaster_proto::choria::identity::Identity;
 use redb::{Builder, Database, ReadableDatabase, ReadableTable, TableDefinition, TableHandle as _};
 
-use super::error::StoreError;
 use super::journal::{Journal, RowChange};
 
 /// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
@@ -28,14 +28,9 @@ const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
 /// the original row is overwritten.
 const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
 
+#[derive(Debug)]
 pub(super) struct JournalFile {
     database: Database,
-}
-
-impl std::fmt::Debug for JournalFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("JournalFile(..)")
-    }
 }
 
 impl JournalFile {
@@ -183,23 +178,13 @@ impl JournalFile {
                             cycles.remove((*cycle, number))?;
                         }
                     }
-                    RowChange::Server { host, text: Some(text) } => {
-                        roster.insert(host.as_str(), text.as_str())?;
-                    }
-                    RowChange::Server { host, text: None } => {
-                        roster.remove(host.as_str())?;
-                    }
+                    RowChange::Server { host, text } => set(&mut roster, &host.as_str(), text.as_deref())?,
                     RowChange::Attempt { cycle, host, text } => {
                         attempts.insert(cycle, (host.as_str(), text.as_str()))?;
                     }
-                    RowChange::DropAttempt { cycle } => {
-                        attempts.remove(cycle)?;
-                    }
-                    RowChange::Material { host, sealed: Some(sealed) } => {
-                        materials.insert(host.as_str(), sealed.as_slice())?;
-                    }
-                    RowChange::Material { host, sealed: None } => {
-                        materials.remove(host.as_str())?;
+                    RowChange::DropAttempt { cycle } => set(&mut attempts, cycle, None)?,
+                    RowChange::Material { host, sealed } => {
+                        set(&mut materials, &host.as_str(), sealed.as_deref())?;
                     }
                     RowChange::Step { host, number, text } => {
                         steps.insert((host.as_str(), *number), text.as_str())?;
@@ -209,18 +194,8 @@ impl JournalFile {
                             steps.remove((host.as_str(), number))?;
                         }
                     }
-                    RowChange::Value { key, text: Some(text) } => {
-                        values.insert(key.as_str(), text.as_str())?;
-                    }
-                    RowChange::Value { key, text: None } => {
-                        values.remove(key.as_str())?;
-                    }
-                    RowChange::Pause(Some(pause)) => {
-                        pauses.insert((), pause.as_str())?;
-                    }
-                    RowChange::Pause(None) => {
-                        pauses.remove(())?;
-                    }
+                    RowChange::Value { key, text } => set(&mut values, &key.as_str(), text.as_deref())?,
+                    RowChange::Pause(text) => set(&mut pauses, &(), text.as_deref())?,
                     RowChange::Unreadable { table, key, text } => {
                         unreadable.insert((table.as_str(), key.as_str()), text.as_str())?;
                     }
@@ -234,4 +209,54 @@ impl JournalFile {
 
 fn name(text: &str) -> Result<Identity, String> {
     Identity::parse(text).map_err(|error| format!("invalid server name: {error}"))
+}
+
+/// Writes a row, or deletes it if there is no value.
+fn set<K: redb::Key + 'static, V: redb::Value + 'static>(
+    table: &mut redb::Table<'_, K, V>,
+    key: &K::SelfType<'_>,
+    value: Option<V::SelfType<'_>>,
+) -> Result<(), redb::Error> {
+    match value {
+        Some(value) => table.insert(key, value)?,
+        None => table.remove(key)?,
+    };
+    Ok(())
+}
+
+/// An error of the journal's file. It never stops the instance: the old file is renamed if that helps, and provisioning
+/// continues with what discovery finds.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    #[error("it is corrupted: {0}")]
+    Corrupt(String),
+    /// The database library needs a newer file format.
+    #[error("it has the old file format {0}")]
+    OldStore(u8),
+    /// The file is a database of another program.
+    #[error("it is not a journal of Quartermaster")]
+    Foreign,
+    #[error("another process has it open")]
+    Open,
+    #[error("could not access the disk")]
+    Io(#[source] io::Error),
+    /// The database was closed because of an earlier disk error.
+    #[error("it was closed after an earlier disk error")]
+    Closed,
+}
+
+impl From<redb::Error> for StoreError {
+    fn from(error: redb::Error) -> Self {
+        match error {
+            redb::Error::Io(source) if source.kind() == io::ErrorKind::InvalidData => {
+                Self::Corrupt(source.to_string())
+            }
+            redb::Error::Io(source) => Self::Io(source),
+            redb::Error::PreviousIo | redb::Error::DatabaseClosed => Self::Closed,
+            redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch => Self::Open,
+            redb::Error::UpgradeRequired(version) => Self::OldStore(version),
+            redb::Error::TableDoesNotExist(_) => Self::Foreign,
+            other => Self::Corrupt(other.to_string()),
+        }
+    }
 }

@@ -1,75 +1,74 @@
 //! Calls to servers, and runs of the helper.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
+use prometheus::core::{Collector, Desc, Describer as _};
+use prometheus::proto::{Metric, MetricFamily, MetricType, Summary};
+use prometheus::{Histogram, IntCounter, Opts};
 
-use super::recorder::{MetricFactory, Recorder, log_event, name, text};
-use super::summary::SummaryFamily;
+use super::{MetricFactory, Recorder, log_event, name, text};
 use crate::host::CALLS;
+
+/// The series of one remote action, or of the helper.
+#[derive(Debug)]
+struct StepMetrics {
+    time: TimeSummary,
+    seconds: Histogram,
+    errors: IntCounter,
+}
+
+impl StepMetrics {
+    fn observe(&self, took: Duration, has_failed: bool) {
+        self.time.observe(took);
+        self.seconds.observe(took.as_secs_f64());
+        self.errors.inc_by(u64::from(has_failed));
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct CallMetrics {
-    /// One series for each of [`CALLS`], in this order.
-    call_time: SummaryFamily,
-    call_errors: IntCounterVec,
-    step_seconds: HistogramVec,
-    helper_time: SummaryFamily,
-    helper_errors: IntCounter,
+    /// In the order of [`CALLS`].
+    actions: Vec<StepMetrics>,
+    helper: StepMetrics,
     helper_wait: Histogram,
 }
 
 impl CallMetrics {
     pub(super) fn new(make: &MetricFactory<'_>) -> prometheus::Result<Self> {
-        let calls = CALLS.map(|call| format!("{}#{}", call.agent, call.name));
-        let metrics = Self {
-            call_time: make.register(SummaryFamily::new(
-                "choria_provisioner_rpc_time",
-                "Seconds that calls to hosts took, one observation for each try",
-                make.site,
-                &calls.each_ref().map(|call| vec![("rpc", call.as_str())]),
-            )?)?,
-            call_errors: make.counter_family(
-                "choria_provisioner_rpc_errors",
-                "Failed tries of calls to hosts",
-                &["rpc"],
-            )?,
-            step_seconds: make.histogram_family(
-                "quartermaster_step_seconds",
-                "Seconds that one try of a step of a cycle took",
-                &["step"],
-            )?,
-            helper_time: make.register(SummaryFamily::new(
-                "choria_provisioner_helper_time",
-                "Seconds that helper runs took, including those that timed out",
-                make.site,
-                &[vec![]],
-            )?)?,
-            helper_errors: make.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
-            helper_wait: make.histogram(
-                "quartermaster_helper_wait_seconds",
-                "Seconds that cycles waited for a free helper. If it grows while helper runs stay as fast, raise workers",
-            )?,
+        let help = "Seconds that one try of a step of a cycle took";
+        let seconds = make.histogram_family("quartermaster_step_seconds", help, &["step"])?;
+        let help = "Failed tries of calls to hosts";
+        let errors = make.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
+        let help = "Seconds that calls to hosts took, one observation for each try";
+        let time = make.opts("choria_provisioner_rpc_time", help);
+        let mut actions = Vec::new();
+        for call in CALLS {
+            let rpc = format!("{}#{}", call.agent, call.name);
+            actions.push(StepMetrics {
+                time: TimeSummary::new(make, &time.clone().const_label("rpc", &rpc))?,
+                seconds: seconds.get_metric_with_label_values(&[call.name])?,
+                errors: errors.get_metric_with_label_values(&[rpc])?,
+            });
+        }
+        let help = "Seconds that helper runs took, including those that timed out";
+        let helper = StepMetrics {
+            time: TimeSummary::new(make, &make.opts("choria_provisioner_helper_time", help))?,
+            seconds: seconds.get_metric_with_label_values(&["helper"])?,
+            errors: make.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
         };
-        for call in &calls {
-            metrics.call_errors.get_metric_with_label_values(&[call])?;
-        }
-        for step in CALLS.iter().map(|call| call.name).chain(["helper"]) {
-            metrics.step_seconds.get_metric_with_label_values(&[step])?;
-        }
-        Ok(metrics)
+        let help = "Seconds that cycles waited for a free helper. If it grows while helper runs stay as fast, raise workers";
+        Ok(Self { actions, helper, helper_wait: make.histogram("quartermaster_helper_wait_seconds", help)? })
     }
 }
 
 impl Recorder {
     /// One attempt of a call to a server has ended; `error` is `None` if the server answered.
     pub fn call_ended(&self, host: &str, agent: &str, action: &str, took: Duration, error: Option<&str>) {
-        if let Some(index) = CALLS.iter().position(|call| (call.agent, call.name) == (agent, action)) {
-            let metrics = &self.metrics.calls;
-            metrics.call_time.observe(index, took);
-            metrics.step_seconds.with_label_values(&[action]).observe(took.as_secs_f64());
-            let errors = metrics.call_errors.with_label_values(&[format!("{agent}#{action}")]);
-            errors.inc_by(u64::from(error.is_some()));
+        let mut known = CALLS.iter().zip(&self.metrics.calls.actions);
+        if let Some((_, metrics)) = known.find(|(call, _)| (call.agent, call.name) == (agent, action)) {
+            metrics.observe(took, error.is_some());
         }
         let took_ms = took.as_millis();
         if let Some(error) = error {
@@ -82,11 +81,8 @@ impl Recorder {
     /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it had
     /// `waited` in the queue. `error` is `None` if the helper returned a valid reply.
     pub fn helper_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
-        let metrics = &self.metrics.calls;
-        metrics.helper_time.observe(0, took);
-        metrics.helper_wait.observe(waited.as_secs_f64());
-        metrics.step_seconds.with_label_values(&["helper"]).observe(took.as_secs_f64());
-        metrics.helper_errors.inc_by(u64::from(error.is_some()));
+        self.metrics.calls.helper.observe(took, error.is_some());
+        self.metrics.calls.helper_wait.observe(waited.as_secs_f64());
         let took_ms = took.as_millis();
         if let Some(error) = error {
             log_event!(self, error, host, error; "The helper failed: {error}"; took_ms);
@@ -98,5 +94,44 @@ impl Recorder {
     /// The helper wrote a line to standard error.
     pub fn helper_said(&self, host: &str, line: &str) {
         log_event!(self, info, host, line; "Helper output: {line}");
+    }
+}
+
+/// A summary without quantiles, like those of the Choria Provisioner. The Prometheus library doesn't have this type.
+#[derive(Debug, Clone)]
+struct TimeSummary {
+    desc: Desc,
+    count: Arc<AtomicU64>,
+    nanos: Arc<AtomicU64>,
+}
+
+impl TimeSummary {
+    fn new(make: &MetricFactory<'_>, opts: &Opts) -> prometheus::Result<Self> {
+        make.register(Self { desc: opts.describe()?, count: Arc::default(), nanos: Arc::default() })
+    }
+
+    fn observe(&self, took: Duration) {
+        self.nanos.fetch_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Collector for TimeSummary {
+    fn desc(&self) -> Vec<&Desc> {
+        vec![&self.desc]
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        let mut summary = Summary::default();
+        summary.set_sample_count(self.count.load(Ordering::Relaxed));
+        summary.set_sample_sum(Duration::from_nanos(self.nanos.load(Ordering::Relaxed)).as_secs_f64());
+        let mut metric = Metric::from_label(self.desc.const_label_pairs.clone());
+        metric.set_summary(summary);
+        let mut family = MetricFamily::default();
+        family.set_name(self.desc.fq_name.clone());
+        family.set_help(self.desc.help.clone());
+        family.set_field_type(MetricType::SUMMARY);
+        family.set_metric(vec![metric]);
+        vec![family]
     }
 }

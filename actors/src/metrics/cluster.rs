@@ -7,7 +7,7 @@ use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, Opts};
 use quartermaster_proto::text::escape_bounded;
 use tokio::time::Instant;
 
-use super::recorder::{MetricFactory, Recorder, log_event, metric_group, name, set};
+use super::{MetricFactory, Recorder, log_event, metric_group, name, set};
 
 /// The name of the election, which is fixed.
 const ELECTION: &str = "provisioner";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 
-use super::recorder::{MetricFactory, Recorder, log_event, metric_group, name, text};
+use super::{MetricFactory, Recorder, log_event, metric_group, name, text};
 use crate::link::LinkEvent;
 use crate::supervise::ExitCause;
 

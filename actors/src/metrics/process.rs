@@ -1,6 +1,6 @@
 //! Metrics of the build and the standard `process_*` metrics. Unlike those of the Prometheus library, the CPU time has fractions of seconds.
 
-use prometheus::core::{Collector, Desc};
+use prometheus::core::{Collector, Desc, Describer as _};
 use prometheus::{Counter, Gauge, Opts, Registry};
 
 /// The kernel reports CPU and start times to user space in units of 1/100 s on every architecture.
@@ -15,19 +15,19 @@ pub(super) fn register(registry: &Registry) -> prometheus::Result<()> {
     let build = Gauge::with_opts(build.const_label("version", env!("CARGO_PKG_VERSION")))?;
     build.set(1.0);
     registry.register(Box::new(build))?;
-    registry.register(Box::new(ProcessFigures::new()?))
+    registry.register(Box::new(ProcessCollector::new()?))
 }
 
 /// Reads the metrics from `/proc` at each scrape. Missing values are omitted.
 #[derive(Debug)]
-struct ProcessFigures {
+struct ProcessCollector {
     descs: Vec<Desc>,
 }
 
 /// Name, help text and reader of a metric.
-type Figure = (&'static str, &'static str, fn() -> Option<f64>);
+type ProcessMetric = (&'static str, &'static str, fn() -> Option<f64>);
 
-const FIGURES: [Figure; 7] = [
+const METRICS: [ProcessMetric; 7] = [
     ("process_cpu_seconds_total", "CPU time in seconds, user and system", cpu_seconds),
     ("process_resident_memory_bytes", "Resident memory. Stable once all servers are known", || {
         status_bytes("VmRSS:")
@@ -43,22 +43,20 @@ const FIGURES: [Figure; 7] = [
     ("process_threads", "Threads", || status_field(&read("/proc/self/status")?, "Threads:")),
 ];
 
-impl ProcessFigures {
+impl ProcessCollector {
     fn new() -> prometheus::Result<Self> {
-        let desc = |(name, help, _): &Figure| {
-            Desc::new((*name).to_owned(), (*help).to_owned(), Vec::new(), std::collections::HashMap::new())
-        };
-        Ok(Self { descs: FIGURES.iter().map(desc).collect::<Result<_, _>>()? })
+        let desc = |(name, help, _): &ProcessMetric| Opts::new(*name, *help).describe();
+        Ok(Self { descs: METRICS.iter().map(desc).collect::<Result<_, _>>()? })
     }
 }
 
-impl Collector for ProcessFigures {
+impl Collector for ProcessCollector {
     fn desc(&self) -> Vec<&Desc> {
         self.descs.iter().collect()
     }
 
     fn collect(&self) -> Vec<prometheus::proto::MetricFamily> {
-        let family = |(name, help, read): &Figure| {
+        let family = |(name, help, read): &ProcessMetric| {
             let value = read()?;
             if name.ends_with("_total") {
                 let counter = Counter::with_opts(Opts::new(*name, *help)).ok()?;
@@ -70,7 +68,7 @@ impl Collector for ProcessFigures {
                 Some(gauge.collect())
             }
         };
-        FIGURES.iter().filter_map(family).flatten().collect()
+        METRICS.iter().filter_map(family).flatten().collect()
     }
 }
 
@@ -143,8 +141,8 @@ mod tests {
 
     #[test]
     fn this_process_has_every_figure() {
-        let figures = ProcessFigures::new().unwrap().collect();
-        assert_eq!(figures.len(), FIGURES.len());
+        let figures = ProcessCollector::new().unwrap().collect();
+        assert_eq!(figures.len(), METRICS.len());
         assert!(figures.iter().all(|family| {
             let metric = &family.get_metric()[0];
             metric.get_gauge().get_value() + metric.get_counter().get_value() >= 0.0

@@ -2,7 +2,7 @@
 
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use super::recorder::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
+use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 use crate::control::RunState;
 use crate::rollout::{EXPIRY_DAYS, RenewalResult, RolloutView};
 

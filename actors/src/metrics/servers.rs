@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use super::recorder::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
+use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 use crate::fleet::{Counts, HostState};
 use crate::host::CycleOutcome;
 

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::credentials::ServerCredential;
-use super::handle::{PENDING, Rollout, RolloutState};
 use super::renew::RenewalResult;
 use super::servers::PingResult;
 use super::stages::ServerResult;
+use super::{PENDING, Rollout, RolloutState};
 use crate::discovery::SeenHost;
 use crate::host::{CycleError, CycleOutcome};
 
@@ -207,16 +207,13 @@ impl Rollout {
     fn finish(&self, state: &mut RolloutState, host: &Identity, problem: Option<&'static str>) {
         let Some(change) = state.pending.get_mut(host) else { return };
         if let Some(slot) = change.credential.slot.take() {
-            state.results.push(ServerResult {
-                host: host.clone(),
-                slot,
-                revision: change.revision.clone(),
-                problem,
-            });
+            let revision = change.revision.clone();
+            let result = ServerResult { host: host.clone(), slot, revision, problem };
             if self.settings.servers.is_none() {
                 state.unverified.drain(..state.unverified.len().saturating_sub(MAX_UNVERIFIED));
-                state.unverified.extend(state.results.last().cloned());
+                state.unverified.push_back(result.clone());
             }
+            state.results.push(result);
             state.finished.push(slot.number);
             self.slots_changed.notify_one();
         }
@@ -224,11 +221,8 @@ impl Rollout {
             let result = if problem.is_some() { RenewalResult::Lost } else { RenewalResult::Renewed };
             self.settings.recorder.renewal_ended(host.as_str(), result, problem.unwrap_or_default());
         }
-        let is_saved = state
-            .credentials
-            .servers
-            .get(host)
-            .is_some_and(|known| known.version == change.credential.version);
+        let known = state.credentials.servers.get(host);
+        let is_saved = known.is_some_and(|known| known.version == change.credential.version);
         if is_saved && change.credential.lost != problem.is_some() {
             change.credential.lost = problem.is_some();
             change.credential.version = change.credential.version.saturating_add(1);

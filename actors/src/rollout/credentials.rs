@@ -115,7 +115,7 @@ pub(super) enum RenewalObstacle {
 }
 
 /// The credentials of all servers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct FleetCredentials {
     settings: RenewalSettings,
     pub servers: BTreeMap<Identity, ServerCredential>,
@@ -135,18 +135,8 @@ pub(super) struct FleetCredentials {
 }
 
 impl FleetCredentials {
-    pub const fn new(settings: RenewalSettings, token_validity: Option<i64>, margin: i64) -> Self {
-        Self {
-            settings,
-            servers: BTreeMap::new(),
-            schedule: BTreeSet::new(),
-            due: BTreeSet::new(),
-            last_checked: 0,
-            ca: None,
-            signer_expires: None,
-            token_validity,
-            margin,
-        }
+    pub fn new(settings: RenewalSettings, token_validity: Option<i64>, margin: i64) -> Self {
+        Self { settings, token_validity, margin, ..Self::default() }
     }
 
     /// Returns false if this or a newer version is known, or the list is full.

@@ -13,8 +13,8 @@ use utoipa::ToSchema;
 
 use super::confirm::{ChangePhase, PendingChange};
 use super::credentials::{RenewalObstacle, ServerCredential};
-use super::handle::{REQUESTED, Rollout, RolloutState, seconds};
 use super::servers::{PingResult, RunningServers};
+use super::{REQUESTED, Rollout, RolloutState, seconds};
 use crate::discovery::SeenHost;
 
 /// A server waits up to 11 s after the call. If `canary` servers take longer than this, no more are called back, so a
@@ -74,11 +74,8 @@ impl RolloutState {
         if self.is_in_progress(host) {
             return Some(RenewalObstacle::InProgress);
         }
-        self.credentials.obstacle(
-            self.credentials.servers.get(host).unwrap_or(&ServerCredential::default()),
-            requested,
-            now,
-        )
+        let unknown = ServerCredential::default();
+        self.credentials.obstacle(self.credentials.servers.get(host).unwrap_or(&unknown), requested, now)
     }
 
     fn has_unknown_token(&self, host: &Identity) -> bool {
@@ -219,12 +216,8 @@ impl Rollout {
                 let collective = match ping {
                     PingResult::Answered { collective, .. } => collective,
                     PingResult::Silent => {
-                        self.call_failed(
-                            &mut self.lock(),
-                            &host,
-                            RenewalResult::Unreachable,
-                            "it does not answer",
-                        );
+                        let state = &mut *self.lock();
+                        self.call_failed(state, &host, RenewalResult::Unreachable, "it does not answer");
                         continue;
                     }
                     PingResult::Unknown => {

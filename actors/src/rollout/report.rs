@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 
 use super::confirm::ChangePhase;
 use super::credentials::{DAY, ServerCredential};
-use super::handle::{Rollout, RolloutState, seconds};
+use super::{Rollout, RolloutState, seconds};
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// The periods of [`CredentialsView::expiring`].
@@ -167,7 +167,7 @@ impl Rollout {
             ));
         }
         let state = self.lock();
-        if let Some(error) = &state.trouble {
+        if let Some(error) = &state.jetstream_error {
             warnings.push(format!("no server is configured until JetStream can be used: {error}"));
         }
         if state.slow_renewals() >= self.settings.staging.canary {

@@ -120,12 +120,12 @@ impl RunningServers for FleetLogin {
                 let (_, replies) =
                     std::mem::take(&mut *replies.lock().unwrap_or_else(PoisonError::into_inner));
                 for (host, token) in replies {
-                    let claims = self.vault.verify_server_token(token).await.ok();
-                    let claims = claims.filter(|claims| claims.identity == host.as_str());
-                    found
-                        .extend(claims.and_then(|claims| {
-                            Some((host, ServerCredential::discovered(&claims.standard)?))
-                        }));
+                    if let Ok(claims) = self.vault.verify_server_token(token).await
+                        && claims.identity == host.as_str()
+                        && let Some(credential) = ServerCredential::discovered(&claims.standard)
+                    {
+                        found.push((host, credential));
+                    }
                 }
             }
             Ok(found)

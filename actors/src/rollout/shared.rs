@@ -8,8 +8,8 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::sleep;
 
 use super::credentials::ServerCredential;
-use super::handle::{CREDENTIAL, Rollout, STAGES};
 use super::stages::Stages;
+use super::{CREDENTIAL, Rollout, STAGES};
 use crate::link::{
     BucketSpec, CasFault, CasKey, GovernorSpec, GovernorUsage, KvSeen, LinkHandle, watch_rebuilding,
 };
@@ -144,10 +144,8 @@ impl Rollout {
         if let Some(change) = state.pending.get_mut(host)
             && change.credential.version < credential.version
         {
-            change
-                .credential
-                .slot
-                .take_if(|own| credential.slot.is_some_and(|slot| slot.number == own.number));
+            let taken = credential.slot.map(|slot| slot.number);
+            change.credential.slot.take_if(|own| Some(own.number) == taken);
             self.abandon(state, host);
         }
     }

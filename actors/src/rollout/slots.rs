@@ -9,12 +9,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::confirm::{ChangePhase, PendingChange, token_digest};
 use super::credentials::ServerCredential;
-use super::handle::{Rollout, RolloutState, STAGES};
 use super::stages::{Stages, StagingSlot};
+use super::{Rollout, RolloutState, STAGES};
 use crate::control::RunState;
 
-/// The name under which automatic pauses are recorded.
-pub const AUTOMATIC_PAUSE: &str = "staged provisioning";
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);
 const POLL_IDLE: Duration = Duration::from_secs(1);
@@ -35,12 +33,6 @@ pub(super) struct SlotRequest {
     host: Identity,
     change: PendingChange,
     granted: oneshot::Sender<()>,
-}
-
-impl RunState {
-    pub fn is_paused_automatically(&self) -> bool {
-        self.paused.as_ref().is_some_and(|pause| pause.who == AUTOMATIC_PAUSE)
-    }
 }
 
 impl RolloutState {
@@ -144,7 +136,7 @@ impl Rollout {
         }
         let mut state = self.lock();
         state.wants_resume = false;
-        Err(state.trouble.clone().unwrap_or_else(|| "JetStream does not answer".to_owned()))
+        Err(state.jetstream_error.clone().unwrap_or_else(|| "JetStream does not answer".to_owned()))
     }
 
     pub(super) async fn manage_slots(&self) {
@@ -156,11 +148,12 @@ impl Rollout {
             shared.link.ready(Duration::from_secs(5)).await;
         }
         loop {
-            let trouble = self.update_slots().await.err();
-            if std::mem::replace(&mut self.lock().trouble, trouble.clone()) != trouble {
-                self.settings.recorder.governor_changed(trouble.as_deref());
+            let jetstream_error = self.update_slots().await.err();
+            if std::mem::replace(&mut self.lock().jetstream_error, jetstream_error.clone()) != jetstream_error
+            {
+                self.settings.recorder.governor_changed(jetstream_error.as_deref());
             }
-            if trouble.is_some() {
+            if jetstream_error.is_some() {
                 sleep(POLL_IDLE).await;
             } else if self.settings.shared.is_some() {
                 let poll = if self.lock().waiting.is_empty() { POLL_IDLE } else { POLL_BUSY };
@@ -228,7 +221,7 @@ impl Rollout {
             Some(reason) if run_state.paused.is_none() => {
                 let reason = escape_bounded(&reason, MAX_REASON);
                 self.settings.recorder.paused_automatically(&reason);
-                control.pause(AUTOMATIC_PAUSE.to_owned(), reason, self.now()).await;
+                control.pause_automatically(reason, self.now()).await;
             }
             None if run_state.is_paused_automatically() => control.resume().await,
             _ => {}

@@ -11,11 +11,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::credentials::{DAY, FleetCredentials, RenewalObstacle};
-use super::handle::seconds;
+use super::seconds;
 use super::servers::PingResult;
 use super::*;
 use crate::control::{ControlHandle, RunState};
-use crate::host::{CycleError, CycleOutcome, Step};
+use crate::host::{CallFailure, CycleError, CycleOutcome, Step};
 use crate::journal::{HistoryLimits, JournalHandle};
 use crate::link::LinkError;
 use crate::metrics::Recorder;
@@ -428,11 +428,10 @@ fn calls_stop_if_the_helper_does_not_configure_returned_servers() {
 
 #[test]
 fn a_failed_restart_only_counts_if_the_server_refused_it() {
-    for (reason, is_paused) in [("the server refused: invalid", true), ("too many open requests", false)] {
+    for (kind, is_paused) in [(CallFailure::Refused, true), (CallFailure::Other, false)] {
         simulate(async {
             let site = Site::start(|settings| settings.servers = None);
-            let error =
-                CycleError::Call { step: Step::Restart, tries: 3, reason: reason.into(), silent: false };
+            let error = CycleError::Call { step: Step::Restart, tries: 3, reason: "failed".into(), kind };
             for host in (0..2).map(host) {
                 let change =
                     PlannedChange { revision: String::new(), credential: credential(START), token: None };

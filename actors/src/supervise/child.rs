@@ -1,18 +1,15 @@
-//! A child and its supervision state.
+//! How a child is started and when it is restarted. A child is an actor, or a task: background work that answers no messages.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use actix::{Actor, Addr, Context, Handler, Recipient};
+use actix::fut::wrap_future;
+use actix::{Actor, ActorContext as _, ActorFutureExt as _, Addr, AsyncContext as _, Context, Handler};
 use actix_rt::Arbiter;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, LocalBoxFuture};
 
-use super::policy::STABLE_RUN;
-use super::{
-    ActorEnding, ChildExited, ChildId, ChildSnapshot, ChildState, ExitNotice, Liveness, Ping, RestartPolicy,
-    Slot, Stop,
-};
+use super::{ExitNotice, Liveness, Ping, Slot, Stop};
 
 /// The result of a ping.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,43 +29,26 @@ pub trait SupervisedChild: Send {
     fn name(&self) -> &'static str;
     /// The name of the child below which this one runs, if any. It ends when that one ends.
     fn under(&self) -> Option<&'static str>;
-    fn snapshot(&self) -> ChildSnapshot;
+    fn policy(&self) -> RestartPolicy;
     /// Starts a new instance. Abandons the old one, if any.
-    fn start(&mut self, owner: Recipient<ChildExited>, now: Instant);
-    /// Records the end of an instance. Returns it with the delay of the next start, or `None` for notices of older instances.
-    fn exited(&mut self, exited: &ChildExited, now: Instant, random: f64) -> Option<(ActorEnding, Duration)>;
-    /// Records that the current instance has answered a ping.
-    fn note_alive(&mut self);
+    fn start(&mut self, notice: ExitNotice);
     /// Pings the child. Returns `None` if it isn't running.
     fn ping(&self, limit: Duration) -> Option<BoxFuture<'static, PingOutcome>>;
     /// Asks the child to stop. The exit notice follows.
     fn ask_to_stop(&self);
-    /// Abandons the current instance, if any, and sets the state of the child.
-    fn abandon(&mut self, state: ChildState);
+    /// Abandons the current instance, if any.
+    fn abandon(&mut self);
 }
 
 type Factory<A> = Arc<dyn Fn(ExitNotice) -> A + Send + Sync>;
 
-/// A child: its factory, policy, slot, history and current instance. Each instance runs on its own thread.
+/// A child: its factory, policy, slot and current instance. Each instance runs on its own thread.
 pub struct ChildSpec<A: Actor<Context = Context<A>>> {
     slot: Slot<A>,
     policy: RestartPolicy,
     factory: Factory<A>,
     under: Option<&'static str>,
-    generation: u64,
-    /// Number of endings by cause.
-    endings: [u64; 4],
-    /// Number of endings without a stable run between them.
-    streak: u32,
-    state: ChildState,
-    last_decision: String,
-    instance: Option<Instance<A>>,
-}
-
-struct Instance<A: Actor> {
-    addr: Addr<A>,
-    arbiter: Arbiter,
-    started: Instant,
+    instance: Option<(Addr<A>, Arbiter)>,
 }
 
 impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
@@ -79,18 +59,7 @@ impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
         policy: RestartPolicy,
         factory: impl Fn(ExitNotice) -> A + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            slot,
-            policy,
-            factory: Arc::new(factory),
-            under: None,
-            generation: 0,
-            endings: [0; 4],
-            streak: 0,
-            state: ChildState::OwnerDown,
-            last_decision: String::new(),
-            instance: None,
-        }
+        Self { slot, policy, factory: Arc::new(factory), under: None, instance: None }
     }
 
     /// Makes the child depend on the one with this name: it starts after it and ends with it.
@@ -107,9 +76,9 @@ impl<A: Actor<Context = Context<A>>> ChildSpec<A> {
 
     fn end_instance(&mut self) {
         self.slot.clear();
-        if let Some(instance) = self.instance.take() {
+        if let Some((_, arbiter)) = self.instance.take() {
             // A blocked thread ends when it wakes up. Until then it gets no messages.
-            instance.arbiter.stop();
+            arbiter.stop();
         }
     }
 }
@@ -132,58 +101,21 @@ where
         self.under
     }
 
-    fn snapshot(&self) -> ChildSnapshot {
-        ChildSnapshot {
-            child: ChildId { name: self.name(), generation: self.generation },
-            state: self.state,
-            endings: self.endings,
-            last_decision: self.last_decision.clone(),
-        }
+    fn policy(&self) -> RestartPolicy {
+        self.policy
     }
 
-    fn start(&mut self, owner: Recipient<ChildExited>, now: Instant) {
+    fn start(&mut self, notice: ExitNotice) {
         self.end_instance();
-        self.generation += 1;
-        let notice = ExitNotice::new(ChildId { name: self.name(), generation: self.generation }, owner);
         let (arbiter, factory) = (Arbiter::new(), Arc::clone(&self.factory));
         // If the factory panics, the notice is dropped and reports the end.
         let addr = A::start_in_arbiter(&arbiter.handle(), move |_| factory(notice));
         self.slot.set(addr.clone());
-        self.instance = Some(Instance { addr, arbiter, started: now });
-        self.state = ChildState::Starting;
-    }
-
-    fn exited(&mut self, exited: &ChildExited, now: Instant, random: f64) -> Option<(ActorEnding, Duration)> {
-        let ChildExited { child, cause, detail } = exited;
-        let started = self.instance.as_ref().filter(|_| child.generation == self.generation)?.started;
-        self.end_instance();
-        let was_stable = now.saturating_duration_since(started) >= STABLE_RUN;
-        self.streak = if was_stable { 1 } else { self.streak.saturating_add(1) };
-        if let Some(count) = self.endings.get_mut(cause.index()) {
-            *count = count.saturating_add(1);
-        }
-        let delay = self.policy.delay(self.streak, random);
-        self.state = ChildState::Waiting { delay };
-        let mut decision = if delay.is_zero() {
-            format!("{cause} after a stable run: restarting at once")
-        } else {
-            format!("{cause}, {} in a row: restarting in {} ms", self.streak, delay.as_millis())
-        };
-        if let Some(detail) = detail {
-            decision = format!("{decision} ({detail})");
-        }
-        self.last_decision.clone_from(&decision);
-        Some((ActorEnding { child: *child, cause: *cause, decision }, delay))
-    }
-
-    fn note_alive(&mut self) {
-        if self.instance.is_some() {
-            self.state = ChildState::Running;
-        }
+        self.instance = Some((addr, arbiter));
     }
 
     fn ping(&self, limit: Duration) -> Option<BoxFuture<'static, PingOutcome>> {
-        let addr = self.instance.as_ref()?.addr.clone();
+        let addr = self.instance.as_ref().map(|(addr, _)| addr.clone())?;
         let ping = async move {
             match tokio::time::timeout(limit, addr.send(Ping)).await {
                 Ok(Ok(Liveness::Alive)) => PingOutcome::Alive,
@@ -196,13 +128,104 @@ where
     }
 
     fn ask_to_stop(&self) {
-        if let Some(instance) = &self.instance {
-            instance.addr.do_send(Stop);
+        if let Some((addr, _)) = &self.instance {
+            addr.do_send(Stop);
         }
     }
 
-    fn abandon(&mut self, state: ChildState) {
+    fn abandon(&mut self) {
         self.end_instance();
-        self.state = state;
+    }
+}
+
+/// Restarts without a limit. The delay doubles with each ending that isn't preceded by a stable run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RestartPolicy {
+    /// The first delay.
+    pub first: Duration,
+    /// The longest delay.
+    pub cap: Duration,
+    /// After a stable run, restart without a delay. Only further restarts are delayed.
+    pub at_once: bool,
+}
+
+impl RestartPolicy {
+    /// Restarts after 250 ms, doubling up to 30 s.
+    pub const fn standard() -> Self {
+        Self { first: Duration::from_millis(250), cap: Duration::from_secs(30), at_once: false }
+    }
+
+    /// Restarts without a delay after a stable run.
+    #[must_use]
+    pub const fn at_once(mut self) -> Self {
+        self.at_once = true;
+        self
+    }
+
+    /// The delay of the next start, after this many endings without a stable run between them. `random` is uniform in `[0, 1)`;
+    /// it shortens the delay by up to 50 %, so that children that ended together don't all restart at the same time.
+    pub(super) fn delay(&self, endings: u32, random: f64) -> Duration {
+        let delayed = if self.at_once { endings.saturating_sub(1) } else { endings };
+        let Some(doublings) = delayed.checked_sub(1) else { return Duration::ZERO };
+        let full = self.first.saturating_mul(2u32.saturating_pow(doublings)).min(self.cap);
+        full.mul_f64(0.5f64.mul_add(-random, 1.0))
+    }
+}
+
+/// A task only receives pings and stops.
+const MAILBOX: usize = 4;
+
+/// Creates a child that runs an async function. `run` is called for each start.
+///
+/// The task fails if its future returns an error or panics, and is replaced if its thread is blocked. The future is dropped when the
+/// task is stopped.
+pub fn task<F>(
+    name: &'static str,
+    policy: RestartPolicy,
+    run: impl Fn() -> F + Send + Sync + 'static,
+) -> ChildSpec<Task>
+where
+    F: Future<Output = Result<(), String>> + 'static,
+{
+    ChildSpec::new(Slot::new(name, 1), policy, move |notice| Task { work: Some(Box::pin(run())), notice })
+}
+
+/// The actor that runs a [`task`].
+pub struct Task {
+    /// `None` once it was started.
+    work: Option<LocalBoxFuture<'static, Result<(), String>>>,
+    notice: ExitNotice,
+}
+
+impl Actor for Task {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        let Some(work) = self.work.take() else { return };
+        ctx.spawn(wrap_future::<_, Self>(work).map(|result, task, ctx| {
+            if let Err(error) = result {
+                task.notice.fail(error);
+            }
+            ctx.stop();
+        }));
+    }
+}
+
+crate::supervised!(Task);
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn delays_double_up_to_a_limit_and_are_shortened_at_random() {
+        let policy = RestartPolicy::standard();
+        let delays = [1, 2, 3, 7, 8, 200].map(|endings| policy.delay(endings, 0.0).as_millis());
+        assert_eq!(delays, [250, 500, 1_000, 16_000, 30_000, 30_000]);
+        assert_eq!(policy.delay(1, 0.5).as_micros(), 187_500);
+        let delays = [1, 2, 3].map(|endings| policy.at_once().delay(endings, 0.0).as_millis());
+        assert_eq!(delays, [0, 250, 500]);
     }
 }

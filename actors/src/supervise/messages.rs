@@ -1,12 +1,9 @@
 //! Messages between supervisors and their children, and how a child's end is reported.
 
 use std::fmt;
-use std::time::Duration;
 
-use actix::{Message, Recipient};
+use actix::{Message, MessageResponse, Recipient};
 use quartermaster_proto::named_enum;
-
-use super::Liveness;
 
 /// Sent by a child's [`ExitNotice`] to its owner when an instance has ended.
 #[derive(Debug, Clone, Message)]
@@ -28,14 +25,6 @@ pub struct Ping;
 #[derive(Debug, Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct Stop;
-
-/// Asks the overseer to stop all children, the last started first.
-#[derive(Debug, Clone, Copy, Message)]
-#[rtype(result = "Vec<&'static str>")]
-pub(super) struct StopAll {
-    /// Timeout for each child; after it the child is abandoned.
-    pub each: Duration,
-}
 
 named_enum! {
     /// Why an actor ended. Each cause has its own counter.
@@ -118,4 +107,68 @@ impl Drop for ExitNotice {
         // `do_send` ignores the mailbox capacity, so the notice is only lost if the owner is gone.
         self.owner.do_send(ChildExited { child: self.child, cause, detail });
     }
+}
+
+/// A child's answer to a [`Ping`].
+#[derive(Debug, Clone, PartialEq, Eq, MessageResponse)]
+pub enum Liveness {
+    /// The mailbox is processed and the child makes progress.
+    Alive,
+    /// The mailbox is processed, but the child's own work makes no progress. Contains the reason. The child counts as stuck.
+    Stalled(String),
+}
+
+/// Implements the messages of supervised actors: `Ping`, `Stop` and, with the feature `testing`, `Force`.
+///
+/// `supervised!(MyActor)` answers every ping with [`Liveness::Alive`]. `supervised!(MyActor, |me| me.liveness())` lets the actor
+/// report that its own work has stalled.
+#[macro_export]
+macro_rules! supervised {
+    ($actor:ty) => {
+        $crate::supervised!($actor, |_me: &$actor| $crate::supervise::Liveness::Alive);
+    };
+    ($actor:ty, $liveness:expr) => {
+        impl ::actix::Handler<$crate::supervise::Ping> for $actor {
+            type Result = $crate::supervise::Liveness;
+
+            fn handle(&mut self, _: $crate::supervise::Ping, _: &mut Self::Context) -> Self::Result {
+                let liveness: fn(&$actor) -> $crate::supervise::Liveness = $liveness;
+                liveness(self)
+            }
+        }
+
+        impl ::actix::Handler<$crate::supervise::Stop> for $actor {
+            type Result = ();
+
+            fn handle(&mut self, _: $crate::supervise::Stop, ctx: &mut Self::Context) {
+                ::actix::ActorContext::stop(ctx);
+            }
+        }
+
+        $crate::forced_endings!($actor);
+    };
+}
+
+/// The fail points of [`supervised!`]. Empty without the feature `testing`.
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! forced_endings {
+    ($actor:ty) => {
+        impl ::actix::Handler<$crate::supervise::Force> for $actor {
+            type Result = ();
+
+            fn handle(&mut self, force: $crate::supervise::Force, ctx: &mut Self::Context) {
+                $crate::supervise::force(self, force.0, ctx);
+            }
+        }
+    };
+}
+
+/// The fail points of [`supervised!`]. Empty without the feature `testing`.
+#[cfg(not(feature = "testing"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! forced_endings {
+    ($actor:ty) => {};
 }

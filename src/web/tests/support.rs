@@ -299,6 +299,11 @@ pub fn connecting(last_error: &str, refused: bool) -> LinkState {
 }
 
 pub fn paused() -> RunState {
-    let by = PausedBy { who: "kim".to_owned(), why: "maintenance".to_owned(), since: 1_700_000_000 };
+    let by = PausedBy {
+        who: "kim".to_owned(),
+        why: "maintenance".to_owned(),
+        since: 1_700_000_000,
+        automatic: false,
+    };
     RunState { paused: Some(Arc::new(by)), ..RunState::working() }
 }

@@ -5,10 +5,9 @@ use std::time::Instant;
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::super::entry::{HostState, RosterEntry, ServerState};
-use super::super::view::{ForgetOutcome, HostQuery, MAX_PAGE};
-use super::Roster;
 use super::queue::Priority;
+use super::{Roster, RosterEntry, ServerState};
+use crate::fleet::{ForgetOutcome, HostQuery};
 use crate::journal::AttemptFailure;
 
 /// Servers that fail with the same cause.
@@ -50,7 +49,7 @@ impl Roster {
 
     /// Returns one page of the servers that match a query, ordered by name, and the total number of matches.
     pub fn page(&self, query: &HostQuery) -> (Vec<Identity>, usize) {
-        let most = query.most.clamp(1, MAX_PAGE);
+        let most = query.page_size();
         let mut first = BinaryHeap::with_capacity(most + 1);
         let mut total = 0;
         for (identity, entry) in &self.hosts {
@@ -115,19 +114,5 @@ impl Roster {
         self.abandon_steps(identity);
         self.remove(identity);
         (ForgetOutcome::Forgotten, ended)
-    }
-}
-
-impl HostQuery {
-    /// `cause`: why the server is failing.
-    pub(in crate::fleet) fn matches(
-        &self,
-        identity: &Identity,
-        state: HostState,
-        cause: Option<&str>,
-    ) -> bool {
-        self.state.is_none_or(|wanted| wanted == state)
-            && self.cause.as_deref().is_none_or(|wanted| Some(wanted) == cause)
-            && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
     }
 }

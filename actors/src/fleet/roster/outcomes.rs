@@ -6,13 +6,34 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
-use super::super::entry::{ContactPhase, ServerState};
-use super::super::retry::spread;
-use super::super::types::AfterCycle;
 use super::queue::Priority;
-use super::{RESTART_GRACE, Roster};
+use super::timeouts::spread;
+use super::{ContactPhase, RESTART_GRACE, Roster, ServerState};
 use crate::host::{CycleError, CycleOutcome, Resume, RetryRule};
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
+
+/// What the end of a cycle means for its server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AfterCycle {
+    /// Nothing more to do for now.
+    Done {
+        /// The server has already left provisioning mode.
+        serves: bool,
+    },
+    /// The server never answered and was removed. If it exists, the next discovery finds it again.
+    Gone,
+    /// The attempt failed, or the helper deferred the server.
+    Retry {
+        /// Delay before the next attempt. `None` if the server is given up.
+        retry_in: Option<Duration>,
+    },
+    /// The server gets another cycle, and this one doesn't count as an attempt. For example, the instance was paused.
+    Requeued,
+    /// Another instance is working on the server, so it was removed from this roster.
+    Elsewhere,
+    /// The cycle no longer belongs to this roster, for example because its actor was replaced.
+    Unknown,
+}
 
 impl Roster {
     /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something. Must be called
@@ -31,15 +52,14 @@ impl Roster {
     /// Handles the end of a cycle.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
         let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
-        let Some(entry) = self.hosts.get(&identity) else { return AfterCycle::Unknown };
-        let ServerState::Provisioning { cycle: current, since: began, serves, .. } = entry.state else {
-            return AfterCycle::Unknown;
+        let (began, committed, phase, serves) = match self.get(&identity).map(|entry| entry.state) {
+            Some(ServerState::Provisioning { cycle: current, since, committed, phase, serves })
+                if current == cycle =>
+            {
+                (since, committed, phase, serves)
+            }
+            _ => return AfterCycle::Unknown,
         };
-        if current != cycle {
-            return AfterCycle::Unknown;
-        }
-        // The steps are settled with the state from before the end of the cycle.
-        let state = entry.state;
         self.update_steps(&identity, &outcome, serves);
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
         match outcome {
@@ -99,45 +119,33 @@ impl Roster {
                 self.set_retrying(&identity, began, retry_in, now);
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
-            CycleOutcome::Failed(error) => self.finish_failed(&identity, &error, state, now, random),
+            CycleOutcome::Failed(error) => {
+                let failure = AttemptFailure::of(&error, now);
+                let retry_in = match error.retry() {
+                    RetryRule::Operator => {
+                        entry.fail(failure);
+                        self.give_up(&identity, now);
+                        None
+                    }
+                    RetryRule::CycleLost if committed => Some(self.lost_restart(&identity, began, now)),
+                    RetryRule::Backoff
+                        if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
+                    {
+                        self.remove(&identity);
+                        return AfterCycle::Gone;
+                    }
+                    RetryRule::Backoff | RetryRule::NotItsFault | RetryRule::CycleLost => {
+                        self.fail(&identity, began, failure, random)
+                    }
+                };
+                AfterCycle::Retry { retry_in }
+            }
         }
-    }
-
-    /// Applies the retry rule of a failed cycle. `state` is the server's state before the end of the cycle.
-    fn finish_failed(
-        &mut self,
-        identity: &Identity,
-        error: &CycleError,
-        state: ServerState,
-        now: Instant,
-        random: f64,
-    ) -> AfterCycle {
-        let ServerState::Provisioning { since: began, committed, phase, .. } = state else {
-            return AfterCycle::Unknown;
-        };
-        let retry_in = match error.retry() {
-            RetryRule::Operator => {
-                if let Some(entry) = self.hosts.get_mut(identity) {
-                    entry.fail(AttemptFailure::of(error, now));
-                }
-                self.give_up(identity, now);
-                None
-            }
-            RetryRule::CycleLost if committed => Some(self.lost_restart(identity, began, now)),
-            RetryRule::Backoff if phase != ContactPhase::Talking && self.is_not_worth_a_retry(identity) => {
-                self.remove(identity);
-                return AfterCycle::Gone;
-            }
-            RetryRule::Backoff | RetryRule::NotItsFault | RetryRule::CycleLost => {
-                self.fail(identity, began, AttemptFailure::of(error, now), random)
-            }
-        };
-        AfterCycle::Retry { retry_in }
     }
 
     /// A server that did not answer its cycle was probably forged if only a startup event is known of it, or if very
     /// many servers are failing. If it does exist, the next discovery finds it again.
-    fn is_not_worth_a_retry(&self, identity: &Identity) -> bool {
+    fn is_probably_forged(&self, identity: &Identity) -> bool {
         let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
         self.hosts.get(identity).is_some_and(|entry| {
             (is_crowded || !entry.answered) && entry.resume.is_none() && entry.steps.is_none()

@@ -5,10 +5,9 @@ use std::time::Instant;
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::super::entry::{RosterEntry, ServerState};
-use super::super::types::Counts;
-use super::Roster;
 use super::queue::Priority;
+use super::{Roster, RosterEntry, ServerState};
+use crate::fleet::Counts;
 use crate::host::{CycleOutcome, Resume};
 use crate::journal::{LastCommand, SavedState};
 use crate::steps::{Ledger, StepLog, UnresolvedStep};
@@ -22,7 +21,7 @@ pub struct AbandonedSteps {
 
 impl RosterEntry {
     /// The next cycle continues where the last one was interrupted.
-    pub(in crate::fleet) fn must_continue(&self) -> bool {
+    pub fn must_continue(&self) -> bool {
         self.resume.as_ref().is_some_and(|resume| *resume != Resume::Undo)
     }
 
@@ -93,17 +92,16 @@ impl Roster {
     /// Marks provider steps with an unknown outcome as checked, because an operator has retried the server. Returns
     /// false if there are none.
     pub fn decide_steps(&self, identity: &Identity) -> bool {
-        let Some(entry) = self.hosts.get(identity) else { return false };
-        if !matches!(entry.state, ServerState::Failed { .. }) {
+        let Some(RosterEntry { state: ServerState::Failed { .. }, steps: Some(log), .. }) =
+            self.get(identity)
+        else {
             return false;
+        };
+        let asks = log.look(|ledger| ledger.left().iter().any(UnresolvedStep::asks_operator));
+        if asks {
+            log.decide();
         }
-        entry.steps.as_ref().is_some_and(|log| {
-            let asks = log.look(|ledger| ledger.left().iter().any(UnresolvedStep::asks_operator));
-            if asks {
-                log.decide();
-            }
-            asks
-        })
+        asks
     }
 
     /// Decides what happens to the provider steps at the end of a cycle. Must be called before the server's state
@@ -154,7 +152,7 @@ impl Roster {
     }
 
     /// Makes the next cycle of a server undo its provider steps. Returns false if it has none.
-    fn resume_with_undo(&mut self, identity: &Identity) -> bool {
+    pub(super) fn resume_with_undo(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !entry.has_steps_to_undo() {
             self.finish_steps(identity);
@@ -164,24 +162,13 @@ impl Roster {
         true
     }
 
-    /// Checks a server that is about to be removed. Returns true if it must stay because provider steps have to be
-    /// undone first.
-    pub(super) fn keep_for_undo(&mut self, identity: &Identity, now: Instant) -> bool {
-        let stays = self.resume_with_undo(identity);
-        if stays {
+    /// Removes a server that has disappeared, unless its provider steps have to be undone first.
+    pub(super) fn undo_or_age_out(&mut self, identity: &Identity, now: Instant) {
+        if self.resume_with_undo(identity) {
             self.enqueue(identity, now, Priority::Unfinished);
+        } else {
+            self.age_out(identity);
         }
-        stays
-    }
-
-    /// Checks a server when this instance loses leadership. Returns true if it stays, so that this instance can undo
-    /// its provider steps later.
-    pub(super) fn keep_idle_for_undo(&mut self, identity: &Identity, now: Instant) -> bool {
-        let stays = self.resume_with_undo(identity);
-        if stays {
-            self.set_retrying(identity, now, self.settings.interval, now);
-        }
-        stays
     }
 
     /// Restores a server of which only provider steps are known.

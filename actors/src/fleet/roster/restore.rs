@@ -4,44 +4,13 @@ use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::super::entry::{RosterEntry, ServerState};
 use super::queue::Priority;
-use super::{RESTART_GRACE, Roster, UPDATE_GRACE};
+use super::{RESTART_GRACE, Roster, RosterEntry, ServerState, UPDATE_GRACE};
 use crate::host::{Material, Resume, Step};
-use crate::journal::{LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
+use crate::journal::{Clocks, LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
 
 /// Minimum delay before a restored server is retried, so that discovery can first check whether it still exists.
 const MIN_RESTORED_DELAY: Duration = Duration::from_secs(10);
-
-/// The same moment on both clocks, to convert between them.
-#[derive(Debug, Clone, Copy)]
-pub struct Clocks {
-    /// Tokio's clock.
-    pub now: Instant,
-    /// Unix time in milliseconds.
-    pub wall_ms: i64,
-}
-
-impl Clocks {
-    fn wall(self, then: Instant) -> i64 {
-        let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-        match then.checked_duration_since(self.now) {
-            Some(ahead) => self.wall_ms.saturating_add(ms(ahead)),
-            None => self.wall_ms.saturating_sub(ms(self.now.duration_since(then))),
-        }
-    }
-
-    /// Converts a time in the past. A time in the future becomes now; it means that the wall clock was set back.
-    fn past(self, wall_ms: i64) -> Instant {
-        let ago = u64::try_from(self.wall_ms.saturating_sub(wall_ms)).unwrap_or(0);
-        self.now.checked_sub(Duration::from_millis(ago)).unwrap_or(self.now)
-    }
-
-    /// The time remaining until then.
-    fn until(self, wall_ms: i64) -> Duration {
-        Duration::from_millis(u64::try_from(wall_ms.saturating_sub(self.wall_ms)).unwrap_or(0))
-    }
-}
 
 impl Roster {
     /// What to save of a server in the journal; `None` if there is nothing to save.

@@ -8,14 +8,49 @@ use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::super::entry::{RosterEntry, ServerState};
-use super::super::types::{RosterEvent, Sighting, SightingOutcome};
 use super::queue::Priority;
 use super::{
-    COMES_BACK_WITHIN, RESTART_GRACE, Roster, SETTLED_FOR, SETTLED_MOST, UNFINISHED_GRACE, UPDATE_GRACE,
+    COMES_BACK_WITHIN, MAX_SETTLED, RESTART_GRACE, Roster, RosterEntry, RosterEvent, SETTLED_FOR,
+    ServerState, UNFINISHED_GRACE, UPDATE_GRACE,
 };
 use crate::host::CycleError;
 use crate::journal::{AttemptFailure, LastCommand};
+
+/// How a server was seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sighting {
+    /// The server answered discovery.
+    Answered,
+    /// The server published a startup event.
+    Started {
+        /// Digest of the event's ID.
+        event: u64,
+        /// The event's timestamp, in Unix seconds by the server's clock.
+        stamp: i64,
+        /// The current time, in Unix seconds by this instance's clock.
+        now: i64,
+    },
+}
+
+/// The result of a sighting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SightingOutcome {
+    /// The server is now in the queue.
+    Queued,
+    /// The queue is full. If the server exists, it will answer the next discovery.
+    QueueFull,
+    /// Nothing to do: the server is already in a cycle or waiting.
+    Known,
+    /// The startup event is a duplicate, out of order, or older than two discovery intervals.
+    Replayed,
+    /// The server is still in provisioning mode after its restart. This counts as a failed attempt.
+    CameBack {
+        /// Number of the failed attempt.
+        attempt: u32,
+        /// Delay before the next attempt. `None` if the server is given up.
+        retry_in: Option<Duration>,
+    },
+}
 
 impl Roster {
     /// Handles a sighting of a server in provisioning mode.
@@ -225,7 +260,7 @@ impl Roster {
         let since = state.since();
         self.set(identity, state, Some(since + SETTLED_FOR));
         self.settled.push_back((since, identity.clone()));
-        if self.settled.len() <= SETTLED_MOST {
+        if self.settled.len() <= MAX_SETTLED {
             return;
         }
         let Some((since, oldest)) = self.settled.pop_front() else { return };

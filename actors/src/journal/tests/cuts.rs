@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use quartermaster_proto::choria::identity::Identity;
 
+use crate::control::PausedBy;
+use crate::journal::attempts::{AttemptRecord, AttemptResult, HistoryLimits, StepRecord};
 use crate::journal::entry::{
-    CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory, StoredPause, Unfinished,
+    CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory, Unfinished,
 };
-use crate::journal::history::HistoryLimits;
 use crate::journal::journal::{Journal, RowChange};
-use crate::journal::record::{AttemptRecord, AttemptResult, StepRecord};
 
 const NOW: i64 = 1_000_000;
 
@@ -152,7 +152,7 @@ fn found(entries: &[Entry], host: &str) -> String {
     let mut journal = reread(entries);
     journal.interrupt_cycles(NOW);
     let server = journal.servers().find(|(name, _)| **name == id(host)).map(|(_, server)| server.clone());
-    let last = journal.history().of(&id(host)).pop().map_or("none", |attempt| attempt.ending.name());
+    let last = journal.history.of(&id(host)).pop().map_or("none", |attempt| attempt.ending.name());
     let server = server.map_or("nothing".to_owned(), |server| {
         let name = match server.state {
             SavedState::Waiting => "waiting",
@@ -222,7 +222,7 @@ fn a_cycle_whose_configure_was_not_answered_keeps_its_decision_for_the_next() {
 fn check_told(entries: &[Entry], error: &str, of_last_step: Option<&str>) {
     let mut journal = reread(entries);
     journal.interrupt_cycles(NOW);
-    let attempt = journal.history().of(&id("web1")).pop().unwrap();
+    let attempt = journal.history.of(&id("web1")).pop().unwrap();
     assert_eq!(attempt.error.as_deref(), Some(error));
     assert_eq!(attempt.steps.last().and_then(|last| last.error.as_deref()), of_last_step);
     assert_eq!(journal.servers().next().unwrap().1.history.lost, 1);
@@ -248,7 +248,7 @@ fn a_cycle_that_its_keeper_lost_is_over_with_that() {
     assert!(!has_open_cycles(&journal));
     assert!(journal.interrupt_cycles(NOW).is_empty());
     assert!(journal.servers().next().is_none(), "it serves, and is not taken up again");
-    let attempt = journal.history().of(&id("web1")).pop().unwrap();
+    let attempt = journal.history.of(&id("web1")).pop().unwrap();
     assert_eq!(attempt.error.as_deref(), Some("its actor ended during the cycle"));
 }
 
@@ -290,14 +290,14 @@ fn a_shutdown_or_an_update_that_was_cut_off_leaves_nothing_to_make_good() {
 
 #[test]
 fn a_pause_is_in_force_until_it_is_ended() {
-    let pause = StoredPause { who: "ann".into(), why: "switch".into(), since: 5 };
+    let pause = PausedBy { who: "ann".into(), why: "switch".into(), since: 5, automatic: false };
     let stored = pause.clone();
     let entries: [Entry; 2] = [
         Box::new(move |journal| journal.pause(Some(stored.clone()))),
         Box::new(|journal| journal.pause(None)),
     ];
-    assert_eq!(reread(&entries[..1]).paused(), Some(&pause));
-    assert_eq!(reread(&entries).paused(), None);
+    assert_eq!(reread(&entries[..1]).paused.as_ref(), Some(&pause));
+    assert_eq!(reread(&entries).paused.as_ref(), None);
 }
 
 #[test]
@@ -331,7 +331,7 @@ proptest! {
         for journal in [&mut journal, &mut again] {
             journal.interrupt_cycles(NOW);
             for host in seen.iter().copied().map(id) {
-                prop_assert_eq!(journal.history().of(&host).len(), 1);
+                prop_assert_eq!(journal.history.of(&host).len(), 1);
                 prop_assert!(journal.servers().any(|(name, _)| *name == host));
             }
             prop_assert!(!has_open_cycles(journal));

@@ -9,15 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quartermaster_proto::choria::identity::Identity;
 use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
-use crate::journal::entry::{CycleStarted, SavedServer, SavedState, ServerHistory, StoredPause, Unfinished};
-use crate::journal::error::{StateDirError, StoreError};
+use crate::control::PausedBy;
+use crate::journal::attempts::{AttemptRecord, AttemptResult, HistoryLimits};
+use crate::journal::entry::{CycleStarted, SavedServer, SavedState, ServerHistory, Unfinished};
 use crate::journal::folder::{FILE, StateFolder};
-use crate::journal::handle::JournalHandle;
-use crate::journal::history::HistoryLimits;
 use crate::journal::journal::{Journal, RowChange};
-use crate::journal::record::{AttemptRecord, AttemptResult};
-use crate::journal::seal::Seal;
-use crate::journal::store::JournalFile;
+use crate::journal::secrets::Seal;
+use crate::journal::store::{JournalFile, StoreError};
+use crate::journal::{JournalHandle, StateDirError};
 
 const NOW: i64 = 1_700_000_000_000;
 
@@ -44,7 +43,7 @@ fn some_writes() -> Vec<RowChange> {
         steps: vec![],
         helper: None,
     };
-    let pause = StoredPause { who: "ann".into(), why: String::new(), since: 9 };
+    let pause = PausedBy { who: "ann".into(), why: String::new(), since: 9, automatic: false };
     journal.end_cycle(id("web1"), &attempt, Some(saved()), NOW);
     journal.start_cycle(id("web2"), started);
     journal.pause(Some(pause));

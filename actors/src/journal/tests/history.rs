@@ -2,8 +2,7 @@
 
 use quartermaster_proto::choria::identity::Identity;
 
-use crate::journal::history::{AttemptHistory, HistoryLimits};
-use crate::journal::record::{AttemptRecord, AttemptResult};
+use crate::journal::attempts::{AttemptHistory, AttemptRecord, AttemptResult, HistoryLimits};
 
 fn id(name: &str) -> Identity {
     Identity::parse(name).unwrap()

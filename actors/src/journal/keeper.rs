@@ -1,16 +1,13 @@
 //! The actor that writes journal entries to disk, in batches and on its own thread.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext as _, Context, Handler};
 use tokio::time::Instant;
 
-use super::error::StoreError;
-use super::handle::JournalHandle;
-use super::messages::WritesDue;
-use super::shared::{JournalState, SharedJournal};
-use super::store::JournalFile;
+use super::store::{JournalFile, StoreError};
+use super::{JournalHandle, JournalState};
 use crate::metrics::Recorder;
 use crate::supervise::{ChildSpec, ExitNotice, RestartPolicy};
 use crate::text::chain;
@@ -25,7 +22,7 @@ const FLUSH_EVERY: Duration = Duration::from_millis(250);
 const RENEW_EVERY: Duration = Duration::from_secs(30);
 
 pub struct JournalKeeper {
-    shared: Arc<SharedJournal>,
+    journal: JournalHandle,
     recorder: Recorder,
     wall_ms: fn() -> i64,
     file: Option<JournalFile>,
@@ -37,10 +34,10 @@ pub struct JournalKeeper {
 impl JournalHandle {
     /// The supervised actor: restarted at once after the first failure, then with growing delays, without a limit.
     pub fn owned(&self, recorder: &Recorder, wall_ms: fn() -> i64) -> ChildSpec<JournalKeeper> {
-        let (shared, recorder) = (Arc::clone(&self.shared), recorder.clone());
+        let (journal, recorder) = (self.clone(), recorder.clone());
         ChildSpec::new(self.slot().clone(), RestartPolicy::standard().at_once(), move |notice| {
             JournalKeeper {
-                shared: Arc::clone(&shared),
+                journal: journal.clone(),
                 recorder: recorder.clone(),
                 wall_ms,
                 file: None,
@@ -56,7 +53,7 @@ impl JournalKeeper {
     /// Locks the state, and moves all waiting callers to the batch that is about to be written. Returns `None` if this
     /// instance was replaced while it was blocked. It must not change anything then.
     fn begin_batch(&self) -> Option<MutexGuard<'_, JournalState>> {
-        let mut state = self.shared.lock();
+        let mut state = self.journal.lock();
         if state.generation != self.generation {
             return None;
         }
@@ -68,7 +65,7 @@ impl JournalKeeper {
     /// Tells the callers that wait for the batch whether their entries are on disk.
     fn end_batch(&self, durable: bool) {
         let waiters = {
-            let mut state = self.shared.lock();
+            let mut state = self.journal.lock();
             if state.generation != self.generation {
                 return;
             }
@@ -86,7 +83,7 @@ impl JournalKeeper {
         let Some(file) = &self.file else { return };
         let writes = self.begin_batch().map(|mut state| {
             let writes = std::mem::take(&mut state.queue);
-            self.shared.publish_room(&state);
+            self.journal.publish_room(&state);
             writes
         });
         let Some(writes) = writes else {
@@ -113,7 +110,7 @@ impl JournalKeeper {
         let Some(mut state) = self.begin_batch() else { return false };
         state.durable = false;
         state.queue.clear();
-        self.shared.publish_room(&state);
+        self.journal.publish_room(&state);
         drop(state);
         self.end_batch(false);
         true
@@ -125,7 +122,7 @@ impl JournalKeeper {
             return;
         }
         self.recorder.journal_failed(&chain(error));
-        let Some(folder) = &self.shared.folder else { return };
+        let Some(folder) = &self.journal.folder else { return };
         let kept = folder.set_aside((self.wall_ms)());
         tracing::error!(
             "the journal in `state_dir` cannot be written: {}; {kept}; provisioning continues with the \
@@ -137,7 +134,7 @@ impl JournalKeeper {
     /// Writes the whole state to a new file, after a disk error, or if an earlier instance of this actor ended before
     /// it had written its batch.
     fn renew(&mut self) {
-        let Some(folder) = self.shared.folder.as_ref().filter(|_| self.file.is_none()) else { return };
+        let Some(folder) = self.journal.folder.as_ref().filter(|_| self.file.is_none()) else { return };
         let writes = self.begin_batch().map(|mut state| {
             state.durable = true;
             state.queue.clear();
@@ -166,7 +163,7 @@ impl Actor for JournalKeeper {
     fn started(&mut self, ctx: &mut Self::Context) {
         ctx.set_mailbox_capacity(MAILBOX);
         {
-            let mut state = self.shared.lock();
+            let mut state = self.journal.lock();
             state.generation += 1;
             // Callers of an earlier instance that ended before it had written its batch.
             let mut waiters = std::mem::take(&mut state.batch_waiters);
@@ -174,7 +171,7 @@ impl Actor for JournalKeeper {
             (self.generation, self.file) = (state.generation, state.file.take());
         }
         self.recorder.journal_durable(self.file.is_some());
-        if self.shared.folder.is_none() {
+        if self.journal.folder.is_none() {
             return;
         }
         if self.file.is_some() {
@@ -193,6 +190,11 @@ impl Actor for JournalKeeper {
         }
     }
 }
+
+/// Wakes the actor up because there are entries to write.
+#[derive(Debug, actix::Message)]
+#[rtype(result = "()")]
+pub(super) struct WritesDue;
 
 impl Handler<WritesDue> for JournalKeeper {
     type Result = ();

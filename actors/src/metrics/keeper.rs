@@ -1,10 +1,53 @@
-//! The interface of the metrics actor for the web server.
+//! The actor that renders the metrics on its own thread, so that scrapes don't delay anything else, and its handle.
 
 use std::time::Duration;
 
-use crate::supervise::{AskError, Slot};
+use actix::{Actor, Context, Handler};
 
-use super::{MetricsError, MetricsKeeper, RenderMetrics};
+use super::{MetricsError, Recorder};
+use crate::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
+
+const MAILBOX: usize = 64;
+
+/// Renders the metrics. The values are kept in the recorder and survive a restart of this actor.
+#[derive(Debug)]
+pub struct MetricsKeeper {
+    recorder: Recorder,
+    _notice: ExitNotice,
+}
+
+impl MetricsKeeper {
+    /// The supervised actor for this handle. It restarts at once, then with backoff.
+    pub fn owned(handle: &MetricsHandle, recorder: &Recorder) -> ChildSpec<Self> {
+        let recorder = recorder.clone();
+        ChildSpec::new(handle.slot().clone(), RestartPolicy::standard().at_once(), move |notice| Self {
+            recorder: recorder.clone(),
+            _notice: notice,
+        })
+    }
+}
+
+impl Actor for MetricsKeeper {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+    }
+}
+
+crate::supervised!(MetricsKeeper);
+
+impl Handler<RenderMetrics> for MetricsKeeper {
+    type Result = Result<Vec<u8>, MetricsError>;
+
+    fn handle(&mut self, _: RenderMetrics, _: &mut Self::Context) -> Self::Result {
+        self.recorder.render()
+    }
+}
+
+#[derive(Debug, Clone, Copy, actix::Message)]
+#[rtype(result = "Result<Vec<u8>, MetricsError>")]
+struct RenderMetrics;
 
 /// Maximum number of concurrent scrapes. Further ones are rejected.
 const MAX_RENDERINGS: usize = 8;

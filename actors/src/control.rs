@@ -1,13 +1,22 @@
-//! The run state. Everybody reads it from a watch channel before each step, so that changes aren't delayed by full queues.
+//! The run state: whether this instance may work. Only [`ControlHandle`] changes it. Everybody reads it from a watch
+//! channel before each step, so that changes aren't delayed by full queues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::journal::JournalHandle;
+use crate::metrics::Recorder;
+
+/// How long to wait until a pause is on disk.
+const STORE_LIMIT: Duration = Duration::from_secs(5);
 
 /// Who paused this instance, when and why.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PausedBy {
     /// The operator, by the name they gave.
     pub who: String,
@@ -15,6 +24,9 @@ pub struct PausedBy {
     pub why: String,
     /// Start of the pause, Unix time in seconds.
     pub since: i64,
+    /// True if staged provisioning paused the instance, not an operator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
 }
 
 /// Whether this instance may work. Cheap to clone.
@@ -45,6 +57,10 @@ impl RunState {
         self.paused.is_some() || !self.leading || self.has_lapsed()
     }
 
+    pub fn is_paused_automatically(&self) -> bool {
+        self.paused.as_ref().is_some_and(|pause| pause.automatic)
+    }
+
     /// Whether leadership has expired, so that another instance may be the leader. Then nothing may be sent, not even the
     /// remaining steps of a cycle between configure and restart.
     pub fn has_lapsed(&self) -> bool {
@@ -68,8 +84,7 @@ impl RunState {
     }
 }
 
-/// The receiver for the run state.
-pub type RunStateReceiver = tokio::sync::watch::Receiver<RunState>;
+pub type RunStateReceiver = watch::Receiver<RunState>;
 
 /// The deadline of a leadership that is renewed regularly. Clones share it. Uses the monotonic clock, which continues while the
 /// process is stopped.
@@ -91,7 +106,6 @@ impl LeadingUntil {
         self.millis.store(u64::try_from(after.as_millis()).unwrap_or(u64::MAX), Ordering::SeqCst);
     }
 
-    /// Whether the deadline has passed.
     pub fn has_passed(&self) -> bool {
         self.left().is_zero()
     }
@@ -118,8 +132,85 @@ impl PartialEq for LeadingUntil {
 
 impl Eq for LeadingUntil {}
 
+/// Changes the run state, for operators and the election. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct ControlHandle {
+    state: Arc<watch::Sender<RunState>>,
+    recorder: Recorder,
+    journal: JournalHandle,
+}
+
+impl ControlHandle {
+    /// A pause is stored in `journal`, so that it survives a restart of the process.
+    pub fn new(state: Arc<watch::Sender<RunState>>, recorder: Recorder, journal: JournalHandle) -> Self {
+        recorder.paused(state.borrow().is_paused());
+        Self { state, recorder, journal }
+    }
+
+    pub fn state(&self) -> RunState {
+        self.state.borrow().clone()
+    }
+
+    /// Subscribes to changes of the run state.
+    pub fn subscribe(&self) -> RunStateReceiver {
+        self.state.subscribe()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut RunState)) {
+        self.state.send_if_modified(|state| {
+            let (before, was_paused) = (state.clone(), state.is_paused());
+            change(state);
+            // While the state is locked, so that the metric always shows the last change.
+            if state.is_paused() != was_paused {
+                self.recorder.paused(!was_paused);
+            }
+            *state != before
+        });
+    }
+
+    /// Pauses the instance: no new cycles start, and running ones end at their next safe point. `now` is the Unix time in seconds.
+    /// Takes effect immediately; returns when the pause is also stored on disk.
+    pub async fn pause(&self, who: String, why: String, now: i64) {
+        self.set_pause(Some(PausedBy { who, why, since: now, automatic: false })).await;
+    }
+
+    /// Like [`Self::pause`], because too many servers don't come up.
+    pub async fn pause_automatically(&self, why: String, now: i64) {
+        let who = "staged provisioning".to_owned();
+        self.set_pause(Some(PausedBy { who, why, since: now, automatic: true })).await;
+    }
+
+    pub async fn resume(&self) {
+        self.set_pause(None).await;
+    }
+
+    async fn set_pause(&self, pause: Option<PausedBy>) {
+        self.change(|state| state.paused = pause.clone().map(Arc::new));
+        let what = if pause.is_some() { "the pause" } else { "the resume" };
+        if !timeout(STORE_LIMIT, self.journal.pause(pause)).await.unwrap_or(false) {
+            tracing::warn!("{what} is not saved on disk and will be lost at a restart");
+        }
+    }
+
+    /// Sets whether this instance is the leader.
+    pub fn lead(&self, leading: bool) {
+        self.change(|state| state.leading = leading);
+    }
+
+    /// Stops accepting new hosts. Running cycles finish.
+    pub fn drain(&self) {
+        self.change(|state| state.draining = true);
+    }
+
+    /// Also starts no more helpers: the time for running cycles is over.
+    pub fn end(&self) {
+        self.change(|state| (state.draining, state.ending) = (true, true));
+    }
+}
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -3,25 +3,29 @@
 //!
 //! A server is added before its first remote call. It has one entry and one state, so it can't be queued twice.
 
+mod entry;
 mod operator;
 mod outcomes;
 mod provider_steps;
 mod queue;
 mod restore;
 mod sightings;
-mod time;
+mod timeouts;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::helper::HelperReply;
 
+pub use self::entry::{ContactPhase, RosterEntry, ServerState};
+pub use self::outcomes::AfterCycle;
 pub use self::provider_steps::AbandonedSteps;
-pub use self::queue::QueuePosition;
 use self::queue::{Priority, Queue};
-pub use self::restore::Clocks;
-use super::entry::{ContactPhase, HostState, RosterEntry, ServerState};
-use super::types::{Admission, Counts, RosterEvent, RosterSettings};
+pub use self::sightings::{Sighting, SightingOutcome};
+pub use self::timeouts::{RetryError, RetryPolicy};
+use crate::fleet::{Counts, HostState};
 use crate::host::Resume;
 use crate::journal::LastCommand;
 
@@ -34,7 +38,7 @@ const COMES_BACK_WITHIN: Duration = Duration::from_mins(10);
 /// How long serving and unconfirmed servers stay in the roster.
 const SETTLED_FOR: Duration = Duration::from_hours(24);
 /// Maximum number of serving and unconfirmed servers. The oldest are removed first.
-const SETTLED_MOST: usize = 50_000;
+const MAX_SETTLED: usize = 50_000;
 /// How long to ignore sightings of a server that is updating itself.
 const UPDATE_GRACE: Duration = Duration::from_secs(10);
 /// How long an unreachable server counts as possibly configured. It may be behind a suspended broker and must not be
@@ -42,6 +46,54 @@ const UPDATE_GRACE: Duration = Duration::from_secs(10);
 const UNFINISHED_GRACE: Duration = Duration::from_mins(15);
 /// Maximum duration of one discovery. All replies to it arrive within this time.
 const MAX_DISCOVERY_TIME: Duration = Duration::from_secs(5);
+
+/// The limits and delays of a roster.
+#[derive(Debug, Clone, Copy)]
+pub struct RosterSettings {
+    /// Maximum number of waiting servers.
+    pub queue: usize,
+    /// Maximum number of concurrent cycles, not counting those in `silent`.
+    pub in_flight: usize,
+    /// Maximum number of additional cycles that wait for the first answer of a server.
+    pub silent: usize,
+    /// The discovery interval. A server that has not been seen for two intervals is considered gone.
+    pub interval: Duration,
+    /// Retry delay if another provisioner holds a server's lock. The server keeps the lock for two minutes.
+    pub busy: Duration,
+    /// Delays after failed attempts.
+    pub retry: RetryPolicy,
+    /// A restarted server becomes unconfirmed if it is not seen within this time.
+    pub confirm_within: Duration,
+    /// Whether this instance has a login that reaches running servers.
+    pub sees_restarts: bool,
+}
+
+/// A server whose cycle may start now.
+#[derive(Debug)]
+pub struct Admission {
+    pub identity: Identity,
+    /// Number of the cycle, unique in this roster.
+    pub cycle: u64,
+    /// Number of the attempt, starting at 1.
+    pub attempt: u32,
+    /// The helper's decision from an earlier cycle in which the server was busy.
+    pub decision: Option<Arc<HelperReply>>,
+    /// Where to continue an interrupted cycle.
+    pub resume: Option<Resume>,
+    /// Time in the queue.
+    pub waited: Duration,
+}
+
+/// A state change outside of a cycle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RosterEvent {
+    /// The server has disappeared and was removed.
+    AgedOut(Identity),
+    /// The server needs nothing more and was removed from the list.
+    Released(Identity),
+    /// The server was not seen in time after its restart.
+    Unconfirmed(Identity),
+}
 
 #[derive(Debug)]
 pub struct Roster {
@@ -142,9 +194,7 @@ impl Roster {
             let gone = now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
             if gone && !entry.must_undo() {
                 // Discovery should have seen the server again by now. It is gone, and a call would only time out.
-                if !self.keep_unfinished(&identity, now) && !self.keep_for_undo(&identity, now) {
-                    self.age_out(&identity);
-                }
+                self.handle_vanished(&identity, now);
                 continue;
             }
             let cycle = self.next_cycle;
@@ -211,21 +261,14 @@ impl Roster {
 
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
     pub fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
-        let waits = |entry: &RosterEntry| {
-            matches!(
-                entry.state.name(),
-                HostState::Waiting | HostState::Retrying | HostState::Deferred | HostState::Failed
-            )
-        };
-        let idle: Vec<_> = self
-            .hosts
-            .iter()
-            .filter(|(_, entry)| waits(entry))
-            .map(|(identity, _)| identity.clone())
-            .collect();
-        let mut gone = Vec::with_capacity(idle.len());
-        for identity in idle {
-            if !self.keep_idle_for_undo(&identity, now) {
+        let states = [HostState::Waiting, HostState::Retrying, HostState::Deferred, HostState::Failed];
+        let idle = self.hosts.iter().filter(|(_, entry)| states.contains(&entry.state.name()));
+        let mut gone = Vec::new();
+        for identity in idle.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
+            // It stays if this instance has to undo its provider steps later.
+            if self.resume_with_undo(&identity) {
+                self.set_retrying(&identity, now, self.settings.interval, now);
+            } else {
                 self.remove(&identity);
                 gone.push(identity);
             }
@@ -258,7 +301,8 @@ impl Roster {
     /// Makes room for another server. If the new server has answered, it can replace the least important one in the
     /// queue. Returns false if the roster is full.
     fn make_room(&mut self, answered: bool) -> bool {
-        if self.counts.waiting < self.settings.queue && self.hosts.len() < self.most() {
+        let max_servers = self.settings.queue.saturating_mul(2).saturating_add(MAX_SETTLED);
+        if self.counts.waiting < self.settings.queue && self.hosts.len() < max_servers {
             return true;
         }
         let least = if answered { self.queue.least().cloned() } else { None };
@@ -266,11 +310,6 @@ impl Roster {
             self.age_out(identity);
         }
         least.is_some()
-    }
-
-    /// Maximum number of servers in the roster.
-    const fn most(&self) -> usize {
-        self.settings.queue.saturating_mul(2).saturating_add(SETTLED_MOST)
     }
 
     /// Changes a server's state and updates the counters, the queue and the timer. All state changes must go through

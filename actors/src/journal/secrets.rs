@@ -1,11 +1,57 @@
-//! The stored form of the records of provider steps.
+//! Encryption of secrets in the journal: the input of `configure`, which must stay on disk as long as its reply may be lost,
+//! and the records of provider steps.
 
+use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
-use super::seal::Seal;
 use crate::steps::{Ledger, LedgerRecord};
+
+/// Length of the key, in bytes.
+pub(super) const KEY_BYTES: usize = 32;
+
+/// An AES-256-GCM key.
+pub struct Seal(RandomizedNonceKey);
+
+impl std::fmt::Debug for Seal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Seal(..)")
+    }
+}
+
+impl Seal {
+    /// Returns `None` if the key has the wrong length.
+    pub fn new(key: &[u8]) -> Option<Self> {
+        RandomizedNonceKey::new(&AES_256_GCM, key).ok().map(Self)
+    }
+
+    /// Creates a random key.
+    pub fn make_key() -> Option<Zeroizing<Vec<u8>>> {
+        let mut key = Zeroizing::new(vec![0; KEY_BYTES]);
+        aws_lc_rs::rand::fill(&mut key).ok()?;
+        Some(key)
+    }
+
+    /// Encrypts `secret` for this host. Returns the nonce followed by the ciphertext.
+    pub fn close(&self, host: &str, secret: &str) -> Option<Vec<u8>> {
+        let mut bytes = secret.as_bytes().to_vec();
+        let nonce = self.0.seal_in_place_append_tag(Aad::from(host.as_bytes()), &mut bytes).ok()?;
+        let mut sealed = nonce.as_ref().to_vec();
+        sealed.append(&mut bytes);
+        Some(sealed)
+    }
+
+    /// Decrypts a secret of this host. Returns `None` if it belongs to another host or was encrypted with another key.
+    pub fn open(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<String>> {
+        let (nonce, bytes) = sealed.split_at_checked(NONCE_LEN)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let mut bytes = Zeroizing::new(bytes.to_vec());
+        let secret = self.0.open_in_place(nonce, Aad::from(host.as_bytes()), &mut bytes).ok()?;
+        std::str::from_utf8(secret).ok().map(|secret| Zeroizing::new(secret.to_owned()))
+    }
+}
 
 /// The stored form of a record. Its secrets are encrypted, or omitted if there is no key.
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,6 +106,7 @@ fn decode(stored: &StoredRecord, host: &str, seal: Option<&Seal>) -> Option<Ledg
 
 #[cfg(test)]
 mod tests {
+
     use quartermaster_proto::choria::identity::Identity;
     use quartermaster_proto::provider::{Members, Value};
 
@@ -121,11 +168,11 @@ mod tests {
             again.restore(write).unwrap();
         }
         let expected: Vec<_> = (0..12).map(|number| number.to_string()).collect();
-        assert!(again.step_records()[&host()].values().eq(&expected));
+        assert!(again.steps[&host()].values().eq(&expected));
         assert!(journal.all().iter().filter(|write| matches!(write, RowChange::Step { .. })).count() == 12);
         journal.drop_steps(&host());
         assert_eq!(journal.take_writes(), [RowChange::DropSteps { host: host(), entries: 12 }]);
-        assert!(journal.step_records().is_empty());
+        assert!(journal.steps.is_empty());
         journal.drop_steps(&host());
         assert!(journal.take_writes().is_empty());
         journal.add_step(host(), "x".to_owned());

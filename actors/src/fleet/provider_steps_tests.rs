@@ -7,15 +7,14 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::provider::{Invocation, Members};
 use zeroize::Zeroizing;
 
-use super::entry::HostState;
-use super::retry::RetryPolicy;
-use super::roster::{Clocks, Roster};
 use super::tests::{MINUTE, configure, settings};
-use super::types::{AfterCycle, RosterSettings, Sighting, SightingOutcome};
-use super::view::ForgetOutcome;
-use crate::host::{CycleError, CycleOutcome, Resume, Step};
+use super::{
+    AfterCycle, ForgetOutcome, HostState, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome,
+};
+use crate::host::{CallFailure, CycleError, CycleOutcome, Resume, Step};
 use crate::journal::{
-    CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState, ServerHistory,
+    Clocks, CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
+    ServerHistory,
 };
 use crate::steps::{Ledger, LedgerRecord};
 use crate::supervise::ExitCause;
@@ -159,7 +158,7 @@ fn in_cycle_of(mut roster: Roster) -> (Roster, Instant, u64) {
 }
 
 fn failed(step: Step) -> CycleOutcome {
-    CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason: "x".into(), silent: true })
+    CycleOutcome::Failed(CycleError::Call { step, tries: 1, reason: "x".into(), kind: CallFailure::NoReply })
 }
 
 fn unknown_step() -> CycleOutcome {

@@ -1,11 +1,85 @@
-//! The delay before a failed server is retried.
+//! The timeouts of servers in the roster, and the delay before a failed server is retried.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::time::rounded;
+
+use super::queue::Priority;
+use super::{Roster, RosterEvent, SETTLED_FOR, ServerState, UNFINISHED_GRACE};
+use crate::journal::LastCommand;
 
 /// Relative jitter, in both directions.
 const JITTER: f64 = 0.25;
+
+impl Roster {
+    /// Handles expired timeouts, up to `most` per call, so that the actor can process other messages in between.
+    /// [`Self::take_events`] returns the results.
+    pub fn handle_timeouts(&mut self, now: Instant, most: usize) {
+        for _ in 0..most {
+            let Some((_, identity)) = self.due.first().filter(|(when, _)| *when <= now).cloned() else {
+                break;
+            };
+            self.handle_timeout(&identity, now);
+        }
+    }
+
+    /// Handles the timeout of one server: changes its state, schedules the next timeout, or removes it.
+    fn handle_timeout(&mut self, identity: &Identity, now: Instant) {
+        let Some(entry) = self.hosts.get(identity) else { return };
+        let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
+        match entry.state {
+            ServerState::Retrying { .. } if is_there => self.enqueue(identity, now, Priority::Retry),
+            // The server did not answer discovery since then, so it really is serving.
+            ServerState::Serving { since, .. } if entry.steps.is_some() => {
+                self.finish_steps(identity);
+                self.schedule(identity, since + SETTLED_FOR);
+            }
+            ServerState::Restarting { command: LastCommand::ShutDown, .. }
+            | ServerState::Serving { .. }
+            | ServerState::Unconfirmed { .. } => {
+                self.remove(identity);
+                self.events.push(RosterEvent::Released(identity.clone()));
+            }
+            ServerState::Restarting { command, began, .. } => {
+                self.finish_steps(identity);
+                self.settle(identity, ServerState::Unconfirmed { command, since: now, began });
+                self.events.push(RosterEvent::Unconfirmed(identity.clone()));
+            }
+            ServerState::Failed { .. } => {
+                let when = entry.history.last_seen + self.gone_after();
+                if entry.must_undo() {
+                    // Wait for the operator's decision.
+                    self.schedule(identity, now + 2 * self.settings.interval);
+                } else if when > now {
+                    self.schedule(identity, when);
+                } else {
+                    self.undo_or_age_out(identity, now);
+                }
+            }
+            // The server did not answer discovery, or has disappeared.
+            ServerState::Waiting { .. } | ServerState::Retrying { .. } => self.handle_vanished(identity, now),
+            ServerState::Provisioning { .. } => {}
+        }
+    }
+
+    /// Changes the next timeout of a server.
+    pub(super) fn schedule(&mut self, identity: &Identity, when: Instant) {
+        if let Some(state) = self.hosts.get(identity).map(|entry| entry.state) {
+            self.set(identity, state, Some(when));
+        }
+    }
+
+    /// Handles a server that has disappeared. It is kept for a while if an earlier cycle may have configured it.
+    pub(super) fn handle_vanished(&mut self, identity: &Identity, now: Instant) {
+        let Some(entry) = self.hosts.get(identity) else { return };
+        if !entry.must_continue() || entry.history.last_seen + UNFINISHED_GRACE <= now {
+            return self.undo_or_age_out(identity, now);
+        }
+        let began = entry.state.since();
+        self.settle(identity, ServerState::Unconfirmed { command: LastCommand::Restart, since: now, began });
+    }
+}
 
 /// An invalid retry setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +140,7 @@ pub fn spread(base: Duration, random: f64) -> Duration {
 
 #[cfg(test)]
 mod tests {
+
     use proptest::prelude::*;
 
     use super::*;

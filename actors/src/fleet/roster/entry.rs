@@ -1,43 +1,16 @@
 //! An entry of the roster: the state of one server.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::named_enum;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
-use super::roster::QueuePosition;
-use super::types::Sighting;
+use super::Sighting;
+use super::queue::QueuePosition;
+use crate::fleet::HostState;
 use crate::host::{CycleError, Resume};
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
 use crate::steps::StepLog;
-
-named_enum! {
-    /// State of a host. The names are the same in the API, on the command line, in metrics and on the web page.
-    #[derive(Serialize, Deserialize, ToSchema)]
-    #[serde(rename_all = "snake_case")]
-    pub enum HostState {
-        /// Waiting in the queue.
-        Waiting = "waiting",
-        /// Being provisioned.
-        Provisioning = "provisioning",
-        /// Told to restart or to update itself, and not seen since.
-        Restarting = "restarting",
-        /// Running outside provisioning mode.
-        Serving = "serving",
-        /// Not seen in time after it was told to restart or to update itself.
-        Unconfirmed = "unconfirmed",
-        /// Failed, and waiting for the next attempt.
-        Retrying = "retrying",
-        /// Deferred or shut down at the helper's request.
-        Deferred = "deferred",
-        /// Failed, and not retried until an operator requests it or the host sends a new startup event.
-        Failed = "failed",
-    }
-}
 
 /// Whether the server in a cycle has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,10 +85,6 @@ impl AttemptFailure<Instant> {
     /// shown as one.
     pub(super) const DEFERRED: &str = "deferred";
 
-    pub(super) const fn new(cause: &'static str, error: String, at: Instant) -> Self {
-        Self { cause: Cow::Borrowed(cause), error, at, since: at, helper: None }
-    }
-
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {
         Self::new(error.cause(), error.message(), at)
     }
@@ -133,7 +102,7 @@ pub struct RosterEntry {
     /// Where the next cycle continues. `None` means that it starts with the first step.
     pub(super) resume: Option<Resume>,
     /// The log of provider steps, until they are finished or undone.
-    pub(super) steps: Option<StepLog>,
+    pub steps: Option<StepLog>,
     /// True if `Counts::pending_undo` includes this server.
     pub(super) counted: bool,
     /// When the state's timeout expires.
@@ -148,7 +117,7 @@ pub struct RosterEntry {
 
 impl RosterEntry {
     /// Creates an entry with a placeholder state. The caller must set the real one.
-    pub(super) const fn new(now: Instant) -> Self {
+    pub const fn new(now: Instant) -> Self {
         Self {
             state: ServerState::Unconfirmed { command: LastCommand::Restart, since: now, began: now },
             history: ServerHistory::new(now),
@@ -179,7 +148,7 @@ impl RosterEntry {
     }
 
     /// The number of the running or next attempt, starting at 1.
-    pub(super) const fn attempt(&self) -> u32 {
+    pub const fn attempt(&self) -> u32 {
         self.history.failures.saturating_add(self.history.lost).saturating_add(1)
     }
 
@@ -196,12 +165,12 @@ impl RosterEntry {
         if let Some(last) = self.history.failure.as_ref().filter(|last| last.cause == failure.cause) {
             failure.since = last.since;
         }
-        self.history.failure = Some(failure);
+        self.history.failure = Some(Box::new(failure));
     }
 
     /// Why the last attempt failed. `None` if the helper deferred the server.
     pub fn last_failure(&self) -> Option<&AttemptFailure<Instant>> {
-        self.history.failure.as_ref().filter(|failure| failure.cause != AttemptFailure::DEFERRED)
+        self.history.failure.as_deref().filter(|failure| failure.cause != AttemptFailure::DEFERRED)
     }
 
     /// Why the server is retrying or failed. `None` in other states.

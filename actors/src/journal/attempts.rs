@@ -1,0 +1,247 @@
+//! The records of attempts, as stored in the journal and published by all interfaces, and the history of each host, which is
+//! limited by number, size and age.
+
+use std::collections::{BTreeMap, HashMap};
+
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::named_enum;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+named_enum! {
+    /// How an attempt ended.
+    #[derive(Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum AttemptResult {
+        /// The host was configured and told to restart.
+        Provisioned = "provisioned",
+        /// The host was told to update itself.
+        Updating = "updating",
+        /// The host was told to shut down, at the helper's request.
+        ShutDown = "shut_down",
+        /// The host was no longer in provisioning mode.
+        Serving = "serving",
+        /// The helper deferred the host.
+        Deferred = "deferred",
+        /// Another provisioner held the host's lock.
+        Busy = "busy",
+        /// The instance was paused or stopped, and the host was not changed.
+        Interrupted = "interrupted",
+        /// Another instance of the cluster had claimed the host.
+        Elsewhere = "elsewhere",
+        /// Provider steps of an earlier attempt were undone.
+        Undone = "undone",
+        /// The attempt failed.
+        Failed = "failed",
+        /// The instance or one of its parts ended during the attempt.
+        Lost = "lost",
+        /// The attempt is in progress.
+        Running = "running",
+    }
+}
+
+impl AttemptResult {
+    /// The colour on the web page.
+    pub const fn colour(self) -> &'static str {
+        match self {
+            Self::Serving => "good",
+            Self::Running => "busy",
+            Self::Failed | Self::Lost => "bad",
+            // Neutral for provisioned hosts, too: their state shows whether they came up.
+            Self::Provisioned
+            | Self::Updating
+            | Self::ShutDown
+            | Self::Deferred
+            | Self::Busy
+            | Self::Interrupted
+            | Self::Elsewhere
+            | Self::Undone => "idle",
+        }
+    }
+}
+
+/// One attempt to provision a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AttemptRecord {
+    /// Number of the attempt, starting at 1 after each success. Only failed and lost attempts increase it.
+    pub attempt: u32,
+    /// Number of the provisioning cycle, unique within the instance.
+    pub cycle: u64,
+    /// Start time, as Unix time in milliseconds.
+    pub began_ms: i64,
+    /// Duration in milliseconds. For an attempt in progress, the time so far.
+    pub took_ms: u64,
+    /// Result of the attempt.
+    pub ending: AttemptResult,
+    /// Cause of the failure, one of a fixed set. Missing if the attempt did not fail.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// Full error message, limited in length and without control characters. Missing if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// Steps of the attempt, in order of execution.
+    #[serde(default)]
+    pub steps: Vec<StepRecord>,
+    /// Run of the helper. Missing if the helper was not run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub helper: Option<HelperRecord>,
+}
+
+/// One step of an attempt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StepRecord {
+    /// Name of the step, as in logs and failure causes.
+    pub step: String,
+    /// Number of times the step was tried.
+    pub tries: u32,
+    /// Start time, as Unix time in milliseconds.
+    pub began_ms: i64,
+    /// Duration in milliseconds. For a step in progress, the time so far.
+    pub took_ms: u64,
+    /// Error of the last failed try, even if a later one succeeded. Missing if no try failed. If the attempt was lost,
+    /// it may say that no reply is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// One run of the helper.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HelperRecord {
+    /// Exit status. Missing if the helper did not exit by itself, for example because it was killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit: Option<i32>,
+    /// How the run ended, as text: for example `exited with status 1`, `killed by signal 9` or `timed out`.
+    pub ending: String,
+    /// Duration in milliseconds. If the helper returned no decision, this includes the time before its start.
+    pub took_ms: u64,
+    /// Last lines of the helper's standard error, oldest first. Escaped and limited in length.
+    #[serde(default)]
+    pub stderr: Vec<String>,
+}
+
+/// How much history to keep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryLimits {
+    /// Maximum number of attempts per host.
+    pub of_one: usize,
+    /// Maximum number of attempts of all hosts.
+    pub of_all: usize,
+    /// Maximum size of all attempts as JSON, in bytes. It is reached first if helpers write long error messages.
+    pub bytes: usize,
+    /// Maximum age of an attempt since its start, in milliseconds.
+    pub age_ms: i64,
+}
+
+impl HistoryLimits {
+    /// 20 attempts per host, 50,000 attempts and 32 MiB in total, and 30 days.
+    pub const STANDARD: Self =
+        Self { of_one: 20, of_all: 50_000, bytes: 32 << 20, age_ms: 30 * 24 * 3600 * 1000 };
+}
+
+impl Default for HistoryLimits {
+    fn default() -> Self {
+        Self::STANDARD
+    }
+}
+
+/// Attempts are stored as JSON, as in the file. That needs a third of the memory.
+#[derive(Debug, Default)]
+pub struct AttemptHistory {
+    limits: HistoryLimits,
+    attempts: BTreeMap<u64, StoredAttempt>,
+    of_host: HashMap<Identity, Vec<u64>>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct StoredAttempt {
+    host: Identity,
+    began_ms: i64,
+    json: Box<str>,
+}
+
+impl AttemptHistory {
+    pub fn new(limits: HistoryLimits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
+    /// Adds a finished attempt. Returns the cycles whose attempts were removed to make room.
+    pub fn add(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) -> Vec<u64> {
+        let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
+        self.put(host, attempt.cycle, attempt.began_ms, json);
+        let mut gone = Vec::new();
+        while let Some(cycles) = self.of_host.get(host)
+            && cycles.len() > self.limits.of_one
+            && let Some(oldest) = cycles.first().copied()
+        {
+            self.drop_one(oldest, &mut gone);
+        }
+        gone.append(&mut self.expire(now_ms));
+        gone
+    }
+
+    /// Adds an attempt from the file.
+    pub fn put(&mut self, host: &Identity, cycle: u64, began_ms: i64, json: String) {
+        let stored = StoredAttempt { host: host.clone(), began_ms, json: json.into_boxed_str() };
+        self.bytes = self.bytes.saturating_add(stored.json.len());
+        if let Some(before) = self.attempts.insert(cycle, stored) {
+            self.bytes = self.bytes.saturating_sub(before.json.len());
+        } else {
+            let cycles = self.of_host.entry(host.clone()).or_default();
+            let place = cycles.partition_point(|known| *known < cycle);
+            cycles.insert(place, cycle);
+        }
+    }
+
+    /// The stored JSON of an attempt.
+    pub fn stored(&self, cycle: u64) -> Option<&str> {
+        self.attempts.get(&cycle).map(|stored| &*stored.json)
+    }
+
+    /// All attempts: cycle, host and stored JSON.
+    pub fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
+        self.attempts.iter().map(|(cycle, stored)| (*cycle, &stored.host, &*stored.json))
+    }
+
+    /// The attempts of a host, oldest first.
+    pub fn of(&self, host: &Identity) -> Vec<AttemptRecord> {
+        let cycles = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
+        let stored = cycles.iter().filter_map(|cycle| self.attempts.get(cycle));
+        stored.filter_map(|stored| serde_json::from_str(&stored.json).ok()).collect()
+    }
+
+    /// Removes a host. Returns the cycles of its attempts.
+    pub fn forget(&mut self, host: &Identity) -> Vec<u64> {
+        let cycles = self.of_host.remove(host).unwrap_or_default();
+        for cycle in &cycles {
+            let gone = self.attempts.remove(cycle).map_or(0, |stored| stored.json.len());
+            self.bytes = self.bytes.saturating_sub(gone);
+        }
+        cycles
+    }
+
+    /// Removes attempts that exceed the limits for all hosts. Returns their cycles.
+    pub fn expire(&mut self, now_ms: i64) -> Vec<u64> {
+        let mut gone = Vec::new();
+        while let Some((cycle, stored)) = self.attempts.first_key_value()
+            && (self.attempts.len() > self.limits.of_all
+                || self.bytes > self.limits.bytes
+                || now_ms.saturating_sub(stored.began_ms) > self.limits.age_ms)
+        {
+            self.drop_one(*cycle, &mut gone);
+        }
+        gone
+    }
+
+    fn drop_one(&mut self, cycle: u64, gone: &mut Vec<u64>) {
+        let Some(stored) = self.attempts.remove(&cycle) else { return };
+        self.bytes = self.bytes.saturating_sub(stored.json.len());
+        gone.push(cycle);
+        if let Some(cycles) = self.of_host.get_mut(&stored.host) {
+            cycles.retain(|known| *known != cycle);
+            if cycles.is_empty() {
+                self.of_host.remove(&stored.host);
+            }
+        }
+    }
+}
