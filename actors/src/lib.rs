@@ -4,7 +4,7 @@
 //! ```text
 //! App ─┬─ JournalKeeper
 //!      ├─ BrokerLink
-//!      ├─ Elector, ClaimKeeper, the tasks `service` and `rollout`
+//!      ├─ ClaimKeeper, the tasks `election`, `service` and `rollout`
 //!      ├─ MetricsKeeper, VaultKeeper
 //!      ├─ HelperRunner ── child process
 //!      ├─ ProviderRunner ── child processes

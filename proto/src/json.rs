@@ -42,12 +42,7 @@ impl Limits {
 #[non_exhaustive]
 pub enum JsonError {
     #[error("JSON of {size} bytes exceeds the limit of {limit}")]
-    TooLarge {
-        /// Bytes.
-        size: usize,
-        /// Bytes.
-        limit: usize,
-    },
+    TooLarge { size: usize, limit: usize },
     #[error("JSON is nested deeper than {limit} levels")]
     TooDeep { limit: usize },
     #[error("JSON has more than {limit} values")]
@@ -182,10 +177,7 @@ pub(crate) fn as_text<T: fmt::Display, S: Serializer>(value: &T, out: S) -> Resu
     out.collect_str(value)
 }
 
-#[expect(
-    clippy::expect_used,
-    reason = "this package's shapes have string keys only, and memory takes every byte"
-)]
+#[expect(clippy::expect_used, reason = "all maps have string keys, and writing to memory can't fail")]
 fn write<T: Serialize + ?Sized>(out: impl io::Write, value: &T) {
     serde_json::to_writer(out, value).expect("a plain shape always becomes JSON");
 }
@@ -205,6 +197,7 @@ impl io::Write for Count {
 }
 
 /// A `T` that must be a JSON object. Derived `Deserialize` implementations also accept a list of the fields.
+#[derive(Default)]
 pub(crate) struct Object<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {

@@ -10,7 +10,7 @@ use quartermaster_actors::election::{ElectionHandle, ElectionState, ElectorSetti
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{EventLog, Recorder};
 use quartermaster_actors::supervise::{
-    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy,
+    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
 };
 use tokio::sync::watch;
 
@@ -43,6 +43,7 @@ struct Member {
     link: Link,
     state: RunStateReceiver,
     election: ElectionHandle,
+    slot: Slot<Task>,
     log: EventLog,
     overseer: OverseerHandle,
 }
@@ -64,8 +65,9 @@ impl Member {
         let election = ElectionHandle::new(settings);
         let (first, cap) = (Duration::from_millis(10), Duration::from_secs(1));
         let owned = election.child(RestartPolicy { first, cap, at_once: false });
+        let slot = owned.slot().clone();
         let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(owned)], Arc::new(|_| {}));
-        Self { link, state: receiver, election, log, overseer }
+        Self { link, state: receiver, election, slot, log, overseer }
     }
 
     fn leads(&self) -> bool {
@@ -221,7 +223,7 @@ async fn an_elector_that_dies_gives_leadership_up_and_its_next_life_wins_it_agai
     let member = Member::start(&broker, "p1.example.net").await;
     eventually("it leads", || member.leads()).await;
     for ending in [Ending::Panic, Ending::Stop] {
-        member.election.slot().addr().expect("it lives").do_send(Force(ending));
+        member.slot.addr().expect("it lives").do_send(Force(ending));
         eventually("leadership is given up", || !member.leads()).await;
         eventually("it leads again", || member.leads()).await;
     }

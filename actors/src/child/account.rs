@@ -1,12 +1,15 @@
-//! Runs code as another user of this machine, for checks. Programs are started with `setpriv`: a thread of this process with the user
-//! of a helper would let that helper kill this process.
+//! Acts as another user of this machine. Checks run on a thread of that user. Programs are started with `setpriv` of util-linux: a
+//! thread of this process with the user of a helper would let that helper kill this process.
 
+use std::ffi::OsStr;
 use std::io;
 use std::path::PathBuf;
+use std::process::{Child, Command};
 
 use rustix::process::{Gid, Uid, getegid, geteuid};
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_keep_capabilities, set_thread_groups,
+    CapabilitySet, CapabilitySets, capabilities, clear_ambient_capability_set,
+    configure_capability_in_ambient_set, set_capabilities, set_keep_capabilities, set_thread_groups,
     set_thread_res_gid, set_thread_res_uid,
 };
 use uzers::os::unix::UserExt as _;
@@ -92,6 +95,30 @@ fn group_id(name: &str) -> Result<Gid, AccountError> {
         Err(_) => uzers::get_group_by_name(name).map(|group| group.gid()),
     };
     found.map(Gid::from_raw).ok_or_else(|| AccountError::Group(name.to_owned()))
+}
+
+/// The program that switches the user. Its error messages start with this name.
+pub const SETPRIV: &str = "setpriv";
+
+/// Builds the command that runs `program` as `USER` or `USER:GROUP` with that user's groups and without capabilities.
+pub fn command_as(user: &str, program: &OsStr) -> Command {
+    let (user, group) = user.split_once(':').unwrap_or((user, user));
+    let mut command = Command::new(SETPRIV);
+    command.args(["--reuid", user, "--regid", group, "--init-groups"]);
+    command.args(["--inh-caps=-all", "--ambient-caps=-all", "--"]).arg(program);
+    command
+}
+
+/// Starts a command of [`command_as`] with the capabilities for switching users, if this process has them. The ambient set
+/// belongs to the thread and is cleared afterwards, so that no other program inherits the capabilities.
+pub fn spawn_with_rights(command: &mut Command) -> io::Result<Child> {
+    for right in [CapabilitySet::SETUID, CapabilitySet::SETGID] {
+        // This fails without the capabilities. Root doesn't need them; for other users, `setpriv` reports the error.
+        let _ = configure_capability_in_ambient_set(right, true);
+    }
+    let child = command.spawn();
+    clear_ambient_capability_set()?;
+    child
 }
 
 #[cfg(test)]

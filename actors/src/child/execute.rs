@@ -1,5 +1,7 @@
-//! Runs a process that reads its input, answers and exits. Dropping the future kills its process group.
+//! Runs a process that reads its input, answers and exits, and turns its standard error into log lines. Dropping the future kills
+//! its process group.
 
+use std::collections::VecDeque;
 use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -10,10 +12,9 @@ use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep_until};
 use zeroize::Zeroizing;
 
-use super::launch::Launch;
+use super::Launch;
 use super::leader::GroupLeader;
 use super::orphans::Orphans;
-use super::stderr::StderrLines;
 
 /// How long to wait for a process after SIGKILL. It can take long if its file system hangs; then we stop waiting.
 pub const KILL_WAIT: Duration = Duration::from_secs(2);
@@ -66,7 +67,7 @@ pub struct RunLimits {
     pub max_stdout: usize,
 }
 
-/// Runs a program once with `input` as its standard input. Passes its standard error to `say` in lines of limited length and
+/// Runs a program once with `input` as its standard input. Passes its standard error to `log` in lines of limited length and
 /// number. `complete` returns whether the output so far can be a complete answer.
 pub async fn execute(
     launch: &Launch,
@@ -74,7 +75,7 @@ pub async fn execute(
     orphans: &Orphans,
     input: &[u8],
     complete: impl Fn(&[u8]) -> bool,
-    say: impl FnMut(String),
+    log: impl FnMut(String),
 ) -> Result<Execution, RunError> {
     let deadline = Instant::now() + limits.timeout;
     let mark = orphans.begin();
@@ -88,14 +89,14 @@ pub async fn execute(
         stderr: Some(pipes.stderr),
         output: Zeroizing::new(Vec::new()),
         lines: StderrLines::default(),
-        say,
+        log,
         success: None,
         has_overflowed: false,
     };
     let ending = run.until_end(deadline, complete).await.map_err(RunError::Follow)?;
-    let ProcessRun { output: stdout, lines, mut say, .. } = run;
+    let ProcessRun { output: stdout, lines, mut log, .. } = run;
     let status = leader.end().map_err(RunError::Follow)?;
-    Ok(Execution { ending, status, stdout, stderr: lines.finish(&mut say) })
+    Ok(Execution { ending, status, stdout, stderr: lines.finish(&mut log) })
 }
 
 /// A running process and its three pipes.
@@ -110,7 +111,7 @@ struct ProcessRun<'a, S> {
     stderr: Option<ChildStderr>,
     output: Zeroizing<Vec<u8>>,
     lines: StderrLines,
-    say: S,
+    log: S,
     /// Whether the exit status was 0; `None` while the process is running.
     success: Option<bool>,
     has_overflowed: bool,
@@ -188,7 +189,7 @@ impl<S: FnMut(String)> ProcessRun<'_, S> {
                     if read == 0 {
                         self.stderr = None;
                     } else {
-                        self.lines.push(err.get(..read).unwrap_or_default(), &mut self.say);
+                        self.lines.push(err.get(..read).unwrap_or_default(), &mut self.log);
                     }
                 }
                 success = self.leader.exited(), if self.success.is_none() => self.success = Some(success?),
@@ -214,4 +215,109 @@ pub async fn read_some(pipe: &mut Option<impl AsyncRead + Unpin>, buffer: &mut [
         Some(pipe) => pipe.read(buffer).await.unwrap_or(0),
         None => std::future::pending().await,
     }
+}
+
+/// The longest line, in bytes before escaping. The rest of a longer line is dropped.
+pub const MAX_LINE: usize = 2 * 1024;
+/// Maximum number of lines logged per run.
+pub const MAX_LINES: usize = 200;
+/// Maximum number of bytes logged per run.
+pub const MAX_BYTES: usize = 64 * 1024;
+/// Number of last lines kept for errors and the status page.
+pub const TAIL_LINES: usize = 10;
+/// The longest kept line, in bytes.
+pub const TAIL_LINE: usize = 512;
+
+/// Turns the bytes of a run's standard error into lines.
+#[derive(Debug, Default)]
+pub struct StderrLines {
+    line: Vec<u8>,
+    /// Number of bytes dropped from the current line.
+    cut: usize,
+    lines: usize,
+    bytes: usize,
+    unlogged_lines: usize,
+    unlogged_bytes: usize,
+    tail: VecDeque<String>,
+}
+
+impl StderrLines {
+    /// Handles the next bytes; calls `log` with each line to log.
+    pub fn push(&mut self, mut bytes: &[u8], log: &mut impl FnMut(String)) {
+        while let Some(end) = bytes.iter().position(|&byte| byte == b'\n') {
+            let (line, rest) = bytes.split_at(end);
+            self.keep(line);
+            self.end_line(log);
+            bytes = rest.get(1..).unwrap_or_default();
+        }
+        self.keep(bytes);
+    }
+
+    /// Handles the end of the stream: logs an unfinished last line and the number of dropped lines. Returns the last lines,
+    /// oldest first.
+    pub fn finish(mut self, log: &mut impl FnMut(String)) -> Vec<String> {
+        if !self.line.is_empty() || self.cut > 0 {
+            self.end_line(log);
+        }
+        if self.unlogged_lines > 0 {
+            log(format!("… {} more lines ({} bytes) not logged", self.unlogged_lines, self.unlogged_bytes));
+        }
+        self.tail.into()
+    }
+
+    fn keep(&mut self, bytes: &[u8]) {
+        let room = MAX_LINE.saturating_sub(self.line.len());
+        let (kept, cut) = bytes.split_at(room.min(bytes.len()));
+        self.line.extend_from_slice(kept);
+        self.cut += cut.len();
+    }
+
+    fn end_line(&mut self, log: &mut impl FnMut(String)) {
+        let length = self.line.len() + self.cut;
+        let mut text = printable(self.line.strip_suffix(b"\r").unwrap_or(&self.line));
+        if self.cut > 0 {
+            text = format!("{text}… ({} bytes more)", self.cut);
+        }
+        self.line.clear();
+        self.cut = 0;
+        if text.is_empty() {
+            return;
+        }
+        if self.tail.len() == TAIL_LINES {
+            self.tail.pop_front();
+        }
+        self.tail.push_back(shortened(&text));
+        if self.lines < MAX_LINES && self.bytes + text.len() <= MAX_BYTES {
+            self.lines += 1;
+            self.bytes += text.len();
+            log(text);
+        } else {
+            self.unlogged_lines += 1;
+            self.unlogged_bytes += length;
+        }
+    }
+}
+
+/// Converts `bytes` to text that is safe for logs and terminals. Replaces invalid UTF-8 and escapes control characters except
+/// tab, and Unicode characters that separate lines or change the text direction.
+pub fn printable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for c in String::from_utf8_lossy(bytes).chars() {
+        let harmful = (c.is_control() && c != '\t')
+            || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if harmful {
+            text.extend(c.escape_unicode());
+        } else {
+            text.push(c);
+        }
+    }
+    text
+}
+
+fn shortened(text: &str) -> String {
+    if text.len() <= TAIL_LINE {
+        return text.to_owned();
+    }
+    let end = text.floor_char_boundary(TAIL_LINE);
+    format!("{}…", text.get(..end).unwrap_or_default())
 }

@@ -14,10 +14,9 @@ use tokio::net::unix::pipe;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep};
 
-use super::interpreter::{find_program, missing_interpreter};
-use super::launch::Launch;
+use super::account::{SETPRIV, command_as, spawn_with_rights};
 use super::orphans::{OwnChild, RunMark};
-use super::setpriv::{SETPRIV, command_as, spawn_with_rights};
+use super::{Launch, find_program, missing_interpreter};
 
 /// The environment variable that marks every process of a run, so that processes that left the group can be found.
 pub const MARK: &str = "QUARTERMASTER_RUN";
@@ -55,7 +54,7 @@ impl GroupLeader {
         let mut wait = FIRST_START_RETRY;
         for _ in 0..START_RETRIES {
             match Self::start_once(launch, mark) {
-                Err(error) if passes_soon(&error) && Instant::now() + wait < deadline => sleep(wait).await,
+                Err(error) if is_temporary(&error) && Instant::now() + wait < deadline => sleep(wait).await,
                 result => return result.map_err(|error| explained(launch, error)),
             }
             wait *= 2;
@@ -194,7 +193,7 @@ fn explained(launch: &Launch, error: io::Error) -> io::Error {
     why.map_or(error, |why| io::Error::new(io::ErrorKind::NotFound, why))
 }
 
-fn passes_soon(error: &io::Error) -> bool {
+fn is_temporary(error: &io::Error) -> bool {
     use rustix::io::Errno;
     matches!(Errno::from_io_error(error), Some(Errno::TXTBSY | Errno::AGAIN))
 }

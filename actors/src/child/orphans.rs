@@ -6,17 +6,16 @@
 //! under the same lock under which orphans are examined: the process of a run by [`RunMark::start`], others by [`Orphans::own`].
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::io;
 use std::process::Child;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, set_child_subreaper, waitid,
 };
 
 use super::leader::MARK;
-use super::procfs::{self, Stat};
 
 /// How often to look for orphans if no run has ended.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -57,7 +56,7 @@ struct OwnProcess {
 
 impl OwnProcess {
     fn now() -> Self {
-        let stat = procfs::stat(getpid().as_raw_nonzero().get());
+        let stat = read_stat(getpid().as_raw_nonzero().get());
         stat.map_or(Self { group: 0, session: 0 }, |stat| Self { group: stat.group, session: stat.session })
     }
 }
@@ -219,21 +218,21 @@ impl OrphanRegistry {
     /// Examines all children once. Returns true if one was killed or reaped: its own children come to us next, so another scan is
     /// needed soon.
     fn scan(&self) -> bool {
-        let children = procfs::children();
+        let children = child_pids();
         let mut busy = false;
         for pid in &children {
             let Some(stat) = self.unregistered_stat(*pid) else { continue };
             // Reading the environment of a hung process may block, so don't hold the lock.
-            let run = procfs::variable(*pid, MARK.as_bytes()).and_then(|mark| self.run_of(&mark));
+            let run = read_variable(*pid, MARK.as_bytes()).and_then(|mark| self.run_of(&mark));
             busy |= self.handle(*pid, stat, run);
         }
         self.lock().unregistered.retain(|pid, _| children.contains(pid));
         busy
     }
 
-    fn unregistered_stat(&self, pid: i32) -> Option<Stat> {
+    fn unregistered_stat(&self, pid: i32) -> Option<ProcessStat> {
         let state = self.lock();
-        if state.own.contains(&pid) { None } else { procfs::stat(pid) }
+        if state.own.contains(&pid) { None } else { read_stat(pid) }
     }
 
     fn run_of(&self, mark: &[u8]) -> Option<u64> {
@@ -241,11 +240,11 @@ impl OrphanRegistry {
         if instance == self.instance { run.parse().ok() } else { None }
     }
 
-    fn handle(&self, pid: i32, seen: Stat, run: Option<u64>) -> bool {
+    fn handle(&self, pid: i32, seen: ProcessStat, run: Option<u64>) -> bool {
         let Some(id) = Pid::from_raw(pid) else { return false };
         let mut state = self.lock();
         // The process may have been reaped in the meantime and its pid reused for a child of ours.
-        if state.own.contains(&pid) || procfs::stat(pid).is_none_or(|now| now.started != seen.started) {
+        if state.own.contains(&pid) || read_stat(pid).is_none_or(|now| now.started != seen.started) {
             return false;
         }
         let now = Instant::now();
@@ -289,7 +288,7 @@ enum OrphanAction {
 
 /// Decides what to do with a child that isn't registered.
 fn choose_action(
-    stat: &Stat,
+    stat: &ProcessStat,
     own: OwnProcess,
     child: &UnregisteredChild,
     active: &BTreeSet<u64>,
@@ -310,6 +309,54 @@ fn choose_action(
     if over { OrphanAction::Kill } else { OrphanAction::Leave }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct ProcessStat {
+    pid: i32,
+    /// A zombie: exited but not reaped.
+    defunct: bool,
+    group: i32,
+    session: i32,
+    /// Start time in clock ticks since boot. Together with the pid, it identifies a process uniquely.
+    started: u64,
+}
+
+/// All children of this process, of all its threads.
+fn child_pids() -> BTreeSet<i32> {
+    let Ok(threads) = fs::read_dir("/proc/self/task") else { return BTreeSet::new() };
+    threads
+        .flatten()
+        .filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok())
+        .flat_map(|list| list.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
+        .collect()
+}
+
+/// Reads `/proc/<pid>/stat`. Returns `None` if there is no such process.
+fn read_stat(pid: i32) -> Option<ProcessStat> {
+    parse_stat(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// The process name is in parentheses and may itself contain parentheses and spaces, so the fields are counted from the last
+/// parenthesis.
+fn parse_stat(pid: i32, text: &str) -> Option<ProcessStat> {
+    let (_, fields) = text.rsplit_once(')')?;
+    let fields: Vec<&str> = fields.split_ascii_whitespace().collect();
+    Some(ProcessStat {
+        pid,
+        defunct: matches!(*fields.first()?, "Z" | "X"),
+        group: fields.get(2)?.parse().ok()?,
+        session: fields.get(3)?.parse().ok()?,
+        started: fields.get(19)?.parse().ok()?,
+    })
+}
+
+/// Reads a variable from the initial environment of a process. Returns `None` if it isn't set or not readable.
+fn read_variable(pid: i32, name: &[u8]) -> Option<Vec<u8>> {
+    let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+    environment
+        .split(|&byte| byte == 0)
+        .find_map(|entry| entry.strip_prefix(name)?.strip_prefix(b"=").map(<[u8]>::to_vec))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -328,7 +375,7 @@ mod tests {
         expected: OrphanAction,
     ) {
         let [pid, group, session] = ids;
-        let stat = Stat { pid, defunct, group, session, started: 1 };
+        let stat = ProcessStat { pid, defunct, group, session, started: 1 };
         let first_seen = Instant::now();
         let mut child = UnregisteredChild { defunct_since: None, run, before: 5 };
         child.note(defunct, first_seen);
@@ -369,9 +416,25 @@ mod tests {
         let died = born + 10 * UNCLAIMED;
         child.note(true, died);
         child.note(true, died + UNCLAIMED / 2);
-        let stat = Stat { pid: 20, defunct: true, group: 10, session: 10, started: 1 };
+        let stat = ProcessStat { pid: 20, defunct: true, group: 10, session: 10, started: 1 };
         let action = |now| choose_action(&stat, OWN, &child, &BTreeSet::new(), now);
         assert_eq!(action(died + UNCLAIMED / 2), OrphanAction::Leave);
         assert_eq!(action(died + UNCLAIMED), OrphanAction::Reap);
+    }
+
+    #[test]
+    fn process_names_may_contain_parentheses_and_spaces() {
+        let text = "7 (a) b (c) Z 1 5 6 0 -1 4228100 0 0 0 0 0 0 0 0 20 0 1 0 991 0 0";
+        let expected = ProcessStat { pid: 7, defunct: true, group: 5, session: 6, started: 991 };
+        assert_eq!(parse_stat(7, text), Some(expected));
+        assert_eq!(parse_stat(7, "7 (a) Z 1"), None);
+    }
+
+    #[test]
+    fn this_process_can_be_read() {
+        let pid = i32::try_from(std::process::id()).unwrap();
+        assert!(read_stat(pid).is_some_and(|stat| !stat.defunct && stat.started > 0));
+        assert!(read_variable(pid, b"PATH").is_some());
+        assert_eq!(read_variable(pid, b"PAT"), None);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use super::launch::allowed_environment;
-use super::stderr::{MAX_BYTES, MAX_LINE, MAX_LINES, StderrLines, TAIL_LINES};
+use super::allowed_environment;
+use super::execute::{MAX_BYTES, MAX_LINE, MAX_LINES, StderrLines, TAIL_LINES};
 
 /// Feeds chunks and returns the logged lines and the last lines.
 fn lines(chunks: &[&[u8]]) -> (Vec<String>, Vec<String>) {

@@ -10,19 +10,17 @@ use std::time::Duration;
 use quartermaster_proto::choria::identity::Identity;
 use tokio::time::Instant;
 
-use super::record::{ClaimRecord, RecordState};
+use super::lease::{ClaimRecord, RecordState};
 
 /// How long another instance has to start with its own hosts before an instance with free capacity takes them.
-const COURTESY: Duration = Duration::from_secs(3);
+const HEAD_START: Duration = Duration::from_secs(3);
 /// How long a host that was told to restart may still answer discovery.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
 
 /// The last known value of a host's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct KnownHost {
-    by: String,
-    life: String,
-    state: RecordState,
+    record: ClaimRecord,
     seq: u64,
     heard: Instant,
 }
@@ -154,14 +152,7 @@ impl Assignments {
         if self.hosts.get(host).is_some_and(|known| known.seq >= seq && now < known.heard + self.ttl) {
             return false;
         }
-        let known = KnownHost {
-            by: record.by.clone(),
-            life: record.life.clone(),
-            state: record.state,
-            seq,
-            heard: now,
-        };
-        self.hosts.insert(host.clone(), known);
+        self.hosts.insert(host.clone(), KnownHost { record: record.clone(), seq, heard: now });
         let done = self.other(host, now).is_some_and(|(state, _)| state == RecordState::Done);
         if done {
             self.drop_kept(host);
@@ -182,7 +173,9 @@ impl Assignments {
     /// a restart.
     pub fn claimable(&self, host: &Identity, resumed: bool, now: Instant) -> Claimable {
         let known = self.hosts.get(host);
-        let left = |known: &KnownHost| known.by == self.own && known.state == RecordState::Committed;
+        let left = |KnownHost { record, .. }: &KnownHost| {
+            record.by == self.own && record.state == RecordState::Committed
+        };
         if self.other(host, now).is_some() && !(resumed && known.is_some_and(left)) {
             return Claimable::Taken;
         }
@@ -192,18 +185,12 @@ impl Assignments {
 
     /// Takes up to `room` remembered hosts. At most `help` of them may still be assigned to other instances, so that an instance
     /// that is slow for a moment doesn't lose all its work.
-    pub fn take_over(&mut self, room: usize, help: usize, now: Instant) -> Vec<Identity> {
-        let gone: Vec<_> = self
-            .kept
-            .iter()
-            .filter(|(_, kept)| now >= kept.seen + 2 * self.interval)
-            .map(|(host, _)| host.clone())
-            .collect();
-        for host in &gone {
-            self.drop_kept(host);
+    pub fn take_over(&mut self, room: usize, mut help: usize, now: Instant) -> Vec<Identity> {
+        for (host, _) in self.kept.extract_if(|_, kept| now >= kept.seen + 2 * self.interval) {
+            self.order.remove(&(weight(&self.own, host.as_str()), host));
         }
         self.hosts.retain(|_, known| now < known.heard + self.ttl);
-        let mut help = help;
+
         let mut due = |host: &Identity| {
             if self.other(host, now).is_some() {
                 return false;
@@ -211,19 +198,12 @@ impl Assignments {
             if self.is_first(host, now) {
                 return true;
             }
-            let helps = help > 0 && self.kept.get(host).is_some_and(|kept| now >= kept.since + COURTESY);
+            let helps = help > 0 && self.kept.get(host).is_some_and(|kept| now >= kept.since + HEAD_START);
             help -= usize::from(helps);
             helps
         };
-        let mut taken = Vec::new();
-        for (_, host) in &self.order {
-            if taken.len() >= room {
-                break;
-            }
-            if due(host) {
-                taken.push(host.clone());
-            }
-        }
+        let hosts = self.order.iter().map(|(_, host)| host);
+        let taken: Vec<_> = hosts.filter(|host| due(host)).take(room).cloned().collect();
         for host in &taken {
             self.drop_kept(host);
         }
@@ -233,15 +213,15 @@ impl Assignments {
     /// The state that another instance set for the host, and when. If this instance set it before a restart, it counts as
     /// another's only if the host was finished or may have been configured: then the host gets the TTL of the claim to come up.
     fn other(&self, host: &Identity, now: Instant) -> Option<(RecordState, Instant)> {
-        let known = self.hosts.get(host)?;
-        let theirs = match known.state {
+        let KnownHost { record, heard, .. } = self.hosts.get(host)?;
+        let theirs = match record.state {
             RecordState::Free | RecordState::Member => false,
             RecordState::Done | RecordState::Committed | RecordState::Unknown => {
-                (&known.by, &known.life) != (&self.own, &self.life)
+                (&record.by, &record.life) != (&self.own, &self.life)
             }
-            RecordState::Working | RecordState::Resting => known.by != self.own,
+            RecordState::Working | RecordState::Resting => record.by != self.own,
         };
-        (theirs && now < known.heard + self.ttl).then_some((known.state, known.heard))
+        (theirs && now < *heard + self.ttl).then_some((record.state, *heard))
     }
 
     /// Whether the host is assigned to this instance.

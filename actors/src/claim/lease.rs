@@ -1,35 +1,27 @@
-//! The claim of one host and its key in the bucket.
+//! The claim of one host, and how it is written to the bucket.
+//!
+//! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are JSON. All instances
+//! have to write exactly the same format.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quartermaster_proto::choria::identity::Identity;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::record::{ClaimRecord, RecordState, host_key};
+use super::{ClaimSettings, ClaimShared};
 use crate::control::LeadingUntil;
-use crate::link::{CasFault, CasKey, LinkHandle};
+use crate::link::{CasFault, CasKey};
 
 /// Delay between two attempts to write if the broker reports an error or doesn't answer.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// Writes keys for this instance.
-#[derive(Clone)]
-pub(super) struct ClaimWriter {
-    pub link: LinkHandle,
-    pub bucket: String,
-    pub by: String,
-    pub life: String,
-    /// Timeout of one request to the broker.
-    pub limit: Duration,
-}
-
 /// Which values may be overwritten, besides those that this process wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overwrite {
-    /// None.
+    /// No others.
     Own,
     /// Missing and free keys, and unfinished claims from before a restart of this instance, unless the host may have been
     /// configured.
@@ -41,7 +33,6 @@ pub(super) enum Overwrite {
 /// The result of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ClaimWritten {
-    /// The value was written.
     Yes,
     /// The key has a value that may not be overwritten. Contains the record, if there is one, and its revision.
     Other(Option<ClaimRecord>, u64),
@@ -49,59 +40,54 @@ pub(super) enum ClaimWritten {
     Failed(String),
 }
 
-impl ClaimWriter {
-    pub(super) fn record(&self, state: RecordState) -> ClaimRecord {
-        ClaimRecord { by: self.by.clone(), life: self.life.clone(), state }
+impl Overwrite {
+    /// Whether `new` may replace `old`, which is `None` if the key is missing or deleted.
+    fn permits(self, old: Option<&ClaimRecord>, new: &ClaimRecord) -> bool {
+        let Some(old) = old else { return self != Self::Own };
+        let is_same_instance = old.by == new.by;
+        if is_same_instance && old.life == new.life {
+            return true;
+        }
+        match old.state {
+            _ if self == Self::Own => false,
+            RecordState::Free => true,
+            RecordState::Working | RecordState::Resting | RecordState::Member => is_same_instance,
+            RecordState::Committed => is_same_instance && self == Self::Resumed,
+            RecordState::Done | RecordState::Unknown => false,
+        }
     }
+}
 
-    pub(super) fn key(&self, key: String) -> CasKey {
-        CasKey { prefix: String::new(), bucket: self.bucket.clone(), key }
-    }
-
+impl ClaimShared {
     /// Writes a key if `overwrite` permits it. `seq` is the expected revision of the key; it is updated to the actual one.
     pub(super) async fn write(
         &self,
-        key: &CasKey,
+        key: String,
         state: RecordState,
         overwrite: Overwrite,
         seq: &mut u64,
     ) -> ClaimWritten {
-        let (value, anew) = (self.record(state).to_bytes(), overwrite != Overwrite::Own);
+        let ClaimSettings { link, bucket, identity, limit, .. } = &self.settings;
+        let key = CasKey { prefix: String::new(), bucket: bucket.name.clone(), key };
+        let record = ClaimRecord { by: identity.clone(), life: self.life.clone(), state };
         for _ in 0..3 {
-            match self.link.cas_write(key, &value, *seq, self.limit).await {
+            match link.cas_write(&key, &record.to_bytes(), *seq, *limit).await {
                 Ok(written) => {
                     *seq = written;
                     return ClaimWritten::Yes;
                 }
-                Err(CasFault::Conflict { .. }) => match self.link.cas_read(key, self.limit).await {
-                    Ok(None) if anew => *seq = 0,
-                    // The key has expired or was deleted, so the claim is lost.
-                    Ok(None) => return ClaimWritten::Other(None, 0),
-                    Ok(Some((stands, value))) => {
-                        let record = ClaimRecord::parse(&value);
-                        let deleted = anew && value.is_empty();
-                        let ours = |record: &ClaimRecord| {
-                            let same = record.by == self.by && record.life == self.life;
-                            let left = record.by == self.by
-                                && match record.state {
-                                    RecordState::Done | RecordState::Unknown => false,
-                                    RecordState::Committed => overwrite == Overwrite::Resumed,
-                                    RecordState::Working
-                                    | RecordState::Resting
-                                    | RecordState::Free
-                                    | RecordState::Member => true,
-                                };
-                            same || (anew && (left || record.state == RecordState::Free))
-                        };
-                        if !deleted && !record.as_ref().is_some_and(ours) {
-                            return ClaimWritten::Other(record, stands);
-                        }
-                        *seq = stands;
-                    }
-                    Err(fault) => return ClaimWritten::Failed(fault.to_string()),
-                },
+                Err(CasFault::Conflict { .. }) => {}
                 Err(fault) => return ClaimWritten::Failed(fault.to_string()),
             }
+            let (revision, old) = match link.cas_read(&key, *limit).await {
+                Ok(Some((revision, value))) => (revision, ClaimRecord::parse(&value)),
+                Ok(None) => (0, None),
+                Err(fault) => return ClaimWritten::Failed(fault.to_string()),
+            };
+            if !overwrite.permits(old.as_ref(), &record) {
+                return ClaimWritten::Other(old, revision);
+            }
+            *seq = revision;
         }
         ClaimWritten::Failed("the key keeps being changed by another client".to_owned())
     }
@@ -111,7 +97,6 @@ impl ClaimWriter {
 #[derive(Debug)]
 pub(super) struct Lease {
     pub host: Identity,
-    key: CasKey,
     /// Revision of the last write; 0 before the first.
     seq: Mutex<u64>,
     /// Counts the cycles of the host, so that the end of one can't release the claim of the next.
@@ -122,10 +107,10 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(host: &Identity, writer: &ClaimWriter) -> Self {
+    pub(super) fn new(host: &Identity) -> Self {
         Self {
             host: host.clone(),
-            key: writer.key(host_key(host)),
+
             seq: Mutex::new(0),
             round: AtomicU64::new(0),
             until: LeadingUntil::new(),
@@ -137,7 +122,7 @@ impl Lease {
     /// Claims the host for a new cycle. `after` is the last known revision of the key.
     pub(super) async fn claim(
         &self,
-        writer: &ClaimWriter,
+        shared: &ClaimShared,
         after: u64,
         resumed: bool,
         ttl: Duration,
@@ -149,7 +134,7 @@ impl Lease {
         self.lost.store(false, Ordering::SeqCst);
         self.committed.store(false, Ordering::SeqCst);
         let sent = Instant::now();
-        let written = writer.write(&self.key, RecordState::Working, overwrite, &mut seq).await;
+        let written = shared.write(host_key(&self.host), RecordState::Working, overwrite, &mut seq).await;
         if written == ClaimWritten::Yes {
             self.until.extend(sent + ttl * 3 / 4);
         }
@@ -157,11 +142,12 @@ impl Lease {
     }
 
     /// Renews the claim. Returns false if it is lost.
-    pub(super) async fn renew(&self, writer: &ClaimWriter, ttl: Duration) -> bool {
+    pub(super) async fn renew(&self, shared: &ClaimShared, ttl: Duration) -> bool {
         loop {
             let sent = Instant::now();
             let state = if self.is_committed() { RecordState::Committed } else { RecordState::Working };
-            let written = writer.write(&self.key, state, Overwrite::Own, &mut *self.seq.lock().await).await;
+            let written =
+                shared.write(host_key(&self.host), state, Overwrite::Own, &mut *self.seq.lock().await).await;
             match written {
                 ClaimWritten::Yes => self.until.extend(sent + ttl * 3 / 4),
                 ClaimWritten::Other(..) => self.lost.store(true, Ordering::SeqCst),
@@ -182,13 +168,15 @@ impl Lease {
     }
 
     /// Writes the result of this cycle to the bucket, unless the next one has started.
-    pub(super) async fn end(&self, writer: &ClaimWriter, state: RecordState, round: u64, ttl: Duration) {
+    pub(super) async fn end(&self, shared: &ClaimShared, state: RecordState, round: u64, ttl: Duration) {
         let mut seq = self.seq.lock().await;
         if self.round.load(Ordering::SeqCst) != round {
             return;
         }
         let end = Instant::now() + ttl;
-        while let ClaimWritten::Failed(_) = writer.write(&self.key, state, Overwrite::Own, &mut seq).await {
+        while let ClaimWritten::Failed(_) =
+            shared.write(host_key(&self.host), state, Overwrite::Own, &mut seq).await
+        {
             if Instant::now() >= end {
                 return;
             }
@@ -220,5 +208,101 @@ impl Lease {
     }
 }
 
-/// Shared between a cycle and the actor that renews its claim.
-pub(super) type SharedLease = Arc<Lease>;
+const HOST: &str = "host.";
+const MEMBER: &str = "member.";
+
+/// The state in a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecordState {
+    /// The host is being provisioned. Renewed until the cycle ends.
+    Working,
+    /// Like `Working`, but the host may already be configured.
+    Committed,
+    /// A cycle failed, and the same instance will retry soon.
+    Resting,
+    /// The host was provisioned or needs nothing.
+    Done,
+    /// Not claimed. Any instance may overwrite it.
+    Free,
+    /// A running instance. Renewed as long as it runs.
+    Member,
+    /// A state from a newer version. Don't overwrite it, since that instance may be working on the host.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The value of a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimRecord {
+    /// The identity of the instance that wrote it.
+    pub by: String,
+    /// Identifies the process of the instance, so that a restarted instance recognizes its claims from before.
+    pub life: String,
+    /// The state of the host or instance.
+    pub state: RecordState,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Subject {
+    Host(Identity),
+    /// The identity of an instance.
+    Member(String),
+}
+
+impl ClaimRecord {
+    pub fn to_bytes(&self) -> Vec<u8> {
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Parses a value. Returns `None` for an empty value (a deleted key) and a record with the state `Unknown` for an invalid
+    /// one.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let unknown = |_| Self { by: String::new(), life: String::new(), state: RecordState::Unknown };
+        (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(unknown))
+    }
+}
+
+pub fn host_key(host: &Identity) -> String {
+    format!("{HOST}{host}")
+}
+
+pub fn member_key(identity: &str) -> String {
+    format!("{MEMBER}{identity}")
+}
+
+/// Parses a key. Returns `None` for keys that are not ours.
+pub fn subject_of(key: &str) -> Option<Subject> {
+    match (key.strip_prefix(HOST), key.strip_prefix(MEMBER)) {
+        (Some(host), _) => Some(Subject::Host(Identity::parse(host).ok()?)),
+        (_, Some(member)) => Some(Subject::Member(member.to_owned())),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_can_be_parsed() {
+        for name in ["web1.example.net", "Web_1-x"] {
+            let host = Identity::parse(name).unwrap();
+            let key = host_key(&host);
+            assert_eq!(subject_of(&key), Some(Subject::Host(host)));
+        }
+        assert_eq!(subject_of(&member_key("p1")), Some(Subject::Member("p1".to_owned())));
+        assert_eq!((subject_of("other.x"), subject_of("host.a=b")), (None, None));
+    }
+
+    #[test]
+    fn a_value_is_readable_json() {
+        let record = ClaimRecord { by: "p1".to_owned(), life: "ab".to_owned(), state: RecordState::Working };
+        assert_eq!(record.to_bytes(), br#"{"by":"p1","life":"ab","state":"working"}"#);
+        assert_eq!(ClaimRecord::parse(&record.to_bytes()), Some(record));
+        assert_eq!(ClaimRecord::parse(b""), None);
+        for newer in [r#"{"by":"p1","life":"ab","state":"handing_over"}"#, r#"{"v":2}"#, "intruder"] {
+            assert_eq!(ClaimRecord::parse(newer.as_bytes()).unwrap().state, RecordState::Unknown, "{newer}");
+        }
+    }
+}

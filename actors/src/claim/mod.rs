@@ -1,14 +1,301 @@
 //! Claims let several instances work at the same time. An instance claims a host with a compare-and-set on the host's key in a
 //! JetStream bucket whose values expire.
-mod actor;
+
 mod assignments;
-mod handle;
+mod keeper;
 mod lease;
-mod record;
-mod shared;
 #[cfg(test)]
 mod tests;
 
-pub use actor::ClaimKeeper;
-pub use handle::{ClaimHandle, ClaimSettings};
-pub use shared::ClaimSnapshot;
+pub use keeper::ClaimKeeper;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quartermaster_proto::choria::identity::Identity;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::assignments::{Assignments, ClaimAssignment, Claimable};
+use self::keeper::{ClaimEnded, LeaveCluster};
+use self::lease::{ClaimWritten, Lease, RecordState};
+use crate::control::RunStateReceiver;
+use crate::discovery::{SeenHost, SeenSink};
+use crate::host::{Boxed, ClaimEnd, ClaimPort, ClaimedHost};
+use crate::link::{BucketSpec, LinkHandle};
+use crate::metrics::Recorder;
+use crate::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
+
+/// Only a shutdown sends requests.
+const MAX_ASKS: usize = 16;
+/// Delay between two attempts to claim a host while the bucket can't be written.
+const AGAIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub struct ClaimSettings {
+    pub identity: String,
+    pub bucket: BucketSpec,
+    /// The connection to the broker that has the bucket.
+    pub link: LinkHandle,
+    /// Whether the instance may work on hosts.
+    pub run_state: RunStateReceiver,
+    /// Receives the hosts that this instance should provision.
+    pub fleet: SeenSink,
+    /// Returns how many more hosts the fleet can take.
+    pub room: Arc<dyn Fn() -> usize + Send + Sync>,
+    /// How many hosts per second to take from instances that haven't started with them.
+    pub help: usize,
+    /// Maximum number of remembered hosts of other instances.
+    pub most: usize,
+    /// The discovery interval.
+    pub interval: Duration,
+    /// Timeout of one request to the broker.
+    pub limit: Duration,
+    /// Receives events for the metrics.
+    pub recorder: Recorder,
+}
+
+/// A handle to the claims. Stays valid when their actor is restarted.
+#[derive(Clone)]
+pub struct ClaimHandle {
+    shared: Arc<ClaimShared>,
+}
+
+/// The exclusive right to provision one host. Dropping it, even after a panic, releases the claim.
+struct Claim {
+    lease: Arc<Lease>,
+    round: u64,
+    shared: Arc<ClaimShared>,
+    ended: AtomicBool,
+}
+
+impl ClaimHandle {
+    /// Creates a handle. Its owner has to supervise [`ClaimHandle::child`].
+    pub fn new(settings: ClaimSettings) -> Self {
+        let life = hex::encode(rand::random::<[u8; 8]>());
+        let assignments = Assignments::new(&settings.identity, &life, settings.most, settings.interval);
+        let shared = ClaimShared {
+            settings,
+            life,
+            slot: Slot::new("claim", MAX_ASKS),
+            ttl: watch::Sender::new(None),
+            published: watch::Sender::default(),
+            assignments: Mutex::new(assignments),
+            leases: Mutex::default(),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// The actor that keeps the claims.
+    pub fn child(&self, policy: RestartPolicy) -> ChildSpec<ClaimKeeper> {
+        let shared = Arc::clone(&self.shared);
+        ChildSpec::new(shared.slot.clone(), policy, move |notice| {
+            ClaimKeeper::new(Arc::clone(&shared), notice)
+        })
+    }
+
+    /// The current state of the claims. Never waits for the actor.
+    pub fn snapshot(&self) -> ClaimSnapshot {
+        self.shared.published.borrow().clone()
+    }
+
+    /// Handles a discovered host: passes it to the fleet if it is assigned to this instance, otherwise remembers it.
+    pub fn notice(&self, seen: SeenHost) -> Result<(), SendRefused> {
+        let now = Instant::now();
+        let assignment = match &seen {
+            SeenHost::Answered(host) | SeenHost::Started(host, ..) => {
+                let may = self.shared.may_work();
+                let mut assignments = self.shared.assignments();
+                if may { assignments.assign(host, now) } else { assignments.keep(host, now) }
+            }
+            SeenHost::Serves(host) => {
+                self.shared.assignments().drop_kept(host);
+                ClaimAssignment::Ours
+            }
+            SeenHost::Elsewhere(_) | SeenHost::CalledBack(_) => ClaimAssignment::Ours,
+        };
+        match assignment {
+            ClaimAssignment::Ours => return (self.shared.settings.fleet)(seen),
+            ClaimAssignment::Full => self.shared.settings.recorder.sighting_dropped("queue"),
+            ClaimAssignment::Theirs | ClaimAssignment::Done => {}
+        }
+        Ok(())
+    }
+
+    /// Announces in the bucket that this instance is leaving, so that the others take its hosts at once.
+    pub async fn leave(&self, limit: Duration) -> bool {
+        self.shared.slot.ask(LeaveCluster, limit).await.is_ok()
+    }
+
+    async fn claim(self, host: Identity, resumed: bool) -> Option<Claim> {
+        let mut ttl = self.shared.ttl.subscribe();
+        loop {
+            let ttl = (*ttl.wait_for(Option::is_some).await.ok()?)?;
+            let claimable = self.shared.assignments().claimable(&host, resumed, Instant::now());
+            let Claimable::After(after) = claimable else { return self.contended(&host) };
+            let lease = self.shared.begin(&host);
+            let claim = Claim {
+                round: lease.next_round(),
+                lease,
+                shared: Arc::clone(&self.shared),
+
+                ended: AtomicBool::new(false),
+            };
+            match claim.lease.claim(&self.shared, after, resumed, ttl).await {
+                ClaimWritten::Yes => return Some(claim),
+                ClaimWritten::Other(record, seq) => {
+                    claim.ended.store(true, Ordering::SeqCst);
+                    self.shared.end(&claim.lease);
+                    if let Some(record) = record {
+                        self.shared.assignments().update(&host, &record, seq, Instant::now());
+                    }
+                    return self.contended(&host);
+                }
+                ClaimWritten::Failed(why) => {
+                    tracing::debug!(component = "claim", host = %host, "could not claim the server: {why}");
+                    tokio::time::sleep(AGAIN).await;
+                }
+            }
+        }
+    }
+
+    fn contended(&self, host: &Identity) -> Option<Claim> {
+        self.shared.settings.recorder.claim_contended(host.as_str());
+        self.shared.assignments().keep(host, Instant::now());
+        None
+    }
+}
+
+impl ClaimPort for ClaimHandle {
+    fn take(&self, host: Identity, resumed: bool) -> Boxed<Option<Arc<dyn ClaimedHost>>> {
+        let handle = self.clone();
+        Box::pin(async move {
+            let claim = handle.claim(host, resumed).await?;
+            Some(Arc::new(claim) as Arc<dyn ClaimedHost>)
+        })
+    }
+}
+
+impl Claim {
+    fn finish(&self, state: RecordState) {
+        if self.ended.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        self.shared.end(&self.lease);
+        let ended = ClaimEnded { lease: Arc::clone(&self.lease), round: self.round, state };
+        // If this fails, the claim expires.
+        if let Err(refused) = self.shared.slot.try_send(ended) {
+            tracing::debug!(component = "claim", "{refused}");
+        }
+    }
+}
+
+impl ClaimedHost for Claim {
+    fn holds(&self) -> bool {
+        self.lease.holds()
+    }
+
+    fn has_expired(&self) -> bool {
+        self.lease.has_expired()
+    }
+
+    fn confirm(&self) -> Boxed<bool> {
+        let (lease, shared) = (Arc::clone(&self.lease), Arc::clone(&self.shared));
+        Box::pin(async move {
+            let Some(ttl) = *shared.ttl.borrow() else { return false };
+            lease.commit();
+            lease.renew(&shared, ttl).await
+        })
+    }
+
+    fn end(&self, how: ClaimEnd) {
+        self.finish(match how {
+            ClaimEnd::Done => RecordState::Done,
+            ClaimEnd::Again => RecordState::Resting,
+            ClaimEnd::Untouched => RecordState::Free,
+        });
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.finish(if self.lease.is_committed() { RecordState::Resting } else { RecordState::Free });
+    }
+}
+
+/// The state of the claims of this instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClaimSnapshot {
+    pub held: usize,
+    /// Remembered hosts that are assigned to other instances.
+    pub kept: usize,
+    /// All running instances, including this one.
+    pub members: Vec<String>,
+    /// Why claims don't work at present.
+    pub trouble: Option<String>,
+}
+
+/// A claim, and when its cycle ended.
+#[derive(Debug)]
+struct HeldLease {
+    lease: Arc<Lease>,
+    ended: Option<Instant>,
+}
+
+/// What survives a restart of the actor. No lock is held across an await.
+struct ClaimShared {
+    settings: ClaimSettings,
+    /// Identifies this process in the values it writes.
+    life: String,
+    slot: Slot<ClaimKeeper>,
+    /// The TTL of the bucket. `None` until the bucket is open and its content was read.
+    ttl: watch::Sender<Option<Duration>>,
+    published: watch::Sender<ClaimSnapshot>,
+    assignments: Mutex<Assignments>,
+    leases: Mutex<HashMap<Identity, HeldLease>>,
+}
+
+impl ClaimShared {
+    /// Whether the bucket is ready and this instance is neither paused nor stopping.
+    fn may_work(&self) -> bool {
+        self.ttl.borrow().is_some() && self.settings.run_state.borrow().admits()
+    }
+
+    fn assignments(&self) -> MutexGuard<'_, Assignments> {
+        // A panic can't leave the assignments in a harmful state: in the worst case, another instance takes a host.
+        self.assignments.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn leases(&self) -> MutexGuard<'_, HashMap<Identity, HeldLease>> {
+        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the claim for a new cycle of the host.
+    fn begin(&self, host: &Identity) -> Arc<Lease> {
+        let mut leases = self.leases();
+        let held = leases
+            .entry(host.clone())
+            .or_insert_with(|| HeldLease { lease: Arc::new(Lease::new(host)), ended: None });
+        held.ended = None;
+        Arc::clone(&held.lease)
+    }
+
+    /// Records the end of a claim's cycle.
+    fn end(&self, lease: &Arc<Lease>) {
+        if let Some(held) = self.leases().get_mut(&lease.host)
+            && Arc::ptr_eq(&held.lease, lease)
+        {
+            held.ended = Some(Instant::now());
+        }
+    }
+
+    /// Returns the claims to renew. Forgets those whose cycle ended at least two TTLs ago.
+    fn due(&self, ttl: Duration) -> Vec<Arc<Lease>> {
+        let mut leases = self.leases();
+        leases.retain(|_, held| held.ended.is_none_or(|ended| ended.elapsed() < 2 * ttl));
+        let due = leases.values().filter(|held| held.ended.is_none() && held.lease.is_due(ttl));
+        due.map(|held| Arc::clone(&held.lease)).collect()
+    }
+}

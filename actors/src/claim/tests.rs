@@ -4,7 +4,7 @@ use quartermaster_proto::choria::identity::Identity;
 use tokio::time::Instant;
 
 use super::assignments::{Assignments, ClaimAssignment, Claimable};
-use super::record::{ClaimRecord, RecordState};
+use super::lease::{ClaimRecord, RecordState};
 
 const TTL: Duration = Duration::from_mins(1);
 const INTERVAL: Duration = Duration::from_mins(1);

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use quartermaster_proto::time::rounded;
 
-use super::messages::ElectionState;
+use super::ElectionState;
 use crate::link::CasFault;
 
 /// The accepted TTLs of the election bucket.
-const LIVES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
+const VALID_TTLS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
 
 /// Report a key that nobody renews if it exists for this much longer than its TTL.
 const OVERDUE: Duration = Duration::from_secs(30);
@@ -94,12 +94,6 @@ pub struct ElectionPlan {
     offered: Option<u64>,
     quiet_since: Option<Instant>,
     trouble: Option<String>,
-}
-
-impl Default for ElectionPlan {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 impl ElectionPlan {
@@ -178,7 +172,7 @@ impl ElectionPlan {
     pub fn handle(&mut self, input: PlanInput, now: Instant) -> PlanOutput {
         match input {
             PlanInput::Due => self.due(now),
-            PlanInput::Opened(Ok(ttl)) if !LIVES.contains(&ttl) => {
+            PlanInput::Opened(Ok(ttl)) if !VALID_TTLS.contains(&ttl) => {
                 let fault =
                     format!("the bucket has a TTL of {}, which must be between 1 s and 1 h", rounded(ttl));
                 self.failed(&CasFault::Other(fault), now)
@@ -197,7 +191,7 @@ impl ElectionPlan {
     fn due(&mut self, now: Instant) -> PlanOutput {
         // If the process was suspended or the thread blocked, the last write may be so old that another instance leads by now.
         if self.is_stale(now) {
-            return self.failed(&held_up(), now);
+            return self.failed(&suspended(), now);
         }
         let after = match self.phase {
             ElectionPhase::Unopened => {
@@ -232,7 +226,7 @@ impl ElectionPlan {
         };
         let wake = if self.phase == ElectionPhase::Settling { PlanWait::Settle } else { PlanWait::Table(0) };
         if self.is_stale(now) {
-            return self.failed(&held_up(), now);
+            return self.failed(&suspended(), now);
         }
         PlanOutput { request: None, wake: Some(wake), lead: None }
     }
@@ -277,6 +271,6 @@ impl ElectionPlan {
     }
 }
 
-fn held_up() -> CasFault {
+fn suspended() -> CasFault {
     CasFault::Other("this instance was suspended or blocked for too long".to_owned())
 }

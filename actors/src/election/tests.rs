@@ -1,6 +1,6 @@
 use std::time::{Duration, Instant};
 
-use super::actor::wait_for;
+use super::elector::wait_for;
 use super::plan::{BucketRequest, ElectionPlan, PlanInput, PlanOutput, PlanWait};
 use super::{ElectionState, KnownLeader};
 use crate::link::CasFault;

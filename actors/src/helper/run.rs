@@ -1,29 +1,30 @@
-//! One run of the helper: a process, or a call to a provider. Dropping the future ends it.
+//! One run of the helper and its errors. A run is a process or a call to a provider; dropping the future ends it.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
-use quartermaster_proto::helper::{HelperReply, PROVISION, decode_reply, reply_of_outputs};
+use quartermaster_proto::helper::{HelperReply, HelperReplyError, PROVISION, decode_reply, reply_of_outputs};
 use quartermaster_proto::provider::{CallContext, HostCode, Value};
+use quartermaster_proto::time::rounded;
 use zeroize::Zeroizing;
 
-use super::error::HelperError;
-use super::settings::HelperSettings;
-use crate::child::{self, Execution, KILL_WAIT, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV};
+use super::HelperSettings;
+use crate::child;
+use crate::child::{Execution, KILL_WAIT, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV};
 use crate::control::RunStateReceiver;
 use crate::provider::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderHandle, ProviderRequest};
 
 /// How often a paused instance checks whether the provider's process is still running.
-const LOOK: Duration = Duration::from_millis(500);
+const PAUSED_POLL: Duration = Duration::from_millis(500);
 
-/// Runs the helper once with `input` as its standard input. Passes its standard error to `say` in lines of limited length and
+/// Runs the helper once with `input` as its standard input. Passes its standard error to `log` in lines of limited length and
 /// number. The timeout starts with this call.
 pub async fn execute(
     settings: &HelperSettings,
     orphans: &Orphans,
     input: &[u8],
-    say: impl FnMut(String),
+    log: impl FnMut(String),
 ) -> Result<Execution, HelperError> {
     let launch = Launch {
         program: settings.program.clone().into(),
@@ -39,7 +40,7 @@ pub async fn execute(
         max_stdout: settings.max_stdout,
     };
     let complete = |output: &[u8]| decode_reply(output).is_ok();
-    child::execute(&launch, &limits, orphans, input, complete, say).await.map_err(|error| {
+    child::execute(&launch, &limits, orphans, input, complete, log).await.map_err(|error| {
         let program = settings.program.clone();
         match error {
             RunError::Start(source) => HelperError::Start { program, source },
@@ -137,22 +138,95 @@ async fn paused_without_process(provider: &ProviderHandle, mut run_state: RunSta
         if provider.snapshot().ready == 0 {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(PAUSED_POLL).await;
     }
 }
 
 fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
     let program = settings.program.clone();
     let stderr = std::mem::take(&mut error.stderr);
-    match (error.outcome, error.host_code()) {
-        (CallOutcome::Unknown, Some(HostCode::Timeout)) => {
-            HelperError::TimedOut { program, after: settings.timeout, stderr }
-        }
-        (_, Some(_)) => {
-            // The detail may quote standard output, which contains secrets of the host.
-            error.error.detail = None;
-            HelperError::Provider { program, source: error, stderr }
-        }
-        (_, None) => HelperError::Provider { program, source: error, stderr },
+    if matches!((error.outcome, error.host_code()), (CallOutcome::Unknown, Some(HostCode::Timeout))) {
+        return HelperError::TimedOut { program, after: settings.timeout, stderr };
     }
+    if error.host_code().is_some() {
+        // The detail may quote standard output, which contains secrets of the host.
+        error.error.detail = None;
+    }
+    HelperError::Provider { program, source: error, stderr }
+}
+
+/// Why a helper run gave no reply. `program` is the configured path. No text contains the helper's standard output, which may be
+/// secret.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum HelperError {
+    /// This instance is paused by an operator or because another one is the leader. Nothing was started.
+    #[error("helper `{program}` was not started: this instance is paused")]
+    Paused { program: String },
+    /// All slots are in use and the queue is full.
+    #[error("helper `{program}` was not started: {queued} runs are already waiting")]
+    QueueFull { program: String, queued: usize },
+    /// The runner isn't running; its owner restarts it.
+    #[error("the helper runner is not running")]
+    Down,
+    /// The runner or this run ended without an answer. The helper was killed if it was running.
+    #[error("the helper run was lost: the helper runner ended or failed")]
+    Lost,
+    #[error("failed to start helper `{program}`")]
+    Start { program: String, source: io::Error },
+    /// Its pipes or its exit could not be monitored.
+    #[error("failed to monitor helper `{program}`")]
+    Follow { program: String, source: io::Error },
+    /// It didn't finish in time and was stopped together with everything it started.
+    #[error("helper `{program}` was stopped: it did not finish within {}{}", rounded(*.after), last_stderr_line(.stderr))]
+    TimedOut { program: String, after: Duration, stderr: Vec<String> },
+    /// It wrote too much to standard output and was stopped.
+    #[error("helper `{program}` was stopped: it wrote more than {limit} bytes to standard output{}", last_stderr_line(.stderr))]
+    TooMuchOutput { program: String, limit: usize, stderr: Vec<String> },
+    /// It exited with an error.
+    #[error("helper `{program}` exited with status {code}{}", last_stderr_line(.stderr))]
+    Exited { program: String, code: i32, stderr: Vec<String> },
+    /// It was killed by a signal that we didn't send.
+    #[error("helper `{program}` was killed by signal {signal}{}", last_stderr_line(.stderr))]
+    Killed { program: String, signal: i32, stderr: Vec<String> },
+    /// It exited successfully without any output.
+    #[error("zero bytes received from helper `{program}`{}", last_stderr_line(.stderr))]
+    Silent { program: String, stderr: Vec<String> },
+    /// The helper is a provider, and the call failed.
+    #[error("helper `{program}` returned no decision{}", last_stderr_line(.stderr))]
+    Provider { program: String, source: CallError, stderr: Vec<String> },
+    /// Its output is not a valid reply.
+    #[error("the reply of helper `{program}` is invalid{}", last_stderr_line(.stderr))]
+    Reply { program: String, source: HelperReplyError, stderr: Vec<String> },
+}
+
+impl HelperError {
+    /// The error and its causes in one line.
+    pub fn chain(&self) -> String {
+        crate::text::causes(self)
+    }
+
+    /// The helper's last lines on standard error, oldest first; escaped and limited in length.
+    pub fn stderr(&self) -> &[String] {
+        match self {
+            Self::TimedOut { stderr, .. }
+            | Self::TooMuchOutput { stderr, .. }
+            | Self::Exited { stderr, .. }
+            | Self::Killed { stderr, .. }
+            | Self::Silent { stderr, .. }
+            | Self::Provider { stderr, .. }
+            | Self::Reply { stderr, .. } => stderr,
+            Self::Paused { .. }
+            | Self::QueueFull { .. }
+            | Self::Down
+            | Self::Lost
+            | Self::Start { .. }
+            | Self::Follow { .. } => &[],
+        }
+    }
+}
+
+/// Formats the last line of standard error as the end of an error message.
+fn last_stderr_line(stderr: &[String]) -> String {
+    stderr.last().map(|line| format!("; last line on standard error: {line}")).unwrap_or_default()
 }

@@ -1,6 +1,7 @@
 //! Runs helpers: each run waits for its turn and for a free slot.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
@@ -12,11 +13,8 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 use zeroize::Zeroizing;
 
-use super::error::HelperError;
-use super::handle::{FailedRun, HelperRun};
-use super::run::{execute, provision};
-use super::settings::HelperSettings;
-use super::stats::RunCounter;
+use super::run::{HelperError, execute, provision};
+use super::{FailedRun, HelperRun, HelperSettings};
 use crate::child::Orphans;
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
@@ -24,8 +22,8 @@ use crate::provider::ProviderHandle;
 use crate::supervise::ExitNotice;
 
 /// How long to retry if a helper can't be started, since its file may be being replaced.
-const START_PATIENCE: Duration = Duration::from_secs(5);
-const START_AGAIN: Duration = Duration::from_millis(200);
+const START_RETRY_LIMIT: Duration = Duration::from_secs(5);
+const START_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// What survives a restart of the runner.
 pub struct HelperParts {
@@ -87,7 +85,7 @@ pub struct HelperRunner {
     parts: Arc<HelperParts>,
     slots: Arc<Semaphore>,
     runs: JoinSet<()>,
-    #[cfg(feature = "testing")]
+    /// Only the fail point `PanicInRun` sets this.
     panic_for: Option<Identity>,
     _notice: Option<ExitNotice>,
 }
@@ -96,14 +94,7 @@ impl HelperRunner {
     /// Creates a runner. `notice` tells its owner when it ends.
     pub(super) fn new(parts: Arc<HelperParts>, notice: Option<ExitNotice>) -> Self {
         let slots = Arc::new(Semaphore::new(parts.settings.slots.get().min(Semaphore::MAX_PERMITS)));
-        Self {
-            parts,
-            slots,
-            runs: JoinSet::new(),
-            #[cfg(feature = "testing")]
-            panic_for: None,
-            _notice: notice,
-        }
+        Self { parts, slots, runs: JoinSet::new(), panic_for: None, _notice: notice }
     }
 }
 
@@ -118,10 +109,8 @@ impl Handler<QueueRun> for HelperRunner {
 
     fn handle(&mut self, run: QueueRun, _: &mut Self::Context) {
         while self.runs.try_join_next().is_some() {}
-        #[cfg(feature = "testing")]
         let must_panic = self.panic_for.take_if(|host| *host == run.identity).is_some();
-        #[cfg(not(feature = "testing"))]
-        let must_panic = false;
+
         let cycle = run.cycle.clone();
         let (parts, slots) = (Arc::clone(&self.parts), Arc::clone(&self.slots));
         self.runs.spawn_local(wait_and_run(parts, slots, run, must_panic).instrument(cycle));
@@ -180,34 +169,58 @@ async fn perform(
     must_panic: bool,
 ) -> Result<(HelperReply, Vec<String>), HelperError> {
     let settings = &parts.settings;
-    let paused = || HelperError::Paused { program: settings.program.clone() };
-    if !parts.run_state.borrow().starts_helpers() {
-        return Err(paused());
-    }
+    let check_not_paused = || {
+        let may_start = parts.run_state.borrow().starts_helpers();
+        if may_start { Ok(()) } else { Err(HelperError::Paused { program: settings.program.clone() }) }
+    };
+    check_not_paused()?;
     if let Some(provider) = &parts.provider {
         fail_point(must_panic);
         let reply = provision(settings, provider, &parts.run_state, host, input).await?;
         return Ok((reply, Vec::new()));
     }
-    let patient_until = Instant::now() + START_PATIENCE;
+    let retry_until = Instant::now() + START_RETRY_LIMIT;
     loop {
-        let say = |line: String| {
+        let log = |line: String| {
             fail_point(must_panic);
             parts.recorder.helper_said(host, &line);
         };
-        let run = execute(settings, &parts.orphans, &input, say).await;
+        let run = execute(settings, &parts.orphans, &input, log).await;
         let result = run.and_then(|run| Ok((run.reply(settings)?, run.stderr)));
-        if !matches!(result, Err(HelperError::Start { .. })) || Instant::now() >= patient_until {
+        if !matches!(result, Err(HelperError::Start { .. })) || Instant::now() >= retry_until {
             return result;
         }
-        sleep(START_AGAIN).await;
-        if !parts.run_state.borrow().starts_helpers() {
-            return Err(paused());
-        }
+        sleep(START_RETRY_DELAY).await;
+        check_not_paused()?;
     }
 }
 
 /// Panics in tests. Never armed without the feature `testing`.
 fn fail_point(must_panic: bool) {
     assert!(!must_panic, "forced by a fail point");
+}
+
+/// Counts runs, so that their number can be read without asking the actor.
+#[derive(Debug, Default)]
+pub(super) struct RunCounter(AtomicUsize);
+
+impl RunCounter {
+    pub(super) fn get(&self) -> usize {
+        self.0.load(Ordering::SeqCst)
+    }
+
+    /// Counts a run until the returned value is dropped.
+    pub(super) fn enter(&self) -> CountedRun<'_> {
+        self.0.fetch_add(1, Ordering::SeqCst);
+        CountedRun(&self.0)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct CountedRun<'a>(&'a AtomicUsize);
+
+impl Drop for CountedRun<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
 }

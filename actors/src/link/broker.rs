@@ -1,18 +1,23 @@
-//! The broker interface that the link needs. A [`Session`] is one connection. It never reconnects by itself, because
-//! each connect must resolve the addresses and load the credentials again.
+//! What the link needs from outside: a broker and credentials.
+//!
+//! A [`Session`] is one connection. It never reconnects by itself, because each connect must resolve the addresses and load the
+//! credentials again. That way a renewed certificate, token or password takes effect without a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::time::rounded;
-
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::text::escape_bounded;
+use quartermaster_proto::time::rounded;
+use zeroize::Zeroizing;
 
-use super::credentials::BrokerCredentials;
 use super::servers::ServerAddress;
+use crate::text::chain;
+use crate::vault::{Login, VaultError, VaultHandle};
 
 /// Escapes unprintable characters of text from the network and truncates it, so that it can be logged.
 pub(super) fn printable(text: &str) -> String {
@@ -57,6 +62,10 @@ pub enum ConnectFault {
 }
 
 impl ConnectFault {
+    pub(super) const fn is_refusal(&self) -> bool {
+        matches!(self, Self::Refused(_))
+    }
+
     /// Stable name of the error kind, used to rate-limit log messages.
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -83,6 +92,10 @@ pub struct RawMessage {
 #[error("publish: {0}")]
 pub struct PublishFault(pub String);
 
+pub type SessionFuture<'a, T> = BoxFuture<'a, Result<T, PublishFault>>;
+
+pub type Headers = Vec<(&'static str, String)>;
+
 pub trait Broker: Send + Sync + 'static {
     /// Makes one attempt to connect to one broker.
     fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>>;
@@ -100,32 +113,24 @@ pub trait Session: Send + Sync + 'static {
     fn advertised(&self) -> Vec<ServerAddress>;
 
     /// Queues a message for sending, without a reply subject.
-    fn publish(&self, subject: String, payload: Bytes) -> BoxFuture<'static, Result<(), PublishFault>>;
+    fn publish(&self, subject: String, payload: Bytes) -> SessionFuture<'_, ()>;
 
     /// The stream ends when the connection does. Dropping it unsubscribes.
-    fn subscribe(
-        &self,
-        subject: String,
-    ) -> BoxFuture<'static, Result<BoxStream<'static, RawMessage>, PublishFault>>;
+    fn subscribe(&self, subject: String) -> SessionFuture<'_, BoxStream<'static, RawMessage>>;
 
     /// Queues a reply for sending.
-    fn answer(
-        &self,
-        to: String,
-        headers: Vec<(&'static str, String)>,
-        payload: Bytes,
-    ) -> BoxFuture<'static, Result<(), PublishFault>>;
+    fn answer(&self, to: String, headers: Headers, payload: Bytes) -> SessionFuture<'_, ()>;
 
     /// Checks whether clients without a login may publish below this subject. Opens a second connection for the test
     /// and publishes to a random subject.
-    fn is_open_to_all(&self, subject: String) -> BoxFuture<'static, bool>;
+    fn is_open_to_all(&self, subject: String) -> BoxFuture<'_, bool>;
 
     /// Errors and warnings from the broker or the client library, for example a denied subscription. Only the first
     /// call returns them; later calls return an empty stream.
     fn notices(&self) -> BoxStream<'static, String>;
 
     /// Waits until all queued messages have been written to the connection.
-    fn flush(&self) -> BoxFuture<'static, Result<(), PublishFault>>;
+    fn flush(&self) -> SessionFuture<'_, ()>;
 
     /// Closes the connection, even if others still hold this session.
     fn close(&self) -> BoxFuture<'static, ()>;
@@ -133,4 +138,58 @@ pub trait Session: Send + Sync + 'static {
     /// The client library's handle, for JetStream, key-value and micro services. `None` for a fake broker. It ends with
     /// this session; get the next one from [`LinkHandle::client`](super::LinkHandle::client).
     fn client(&self) -> Option<async_nats::Client>;
+}
+
+/// For example an unreadable file, a key that does not match, or a vault that is down.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{doing}: {reason}")]
+pub struct BrokerCredentialsError {
+    /// The action that failed, for example `read the client token`.
+    pub doing: &'static str,
+    /// Must not contain secrets.
+    pub reason: String,
+}
+
+pub(super) type CredentialsFuture<T> = BoxFuture<'static, Result<T, BrokerCredentialsError>>;
+
+pub trait BrokerCredentials: Send + Sync + 'static {
+    /// The caller id that replies are addressed to: `choria=<certname>` in protocol 1, the token's `callerid` in
+    /// protocol 2.
+    fn caller(&self) -> CredentialsFuture<String>;
+
+    /// The TLS configuration for the next connect, read again from its files; `None` for a connection without TLS.
+    fn tls_config(&self) -> CredentialsFuture<Option<Arc<rustls::ClientConfig>>>;
+
+    /// The login for the next connect. `nonce` is the value to sign, if the broker sent one.
+    fn login(&self, nonce: Option<Vec<u8>>) -> CredentialsFuture<Login>;
+
+    /// Signs a request. `body` must be its exact bytes.
+    fn sign_request(&self, body: Zeroizing<Vec<u8>>) -> CredentialsFuture<Proof>;
+}
+
+impl BrokerCredentials for VaultHandle {
+    fn caller(&self) -> CredentialsFuture<String> {
+        let vault = self.clone();
+        async move { VaultHandle::caller(&vault).await.map_err(failed("determine the caller id")) }.boxed()
+    }
+
+    fn tls_config(&self) -> CredentialsFuture<Option<Arc<rustls::ClientConfig>>> {
+        let vault = self.clone();
+        async move { VaultHandle::tls_config(&vault).await.map_err(failed("prepare TLS")) }.boxed()
+    }
+
+    fn login(&self, nonce: Option<Vec<u8>>) -> CredentialsFuture<Login> {
+        let vault = self.clone();
+        async move { VaultHandle::login(&vault, nonce).await.map_err(failed("prepare the login")) }.boxed()
+    }
+
+    fn sign_request(&self, body: Zeroizing<Vec<u8>>) -> CredentialsFuture<Proof> {
+        let vault = self.clone();
+        async move { VaultHandle::sign_request(&vault, body).await.map_err(failed("sign the request")) }
+            .boxed()
+    }
+}
+
+fn failed(doing: &'static str) -> impl FnOnce(VaultError) -> BrokerCredentialsError {
+    move |error| BrokerCredentialsError { doing, reason: chain(&error) }
 }

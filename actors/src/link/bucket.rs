@@ -1,11 +1,17 @@
-//! Opens a key-value bucket, or creates it if it does not exist.
+//! Key-value buckets: opening or creating one, and compare-and-set on one key.
+//!
+//! Compare-and-set uses plain requests to the JetStream API. Leader election needs only the two subjects that a Choria broker opens
+//! to provisioners: the stream's information and the write to the key itself.
 
 use std::time::Duration;
 
-use quartermaster_proto::time::rounded;
-
 use async_nats::jetstream::context::GetStreamErrorKind;
-use async_nats::jetstream::{self, kv};
+use async_nats::jetstream::kv;
+use async_nats::{HeaderMap, RequestErrorKind, jetstream};
+use base64::Engine as _;
+use quartermaster_proto::time::rounded;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use super::LinkHandle;
 use super::broker::printable;
@@ -111,19 +117,21 @@ async fn open(
     let (info, made) = match found {
         Ok(stream) => (stream.cached_info().config.clone(), false),
         Err(error) => match error.kind() {
-            GetStreamErrorKind::JetStream(said) if said.code() == 404 => {
+            GetStreamErrorKind::JetStream(reason) if reason.code() == 404 => {
                 let made = context.create_key_value(spec.config(replicas)).await;
                 let made = made.map_err(|error| missing(&crate::text::chain(&error)))?;
                 (made.stream.cached_info().config.clone(), true)
             }
-            GetStreamErrorKind::JetStream(said) if said.code() != 503 || said.error_code() == NOT_ENABLED => {
-                return Err(missing(&said));
+            GetStreamErrorKind::JetStream(reason)
+                if reason.code() != 503 || reason.error_code() == NOT_ENABLED =>
+            {
+                return Err(missing(&reason));
             }
             _ => {
-                let said = crate::text::chain(&error);
+                let reason = crate::text::chain(&error);
                 // The broker has no responder for the JetStream API if JetStream is disabled for the account.
-                let nobody = said.contains("no responders");
-                return Err(if nobody { missing(&said) } else { BucketFault::Asking(printable(&said)) });
+                let nobody = reason.contains("no responders");
+                return Err(if nobody { missing(&reason) } else { BucketFault::Asking(printable(&reason)) });
             }
         },
     };
@@ -131,6 +139,221 @@ async fn open(
 }
 
 const NOT_ENABLED: jetstream::ErrorCode = jetstream::ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT;
+
+/// Header with the expected sequence number of the key's last write; 0 means that the key must not exist.
+pub(super) const EXPECTED: &str = "Nats-Expected-Last-Subject-Sequence";
+
+/// Error codes for a failed compare-and-set: "wrong last sequence", and its variant for replicated streams.
+const CONFLICTS: [u64; 2] = [10_071, 10_164];
+
+/// Error code for "no message found".
+const NO_MESSAGE: u64 = 10_037;
+
+/// Maximum response size, in bytes.
+const MAX_ANSWER: usize = 256 * 1024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CasKey {
+    /// Prefix of the JetStream API and of the key's subject: `choria.streams` on a Choria broker, empty if the bucket
+    /// is in our own account.
+    pub prefix: String,
+    pub bucket: String,
+    pub key: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CasFault {
+    /// Another instance wrote the key first.
+    #[error("another instance has written the key")]
+    Conflict {
+        /// Sequence number of the key's last write, if the broker reports it; 0 if there is none.
+        last: Option<u64>,
+    },
+    /// No responder: the bucket does not exist, or this account has no access to it.
+    #[error("no response for bucket {bucket}: it does not exist, or this account has no permission")]
+    NoBucket { bucket: String },
+    /// Any other error. The write may or may not have succeeded.
+    #[error("{0}")]
+    Other(String),
+}
+
+/// A response of the JetStream API.
+#[derive(Deserialize)]
+pub(super) struct ApiReply<T> {
+    error: Option<ApiError>,
+    #[serde(flatten)]
+    result: Option<T>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Ack {
+    seq: u64,
+}
+
+#[derive(Deserialize)]
+struct ApiError {
+    #[serde(default)]
+    code: u64,
+    #[serde(default)]
+    err_code: u64,
+    #[serde(default)]
+    description: String,
+}
+
+#[derive(Deserialize)]
+struct StreamInfo {
+    config: StreamConfig,
+}
+
+#[derive(Deserialize)]
+struct StreamConfig {
+    /// Nanoseconds; 0 for no limit.
+    #[serde(default)]
+    max_age: u64,
+}
+
+#[derive(Deserialize)]
+struct Stored {
+    message: StoredMessage,
+}
+
+#[derive(Deserialize)]
+struct StoredMessage {
+    seq: u64,
+    #[serde(default)]
+    data: String,
+}
+
+impl CasKey {
+    /// The subject to publish writes to.
+    pub fn subject(&self) -> String {
+        let own = self.own_subject();
+        if self.prefix.is_empty() { own } else { format!("{}.{own}", self.prefix) }
+    }
+
+    /// The key's subject within the account that owns the bucket.
+    fn own_subject(&self) -> String {
+        format!("$KV.{}.{}", self.bucket, self.key)
+    }
+
+    fn api(&self, verb: &str) -> String {
+        let prefix = if self.prefix.is_empty() { "$JS.API" } else { &self.prefix };
+        format!("{prefix}.{verb}.KV_{}", self.bucket)
+    }
+}
+
+impl ApiError {
+    fn fault(&self, bucket: &str) -> CasFault {
+        if CONFLICTS.contains(&self.err_code) {
+            let last = self.description.strip_prefix("wrong last sequence: ");
+            CasFault::Conflict { last: last.and_then(|last| last.parse().ok()) }
+        } else if self.code == 404 {
+            CasFault::NoBucket { bucket: bucket.to_owned() }
+        } else {
+            let reason = printable(&self.description);
+            CasFault::Other(format!(
+                "the broker responded with error {} ({}): {reason}",
+                self.code, self.err_code
+            ))
+        }
+    }
+}
+
+impl LinkHandle {
+    /// TTL of the values in the key's bucket; zero means that they never expire.
+    pub async fn cas_ttl(&self, key: &CasKey, limit: Duration) -> Result<Duration, CasFault> {
+        let reply = self.ask_broker(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, limit).await?;
+        let info: StreamInfo = reply.result(&key.bucket)?;
+        Ok(Duration::from_nanos(info.config.max_age))
+    }
+
+    /// Writes the key if its last write has the sequence number `after`; 0 means that the key does not exist or has
+    /// expired. Returns the sequence number of this write.
+    pub async fn cas_write(
+        &self,
+        key: &CasKey,
+        value: &[u8],
+        after: u64,
+        limit: Duration,
+    ) -> Result<u64, CasFault> {
+        let subject = key.subject();
+        let mut headers = HeaderMap::new();
+        headers.insert(EXPECTED, after.to_string().as_str());
+        let reply = self.ask_broker(subject, Some(headers), value.to_vec(), &key.bucket, limit).await?;
+        let Ack { seq } = reply.result(&key.bucket)?;
+        Ok(seq)
+    }
+
+    /// Returns the sequence number and value of the key's last write, or `None` if the key does not exist or has
+    /// expired. The request goes to the stream leader, not to a replica that may be behind.
+    pub async fn cas_read(&self, key: &CasKey, limit: Duration) -> Result<Option<(u64, Vec<u8>)>, CasFault> {
+        let ask = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
+        let reply: ApiReply<Stored> =
+            self.ask_broker(key.api("STREAM.MSG.GET"), None, ask, &key.bucket, limit).await?;
+        if reply.has_error(&[NO_MESSAGE]) {
+            return Ok(None);
+        }
+        let Stored { message } = reply.result(&key.bucket)?;
+        let value =
+            base64::engine::general_purpose::STANDARD.decode(message.data).map_err(|_| unreadable())?;
+        Ok(Some((message.seq, value)))
+    }
+
+    /// Publishes directly, without the link's queue, and waits until the message has been sent. Returns false on an
+    /// error or timeout.
+    pub async fn publish_and_flush(&self, subject: String, payload: Vec<u8>, limit: Duration) -> bool {
+        let Some(client) = self.client() else { return false };
+        let sent =
+            async { client.publish(subject, payload.into()).await.is_ok() && client.flush().await.is_ok() };
+        tokio::time::timeout(limit, sent).await.unwrap_or(false)
+    }
+
+    pub(super) async fn ask_broker<T: DeserializeOwned>(
+        &self,
+        subject: String,
+        headers: Option<HeaderMap>,
+        payload: Vec<u8>,
+        bucket: &str,
+        limit: Duration,
+    ) -> Result<ApiReply<T>, CasFault> {
+        let client =
+            self.client().ok_or_else(|| CasFault::Other("not connected to the broker".to_owned()))?;
+        let mut request = async_nats::Request::new().payload(payload.into()).timeout(Some(limit));
+        if let Some(headers) = headers {
+            request = request.headers(headers);
+        }
+        // The library's timeout covers only the reply; sending can block too.
+        let asked = tokio::time::timeout(limit + limit / 2, client.send_request(subject, request)).await;
+        match asked {
+            Ok(Ok(message)) if message.payload.len() > MAX_ANSWER => {
+                Err(CasFault::Other("the broker's response is too large".to_owned()))
+            }
+            Ok(Ok(message)) => serde_json::from_slice(&message.payload).map_err(|_| unreadable()),
+            Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
+                Err(CasFault::NoBucket { bucket: bucket.to_owned() })
+            }
+            Ok(Err(error)) => Err(CasFault::Other(printable(&error.to_string()))),
+            Err(_) => Err(CasFault::Other(format!("no answer within {}", rounded(limit)))),
+        }
+    }
+}
+
+impl<T> ApiReply<T> {
+    pub(super) fn has_error(&self, codes: &[u64]) -> bool {
+        self.error.as_ref().is_some_and(|error| codes.contains(&error.err_code))
+    }
+
+    pub(super) fn result(self, bucket: &str) -> Result<T, CasFault> {
+        match self.error {
+            Some(error) => Err(error.fault(bucket)),
+            None => self.result.ok_or_else(unreadable),
+        }
+    }
+}
+
+fn unreadable() -> CasFault {
+    CasFault::Other("the broker's response cannot be read".to_owned())
+}
 
 #[cfg(test)]
 mod tests {
@@ -148,5 +371,35 @@ mod tests {
             spec.command(3),
             "nats kv add QUARTERMASTER_CLAIMS --history=1 --ttl=60s --replicas=3 --storage=file"
         );
+    }
+
+    fn check_fault(answer: &str, expected: &CasFault) {
+        let reply: ApiReply<Ack> = serde_json::from_str(answer).unwrap();
+        assert_eq!(&reply.result("B").err().unwrap(), expected);
+    }
+
+    #[test]
+    fn both_error_codes_for_a_conflict_are_recognized() {
+        for (code, description, last) in
+            [("10071", "wrong last sequence: 5", Some(5)), ("10164", "wrong last sequence", None)]
+        {
+            let answer = format!(
+                r#"{{"error":{{"code":400,"err_code":{code},"description":"{description}"}},"stream":"KV_B"}}"#
+            );
+            check_fault(&answer, &CasFault::Conflict { last });
+        }
+    }
+
+    #[test]
+    fn a_missing_stream_is_recognized() {
+        let answer = r#"{"type":"x","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
+        check_fault(answer, &CasFault::NoBucket { bucket: "B".to_owned() });
+    }
+
+    #[test]
+    fn other_errors_are_escaped() {
+        let answer = r#"{"error":{"code":503,"err_code":10008,"description":"temporarily\nunavailable"}}"#;
+        let reason = r"the broker responded with error 503 (10008): temporarily\nunavailable".to_owned();
+        check_fault(answer, &CasFault::Other(reason));
     }
 }

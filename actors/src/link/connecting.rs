@@ -2,23 +2,20 @@
 //! credentials.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll};
-use futures::{FutureExt, StreamExt};
 use quartermaster_proto::choria::subject;
 use tokio::time::Instant;
 
-use super::broker::{Attempt, ConnectFault, PublishFault, RawMessage, Session, printable};
-use super::credentials::BrokerCredentialsError;
+use super::broker::{Attempt, ConnectFault, CredentialsFuture, PublishFault, RawMessage, Session, printable};
 use super::instance::{Connected, LinkInstance};
-use super::messages::LinkEvent;
+use super::messages::{LinkEvent, LinkState};
 use super::servers::{ServerAddress, candidates};
 use super::settings::{EventSubscription, Inbox, MAX_EVENT_BYTES};
-use super::snapshot::LinkState;
 
 /// Timeout for loading credentials and for subscribing.
 const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
@@ -75,13 +72,6 @@ impl RepeatedMessages {
     }
 }
 
-/// Why a session ended.
-enum End {
-    Lost(String),
-    /// A new instance of the link actor has taken over.
-    Replaced,
-}
-
 /// An item from one of the session's streams.
 enum Arrived {
     Reply(RawMessage),
@@ -101,19 +91,13 @@ impl LinkInstance {
                 Ok(connected) => {
                     let began = Instant::now();
                     advertised = connected.session.advertised();
-                    let session = Arc::clone(&connected.session);
-                    let end = self.serve(connected).await;
+                    let end = self.serve(&connected).await;
                     self.lost();
-                    let detail = match end {
-                        End::Replaced => {
-                            session.close().await;
-                            return;
-                        }
-                        End::Lost(detail) => detail,
-                    };
+                    let Err(detail) = end else { return connected.session.close().await };
                     self.shared.session.send_replace(None);
-                    session.close().await;
-                    self.report_lost(&detail);
+                    connected.session.close().await;
+                    self.shared.set_state(LinkState::disconnected(&detail));
+                    self.log_limited("lost", &detail);
                     if began.elapsed() >= GOOD_CONNECTION {
                         failed = 0;
                         continue;
@@ -145,7 +129,7 @@ impl LinkInstance {
         &self,
         advertised: &[ServerAddress],
     ) -> Result<Connected, (Option<ServerAddress>, ConnectFault)> {
-        let caller = limited(self.parts.credentials.caller()).await.map_err(|fault| (None, fault))?;
+        let caller = load(self.parts.credentials.caller()).await.map_err(|fault| (None, fault))?;
         let found =
             candidates(&self.settings.servers, self.parts.resolver.as_ref(), &*self.parts.random_u32).await;
         if let Some(trouble) = &found.trouble {
@@ -162,24 +146,17 @@ impl LinkInstance {
         let mut last = (None, ConnectFault::Network(nowhere));
         for address in addresses {
             match self.attempt(&address, &caller).await {
-                Ok(session) => {
-                    return Ok(Connected { session, server: address.to_string(), caller });
-                }
-                Err(fault) => {
-                    // A refused login is more informative than an unreachable broker, so it is the error to report.
-                    if !matches!(last.1, ConnectFault::Refused(_))
-                        || matches!(fault, ConnectFault::Refused(_))
-                    {
-                        last = (Some(address), fault);
-                    }
-                }
+                Ok(session) => return Ok(Connected { session, server: address.to_string(), caller }),
+                // A refused login is more informative than an unreachable broker, so it is the error to report.
+                Err(fault) if fault.is_refusal() || !last.1.is_refusal() => last = (Some(address), fault),
+                Err(_) => {}
             }
         }
         Err(last)
     }
 
     async fn attempt(&self, address: &ServerAddress, caller: &str) -> Result<Arc<dyn Session>, ConnectFault> {
-        let tls = limited(self.parts.credentials.tls_config()).await?;
+        let tls = load(self.parts.credentials.tls_config()).await?;
         let attempt = Attempt {
             address: address.clone(),
             tls,
@@ -202,20 +179,18 @@ impl LinkInstance {
         }
     }
 
-    /// Subscribes and handles incoming messages until the connection ends.
-    async fn serve(&self, connected: Connected) -> End {
-        let mut arriving = match self.subscribe(&connected).await {
-            Ok(streams) => streams,
-            Err(detail) => return End::Lost(detail),
-        };
+    /// Subscribes and handles incoming messages until a new instance of the actor takes over. Fails when the connection is
+    /// lost.
+    async fn serve(&self, connected: &Connected) -> Result<(), String> {
+        let mut arriving = self.subscribe(connected).await?;
         if !self.shared.is_current(self.number) {
-            return End::Replaced;
+            return Ok(());
         }
         let prefix = subject::reply_prefix(&self.settings.collective, &connected.caller);
         self.count(|now| now.connects += 1);
-        self.announce(&connected);
+        self.announce(connected);
         if self.settings.inbox == Inbox::Calls {
-            self.send_echo(&connected).await;
+            self.send_echo(connected).await;
         }
         loop {
             tokio::select! {
@@ -224,10 +199,10 @@ impl LinkInstance {
                     Some(Arrived::Event(index, message)) => self.event(index, message),
                     Some(Arrived::Notice(notice)) => self.log_limited("notice", &notice),
                     Some(Arrived::Ended) | None => {
-                        return End::Lost(format!("lost the connection to {}", connected.server));
+                        return Err(format!("lost the connection to {}", connected.server));
                     }
                 },
-                () = self.shared.replaced(self.number) => return End::Replaced,
+                () = self.shared.replaced(self.number) => return Ok(()),
             }
         }
     }
@@ -266,7 +241,7 @@ impl LinkInstance {
         self.repeated.borrow_mut().reset();
         // Set the session before the state: whoever sees the state "connected" must find the session.
         self.shared.session.send_replace(Some(Arc::clone(&connected.session)));
-        self.shared.status.set(LinkState::Connected {
+        self.shared.set_state(LinkState::Connected {
             server: connected.server.clone(),
             server_name,
             max_payload: connected.session.max_payload(),
@@ -289,17 +264,8 @@ impl LinkInstance {
         }
     }
 
-    fn report_lost(&self, detail: &str) {
-        self.shared.status.set(LinkState::Connecting {
-            rounds: 0,
-            last_error: detail.to_owned(),
-            refused: false,
-        });
-        self.log_limited("lost", detail);
-    }
-
     fn report_fault(&self, address: Option<&ServerAddress>, fault: &ConnectFault, failed: usize) {
-        let refused = matches!(fault, ConnectFault::Refused(_));
+        let refused = fault.is_refusal();
         if refused {
             self.count(|now| now.refused_logins += 1);
         }
@@ -320,7 +286,7 @@ impl LinkInstance {
             text = format!("{text}; {hint}");
         }
         let rounds = u32::try_from(failed).unwrap_or(u32::MAX).saturating_add(1);
-        self.shared.status.set(LinkState::Connecting { rounds, last_error: text.clone(), refused });
+        self.shared.set_state(LinkState::Connecting { rounds, last_error: text.clone(), refused });
         self.log_limited(fault.kind(), &text);
     }
 
@@ -334,13 +300,9 @@ impl LinkInstance {
     }
 }
 
-async fn limited<T>(
-    asked: impl Future<Output = Result<T, BrokerCredentialsError>>,
-) -> Result<T, ConnectFault> {
-    tokio::time::timeout(CREDENTIALS_LIMIT, asked)
-        .map(|done| match done {
-            Ok(done) => done.map_err(|error| ConnectFault::Credentials(error.to_string())),
-            Err(_) => Err(ConnectFault::Credentials("load the credentials: timed out".to_owned())),
-        })
-        .await
+async fn load<T>(credentials: CredentialsFuture<T>) -> Result<T, ConnectFault> {
+    match tokio::time::timeout(CREDENTIALS_LIMIT, credentials).await {
+        Ok(loaded) => loaded.map_err(|error| ConnectFault::Credentials(error.to_string())),
+        Err(_) => Err(ConnectFault::Credentials("load the credentials: timed out".to_owned())),
+    }
 }

@@ -7,12 +7,14 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use quartermaster_proto::choria::envelope::{self, OpenRequest, Proof, Reply};
+use quartermaster_proto::choria::envelope::{self, Proof, Reply};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::broker::{Attempt, Broker, ConnectFault, PublishFault, RawMessage, Session};
-use super::credentials::{BrokerCredentials, BrokerCredentialsError, CredentialsFuture};
+use super::broker::{
+    Attempt, Broker, BrokerCredentials, BrokerCredentialsError, ConnectFault, CredentialsFuture, Headers,
+    RawMessage, Session, SessionFuture,
+};
 use super::servers::{ServerAddress, SrvError, SrvResolver, SrvTarget};
 use crate::vault::Login;
 
@@ -23,7 +25,7 @@ pub type Responder = Arc<dyn Fn(&str, &[u8]) -> Vec<RawMessage> + Send + Sync>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answered {
     pub to: String,
-    pub headers: Vec<(&'static str, String)>,
+    pub headers: Headers,
     pub payload: Bytes,
 }
 
@@ -145,71 +147,58 @@ impl Broker for FakeBroker {
             }
             state.connections += 1;
             drop(state);
-            let session: Arc<dyn Session> = Arc::new(FakeSession(me));
+            let session: Arc<dyn Session> = Arc::new(me);
             Ok(session)
         }
         .boxed()
     }
 }
 
-struct FakeSession(FakeBroker);
-
-impl Session for FakeSession {
+impl Session for FakeBroker {
     fn server_name(&self) -> String {
         "fake".to_owned()
     }
 
     fn max_payload(&self) -> usize {
-        self.0.state().max_payload
+        self.state().max_payload
     }
 
     fn advertised(&self) -> Vec<ServerAddress> {
         Vec::new()
     }
 
-    fn publish(&self, subject: String, payload: Bytes) -> BoxFuture<'static, Result<(), PublishFault>> {
-        let broker = self.0.clone();
+    fn publish(&self, subject: String, payload: Bytes) -> SessionFuture<'_, ()> {
         async move {
             let message = RawMessage { subject: subject.clone(), payload: payload.clone(), reply: None };
-            if broker.deliver(&message) {
+            if self.deliver(&message) {
                 return Ok(());
             }
             let responder = {
-                let mut state = broker.state();
+                let mut state = self.state();
                 state.published.push(message);
                 state.responder.clone()
             };
             for answer in responder.map(|respond| respond(&subject, &payload)).unwrap_or_default() {
-                broker.deliver(&answer);
+                self.deliver(&answer);
             }
             Ok(())
         }
         .boxed()
     }
 
-    fn subscribe(
-        &self,
-        subject: String,
-    ) -> BoxFuture<'static, Result<BoxStream<'static, RawMessage>, PublishFault>> {
-        let (subscriber, messages) = mpsc::unbounded_channel();
-        self.0.state().subscribers.push((subject, subscriber));
-        let stream = futures::stream::unfold(messages, |mut messages| async move {
-            messages.recv().await.map(|message| (message, messages))
-        });
+    fn subscribe(&self, subject: String) -> SessionFuture<'_, BoxStream<'static, RawMessage>> {
+        let (subscriber, mut messages) = mpsc::unbounded_channel();
+        self.state().subscribers.push((subject, subscriber));
+        let stream = futures::stream::poll_fn(move |cx| messages.poll_recv(cx));
         async move { Ok(stream.boxed()) }.boxed()
     }
 
-    fn answer(
-        &self,
-        to: String,
-        headers: Vec<(&'static str, String)>,
-        payload: Bytes,
-    ) -> BoxFuture<'static, Result<(), PublishFault>> {
-        self.0.state().answers.push(Answered { to, headers, payload });
+    fn answer(&self, to: String, headers: Headers, payload: Bytes) -> SessionFuture<'_, ()> {
+        self.state().answers.push(Answered { to, headers, payload });
         async { Ok(()) }.boxed()
     }
 
-    fn is_open_to_all(&self, _subject: String) -> BoxFuture<'static, bool> {
+    fn is_open_to_all(&self, _subject: String) -> BoxFuture<'_, bool> {
         async { false }.boxed()
     }
 
@@ -217,7 +206,7 @@ impl Session for FakeSession {
         futures::stream::empty().boxed()
     }
 
-    fn flush(&self) -> BoxFuture<'static, Result<(), PublishFault>> {
+    fn flush(&self) -> SessionFuture<'_, ()> {
         async { Ok(()) }.boxed()
     }
 
@@ -287,17 +276,14 @@ impl SrvResolver for FakeResolver {
 /// Builds the reply of `identity` to an encoded request, ready to deliver. `None` if `request` can't be decoded.
 pub fn reply_to(request: &[u8], identity: &str, payload: &[u8]) -> Option<RawMessage> {
     let open = envelope::open_request(request).ok()?;
-    seal(&open, identity, payload)
-}
 
-fn seal(open: &OpenRequest, identity: &str, payload: &[u8]) -> Option<RawMessage> {
     let reply = Reply {
-        request: open.request.id.clone(),
+        request: open.request.id,
         sender: identity.to_owned(),
-        agent: open.request.agent.clone(),
+        agent: open.request.agent,
         time: open.request.time,
         payload: payload.to_vec(),
     };
     let bytes = envelope::seal_reply(open.generation, &reply, None).ok()?;
-    Some(RawMessage { subject: open.reply_to.clone(), payload: bytes.into(), reply: None })
+    Some(RawMessage { subject: open.reply_to, payload: bytes.into(), reply: None })
 }

@@ -8,7 +8,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::LinkHandle;
-use super::cas::{Ack, ApiReply, CasFault};
+use super::bucket::{Ack, ApiReply, CasFault};
 
 /// Error code for "maximum messages exceeded".
 const FULL: u64 = 10_077;

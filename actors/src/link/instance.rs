@@ -1,4 +1,4 @@
-//! One instance of the link: sends calls, discoveries and messages, and handles the replies.
+//! One instance of the link: sends calls and messages, and handles the replies.
 //!
 //! They run as futures on the link's own thread. A panic in one of them fails only that request.
 
@@ -11,20 +11,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::ksuid::Ksuid;
-use quartermaster_proto::choria::{Generation, Identity, discovery, envelope, rpc, subject};
-use quartermaster_proto::time::{WallClock, rounded};
+use quartermaster_proto::choria::{Generation, discovery, envelope, rpc, subject};
+use quartermaster_proto::time::rounded;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::broker::{RawMessage, Session, printable};
 use super::connecting::RepeatedMessages;
-use super::handle::{LinkParts, LinkShared};
-use super::messages::{AgentCall, AgentReply, Discovered, IdentitySink, LinkError, LinkEvent};
+use super::discovery::DiscoveryRun;
+use super::messages::{AgentCall, AgentReply, LinkError, LinkEvent, LinkSnapshot, LinkState};
 use super::pending::{Expected, PendingRequests, ReplyVerdict};
 use super::settings::LinkSettings;
-use super::snapshot::{LinkSnapshot, LinkState};
-use super::window::{Window, WindowReply};
+use super::{LinkHandle, LinkParts, LinkShared};
 
 /// Last subject token of the messages that the link sends to itself, to check that the broker still delivers.
 const ECHO: &str = "echo";
@@ -34,8 +33,11 @@ const ECHO_WITHIN: Duration = Duration::from_secs(1);
 /// Timeout for signing a request.
 const SIGN_LIMIT: Duration = Duration::from_secs(10);
 
-/// Maximum size of a discovery reply, in bytes. Real ones have a few hundred.
-const MAX_SIGHTING_BYTES: usize = 64 * 1024;
+/// How long a call continues after its first invalid reply.
+const INVALID_GRACE: Duration = Duration::from_secs(2);
+
+/// How long an answered request is remembered, to detect a second, different reply.
+const CONFLICT_MEMORY: Duration = Duration::from_mins(1);
 
 /// The channel to the caller that waits for a reply.
 pub(super) type Waiter = oneshot::Sender<Result<AgentReply, LinkError>>;
@@ -47,13 +49,6 @@ pub(super) struct Connected {
     pub(super) server: String,
     /// The caller id that this connection's replies are addressed to.
     pub(super) caller: String,
-}
-
-struct DiscoveryRun {
-    window: Window,
-    sink: IdentitySink,
-    dropped: usize,
-    first_reply: Rc<Notify>,
 }
 
 /// One instance of the link; each restart creates a new one.
@@ -70,7 +65,7 @@ pub(super) struct LinkInstance {
     pub(super) deadlines_changed: Notify,
     pub(super) repeated: RefCell<RepeatedMessages>,
     pending: RefCell<PendingRequests<Waiter>>,
-    runs: RefCell<HashMap<String, DiscoveryRun>>,
+    pub(super) discoveries: RefCell<HashMap<String, DiscoveryRun>>,
     /// When the last message of any kind arrived.
     heard_at: Cell<Instant>,
     /// True once a message to ourselves has come back. Some logins have no permission to send one.
@@ -80,31 +75,22 @@ pub(super) struct LinkInstance {
 }
 
 impl LinkInstance {
-    pub(super) fn new(
-        settings: Arc<LinkSettings>,
-        parts: LinkParts,
-        shared: Arc<LinkShared>,
-        number: u64,
-    ) -> Self {
-        let pending = PendingRequests::new(
-            settings.generation,
-            settings.max_pending,
-            settings.invalid_grace,
-            settings.conflict_memory,
-        );
-        let inbox_name = hex::encode((parts.random)());
+    pub(super) fn new(LinkHandle { settings, parts, shared, .. }: LinkHandle) -> Self {
+        let pending =
+            PendingRequests::new(settings.generation, settings.max_pending, INVALID_GRACE, CONFLICT_MEMORY);
+        let number = *shared.instance.borrow();
         Self {
             settings,
             parts,
             shared,
             number,
-            inbox_name,
+            inbox_name: hex::encode(rand::random::<[u8; 16]>()),
             connected: RefCell::new(None),
             connection_changed: Notify::new(),
             deadlines_changed: Notify::new(),
             repeated: RefCell::default(),
             pending: RefCell::new(pending),
-            runs: RefCell::new(HashMap::new()),
+            discoveries: RefCell::new(HashMap::new()),
             heard_at: Cell::new(Instant::now()),
             echoes: Cell::new(false),
             echoed: Notify::new(),
@@ -112,8 +98,19 @@ impl LinkInstance {
         }
     }
 
+    /// Changes the counters, without waking those who wait for the state.
     pub(super) fn count(&self, change: impl FnOnce(&mut LinkSnapshot)) {
-        self.shared.status.count(change);
+        self.shared.status.send_if_modified(|(snapshot, _)| {
+            change(snapshot);
+            false
+        });
+    }
+
+    fn last_error(&self) -> String {
+        match &self.shared.status.borrow().0.state {
+            LinkState::Connecting { last_error, .. } if !last_error.is_empty() => last_error.clone(),
+            _ => "still connecting".to_owned(),
+        }
     }
 
     fn count_pending(&self) {
@@ -122,7 +119,7 @@ impl LinkInstance {
     }
 
     /// Returns the connection, waiting up to `patience` for one.
-    async fn connection(&self, patience: Duration) -> Result<Connected, LinkError> {
+    pub(super) async fn connection(&self, patience: Duration) -> Result<Connected, LinkError> {
         let until = Instant::now() + patience;
         loop {
             let changed = self.connection_changed.notified();
@@ -135,7 +132,7 @@ impl LinkInstance {
             self.waiting_for_connection.set(self.waiting_for_connection.get() + 1);
             let waited = tokio::time::timeout_at(until, changed).await;
             self.waiting_for_connection.set(self.waiting_for_connection.get().saturating_sub(1));
-            waited.map_err(|_| LinkError::NotConnected { detail: self.shared.status.last_error() })?;
+            waited.map_err(|_| LinkError::NotConnected { detail: self.last_error() })?;
         }
     }
 
@@ -153,13 +150,8 @@ impl LinkInstance {
 
         let (waiter, answer) = oneshot::channel();
         let target = subject::node(&self.settings.collective, &call.identity);
-        let expected = Expected {
-            identity: call.identity,
-            agent: call.agent,
-            action: call.action,
-            conflict: call.conflict,
-            waiter,
-        };
+        let AgentCall { identity, agent, action, conflict, .. } = call;
+        let expected = Expected { identity, agent, action, conflict, waiter };
         let now = Instant::now();
         let sooner = {
             let mut pending = self.pending.borrow_mut();
@@ -177,64 +169,25 @@ impl LinkInstance {
         self.count(|now| now.requests += 1);
 
         let sent = tokio::time::timeout(deadline, connected.session.publish(target, bytes.into())).await;
-        let refused = match sent {
-            Ok(Ok(())) => None,
-            Ok(Err(fault)) => Some(LinkError::NotConnected { detail: fault.to_string() }),
-            Err(_) => Some(LinkError::TimedOut { after: deadline }),
+        let error = match sent {
+            Ok(Ok(())) => return answer.await.unwrap_or(Err(LinkError::Down)),
+            Ok(Err(fault)) => fault.into(),
+            Err(_) => LinkError::TimedOut { after: deadline },
         };
-        if let Some(error) = refused {
-            self.pending.borrow_mut().withdraw(&id);
-            self.count_pending();
-            return Err(error);
-        }
-        answer.await.unwrap_or(Err(LinkError::Down))
+        self.pending.borrow_mut().withdraw(&id);
+        self.count_pending();
+        Err(error)
     }
 
     /// Publishes the message unchanged.
     pub(super) async fn publish(self: Rc<Self>, subject: String, payload: Bytes) -> Result<(), LinkError> {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         check_size(&payload, connected.session.as_ref())?;
-        let sent = connected.session.publish(subject, payload).await;
-        sent.map_err(|fault| LinkError::NotConnected { detail: fault.to_string() })
-    }
-
-    /// Broadcasts a discovery request and collects replies until the discovery window closes.
-    pub(super) async fn discover(self: Rc<Self>, sink: IdentitySink) -> Result<Discovered, LinkError> {
-        let connected = self.connection(self.settings.reconnect_grace).await?;
-        let ping = discovery::PING.to_vec().into();
-        let (id, bytes) = self.request(&connected, discovery::AGENT, "choria_provision", ping).await?;
-        let window = Window::new(
-            Instant::now().into_std(),
-            self.settings.discovery_window,
-            self.settings.discovery_timeout,
-        );
-        let first_reply = Rc::new(Notify::new());
-        let run = DiscoveryRun { window, sink, dropped: 0, first_reply: Rc::clone(&first_reply) };
-        self.runs.borrow_mut().insert(id.clone(), run);
-        let target = subject::broadcast(&self.settings.collective, discovery::AGENT);
-        if let Err(fault) = connected.session.publish(target, bytes.into()).await {
-            self.runs.borrow_mut().remove(&id);
-            return Err(LinkError::NotConnected { detail: fault.to_string() });
-        }
-        loop {
-            let end = self.runs.borrow().get(&id).map(|run| run.window.ends_at());
-            let Some(end) = end else { return Err(LinkError::Down) };
-            if end <= Instant::now().into_std() {
-                break;
-            }
-            // The first reply shortens the window; each later one extends it.
-            tokio::select! {
-                () = tokio::time::sleep_until(Instant::from_std(end)) => {}
-                () = first_reply.notified() => {}
-            }
-        }
-        let Some(run) = self.runs.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
-        let took = run.window.took(Instant::now().into_std());
-        Ok(Discovered { found: run.window.found(), dropped: run.dropped, took })
+        Ok(connected.session.publish(subject, payload).await?)
     }
 
     /// Encodes and signs a request to `agent`, for servers that run the agent `only`. Returns its id and the bytes to publish.
-    async fn request(
+    pub(super) async fn request(
         &self,
         connected: &Connected,
         agent: &str,
@@ -245,7 +198,10 @@ impl LinkInstance {
         let LinkSettings { generation, identity, collective, ttl, .. } = self.settings.as_ref();
         let time = (self.parts.clock)();
         let request = envelope::Request {
-            id: request_id(*generation, time, (self.parts.random)()),
+            id: match generation {
+                Generation::V1 => envelope::v1_id(rand::random()),
+                Generation::V2 => Ksuid::new(time.seconds(), rand::random()).to_string(),
+            },
             sender: identity.clone(),
             caller: connected.caller.clone(),
             collective: collective.clone(),
@@ -281,12 +237,12 @@ impl LinkInstance {
             self.echoes.set(true);
             return self.echoed.notify_waiters();
         }
-        if self.runs.borrow().contains_key(id) {
+        if self.discoveries.borrow().contains_key(id) {
             self.handle_discovery_reply(id, &message.payload);
             return;
         }
-        let heard = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
-        match heard {
+        let verdict = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
+        match verdict {
             ReplyVerdict::Answered { waiter, answer } => {
                 self.count(|now| now.replies += 1);
                 // The caller may have stopped waiting.
@@ -309,33 +265,13 @@ impl LinkInstance {
         }
     }
 
-    /// Runs `say` inside the tracing span of the cycle that sent this request.
-    fn in_cycle_span(&self, id: &str, say: impl FnOnce()) {
+    /// Runs `log` inside the tracing span of the cycle that sent this request.
+    fn in_cycle_span(&self, id: &str, log: impl FnOnce()) {
         let flag = self.pending.borrow().cycle_of(id);
-        flag.map_or_else(tracing::Span::none, |flag| flag.cycle().clone()).in_scope(say);
+        flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none).in_scope(log);
     }
 
-    /// Handles a reply to a broadcast.
-    fn handle_discovery_reply(&self, id: &str, payload: &[u8]) {
-        let (identity, token) = match verify_discovery_reply(payload, id, &self.settings) {
-            Ok(sender) => sender,
-            Err((host, reason)) => return self.report_rejected(&host, reason),
-        };
-        let mut runs = self.runs.borrow_mut();
-        let Some(run) = runs.get_mut(id) else { return };
-        if run.window.found() == 0 {
-            run.first_reply.notify_one();
-        }
-        if run.window.handle(&identity, Instant::now().into_std()) == WindowReply::New
-            && (run.sink)(identity, token).is_err()
-        {
-            run.dropped += 1;
-            self.count(|now| now.dropped += 1);
-            self.parts.report(LinkEvent::SightingDropped { stage: "discovery" });
-        }
-    }
-
-    fn report_rejected(&self, host: &str, reason: String) {
+    pub(super) fn report_rejected(&self, host: &str, reason: String) {
         self.count(|now| now.rejected += 1);
         self.parts.report(LinkEvent::ReplyRejected { host: printable(host), reason });
     }
@@ -397,14 +333,10 @@ impl LinkInstance {
         for waiter in self.pending.borrow_mut().clear() {
             let _ = waiter.send(Err(LinkError::Down));
         }
-        self.runs.borrow_mut().clear();
+        self.discoveries.borrow_mut().clear();
         if self.shared.is_current(self.number) {
             self.shared.session.send_replace(None);
-            self.shared.status.set(LinkState::Connecting {
-                rounds: 0,
-                last_error: "the broker connection is being restarted".to_owned(),
-                refused: false,
-            });
+            self.shared.set_state(LinkState::disconnected("the broker connection is being restarted"));
         }
         let connected = self.connected.borrow_mut().take();
         if let (Some(connected), Ok(runtime)) = (connected, tokio::runtime::Handle::try_current()) {
@@ -420,43 +352,10 @@ impl LinkInstance {
     }
 }
 
-/// Creates a request id: 32 hexadecimal digits in protocol 1, a KSUID in protocol 2.
-fn request_id(generation: Generation, now: WallClock, random: [u8; 16]) -> String {
-    match generation {
-        Generation::V1 => envelope::v1_id(random),
-        Generation::V2 => Ksuid::new(now.seconds(), random).to_string(),
-    }
-}
-
 fn check_size(bytes: &[u8], session: &dyn Session) -> Result<(), LinkError> {
     let limit = session.max_payload();
     if bytes.len() > limit {
         return Err(LinkError::TooLarge { size: bytes.len(), limit });
     }
     Ok(())
-}
-
-/// Validates a discovery reply and returns its sender and token. On an error, returns the claimed sender and the reason.
-fn verify_discovery_reply(
-    payload: &[u8],
-    id: &str,
-    settings: &LinkSettings,
-) -> Result<(Identity, Option<String>), (String, String)> {
-    if payload.len() > MAX_SIGHTING_BYTES {
-        return Err((String::new(), format!("a discovery reply of {} bytes is too large", payload.len())));
-    }
-    let open =
-        envelope::open_reply(payload).map_err(|error| (String::new(), printable(&error.to_string())))?;
-    let host = open.reply.sender;
-    let fault = |reason: &str| (host.clone(), reason.to_owned());
-    if open.generation != settings.generation {
-        return Err(fault("it uses the wrong protocol version"));
-    }
-    if open.reply.request != id || open.reply.agent != discovery::AGENT {
-        return Err(fault("it belongs to another request"));
-    }
-    if open.transport_sender != host {
-        return Err(fault("its layers have different senders"));
-    }
-    Ok((Identity::parse(&host).map_err(|error| fault(&error.to_string()))?, open.token))
 }

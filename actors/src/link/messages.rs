@@ -1,4 +1,4 @@
-//! Requests to the link, its replies and its errors.
+//! Requests to the link, and what it reports: replies, errors, events, state and counters.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,34 +10,30 @@ use quartermaster_proto::time::rounded;
 use tracing::Span;
 use zeroize::Zeroizing;
 
+use super::PublishFault;
+
 /// Tells a cycle about problems with its requests: two different replies to the same request, and replies that arrived
 /// after the request timed out.
 ///
 /// The cycle owns it and checks it before each step; the link holds only a `WeakConflictFlag`. It contains the
 /// cycle's tracing span, so that the link can log inside that span.
 #[derive(Debug, Clone, Default)]
-pub struct ConflictFlag(Arc<Raised>);
+pub struct ConflictFlag(Arc<ConflictState>);
 
-#[derive(Debug)]
-struct Raised {
-    is_up: AtomicBool,
+#[derive(Debug, Default)]
+struct ConflictState {
+    is_raised: AtomicBool,
     /// Actions with late replies, in order of arrival.
     late: Mutex<Vec<&'static str>>,
-    cycle: Span,
+    cycle: Option<Span>,
 }
 
 /// Maximum number of late replies to record per cycle. A cycle makes only a few more requests than that.
 const MAX_LATE: usize = 64;
 
-impl Default for Raised {
-    fn default() -> Self {
-        Self { is_up: AtomicBool::default(), late: Mutex::default(), cycle: Span::none() }
-    }
-}
-
 /// The link's weak reference to a flag.
 #[derive(Debug, Clone)]
-pub struct WeakConflictFlag(std::sync::Weak<Raised>);
+pub struct WeakConflictFlag(std::sync::Weak<ConflictState>);
 
 impl ConflictFlag {
     pub fn new() -> Self {
@@ -46,20 +42,20 @@ impl ConflictFlag {
 
     /// Creates a flag for the cycle with this tracing span.
     pub fn of_cycle(cycle: Span) -> Self {
-        Self(Arc::new(Raised { cycle, ..Raised::default() }))
+        Self(Arc::new(ConflictState { cycle: Some(cycle), ..ConflictState::default() }))
     }
 
-    pub fn cycle(&self) -> &Span {
-        &self.0.cycle
+    pub(super) fn span(&self) -> Option<Span> {
+        self.0.cycle.clone()
     }
 
     /// Sets the flag. It is never cleared.
     pub fn raise(&self) {
-        self.0.is_up.store(true, Ordering::SeqCst);
+        self.0.is_raised.store(true, Ordering::SeqCst);
     }
 
     pub fn is_raised(&self) -> bool {
-        self.0.is_up.load(Ordering::SeqCst)
+        self.0.is_raised.load(Ordering::SeqCst)
     }
 
     /// Records a reply to `action` that arrived after the request timed out. The host has executed the action after
@@ -147,12 +143,7 @@ pub enum LinkError {
     TimedOut { after: Duration },
     /// The request exceeds the broker's maximum message size. Nothing was sent.
     #[error("the request has {size} bytes, but the broker accepts at most {limit}")]
-    TooLarge {
-        /// Size of the encoded request, in bytes.
-        size: usize,
-        /// The broker's `max_payload`.
-        limit: usize,
-    },
+    TooLarge { size: usize, limit: usize },
     /// Only invalid replies arrived.
     #[error("the reply is invalid: {reason}")]
     Malformed {
@@ -173,6 +164,12 @@ impl LinkError {
     /// Whether the same call may succeed later.
     pub const fn can_retry(&self) -> bool {
         !matches!(self, Self::TooLarge { .. })
+    }
+}
+
+impl From<PublishFault> for LinkError {
+    fn from(fault: PublishFault) -> Self {
+        Self::NotConnected { detail: fault.to_string() }
     }
 }
 
@@ -214,4 +211,67 @@ pub struct Discovered {
     /// Number of these that the sink rejected because it was full.
     pub dropped: usize,
     pub took: Duration,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkState {
+    /// Not connected. The link retries until it succeeds.
+    Connecting {
+        /// Number of failed rounds since the link started or was last connected.
+        rounds: u32,
+        /// Error of the last attempt; empty before the first one.
+        last_error: String,
+        /// True if the broker refused the login in the last attempt.
+        refused: bool,
+    },
+    /// Connected, with active subscriptions.
+    Connected {
+        server: String,
+        /// The name the broker reports for itself.
+        server_name: String,
+        /// Maximum message size, in bytes.
+        max_payload: usize,
+    },
+}
+
+impl Default for LinkState {
+    fn default() -> Self {
+        Self::disconnected("")
+    }
+}
+
+impl LinkState {
+    /// The state before the first connection round has failed.
+    pub(super) fn disconnected(why: &str) -> Self {
+        Self::Connecting { rounds: 0, last_error: why.to_owned(), refused: false }
+    }
+
+    pub const fn is_connected(&self) -> bool {
+        matches!(self, Self::Connected { .. })
+    }
+}
+
+/// Current state, and counters since the start of the process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LinkSnapshot {
+    pub state: LinkState,
+    /// Time since the last state change.
+    pub since: Duration,
+    /// Successful connections, including the first one.
+    pub connects: u64,
+    /// Logins refused by a broker.
+    pub refused_logins: u64,
+    /// Requests currently waiting for a reply.
+    pub pending: u64,
+    pub requests: u64,
+    /// Accepted replies.
+    pub replies: u64,
+    /// Ignored replies: duplicates, or too late.
+    pub late: u64,
+    /// Invalid replies: wrong hash, sender or agent, or not decodable.
+    pub rejected: u64,
+    /// Requests with two different replies.
+    pub conflicts: u64,
+    /// Events and discovered hosts dropped because a queue was full.
+    pub dropped: u64,
 }

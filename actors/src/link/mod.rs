@@ -1,52 +1,298 @@
 //! The connection to the broker. All requests, replies, discoveries and events of this process use it.
 //!
 //! `connecting.rs` keeps it up, `instance.rs` sends requests and handles what arrives, `pending.rs` matches replies to requests.
-mod actor;
+
 mod broker;
 mod bucket;
-mod cas;
 mod connecting;
-mod credentials;
+mod discovery;
 mod governor;
-mod handle;
 mod instance;
 mod messages;
 mod nats;
 mod pending;
 mod servers;
 mod settings;
-mod snapshot;
-mod srv;
 mod subscriptions;
-mod window;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
 #[cfg(test)]
 mod tests;
 
-pub use actor::BrokerLink;
-pub use broker::{Attempt, Broker, ConnectFault, PublishFault, RawMessage, Session};
-pub use bucket::{BucketFault, BucketFound, BucketSpec};
-pub use cas::{CasFault, CasKey};
+pub use broker::{
+    Attempt, Broker, BrokerCredentials, BrokerCredentialsError, ConnectFault, PublishFault, RawMessage,
+    Session,
+};
+pub use bucket::{BucketFault, BucketFound, BucketSpec, CasFault, CasKey};
 pub use connecting::retry_wait;
-pub use credentials::{BrokerCredentials, BrokerCredentialsError};
 pub use governor::{GovernorSpec, GovernorUsage};
-pub use handle::{ClientWatch, LinkHandle, LinkParts};
 pub use messages::{
     AgentCall, AgentReply, ConflictFlag, Discovered, IdentitySink, LinkError, LinkEvent, LinkObserver,
+    LinkSnapshot, LinkState,
 };
 pub use nats::NatsBroker;
 pub use servers::{
     Candidates, ReservedNames, ServerAddress, ServerAddressError, Servers, SrvError, SrvResolver, SrvTarget,
-    candidates,
+    SystemResolver, candidates,
 };
 pub use settings::{
     AgentDeadlines, Clock, ConnectHints, EventSink, EventSubscription, Hint, Inbox, LinkSettings,
     MAX_EVENT_BYTES, SinkFull,
 };
-pub use snapshot::{LinkSnapshot, LinkState};
-pub use srv::SystemResolver;
-pub use subscriptions::{KvSeen, ReceivedMessage, listen, watch_rebuilding};
+pub use subscriptions::{ClientWatch, KvSeen, ReceivedMessage, listen, watch_rebuilding};
 
 pub use crate::vault::Login;
+
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::{
+    Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, WrapFuture,
+};
+use bytes::Bytes;
+use quartermaster_proto::choria::Identity;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::instance::LinkInstance;
+use crate::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
+
+/// Added to the operation's own deadline when waiting for the actor.
+const MARGIN: Duration = Duration::from_secs(15);
+
+/// The link's dependencies. Tests replace them with fakes.
+#[derive(Clone)]
+pub struct LinkParts {
+    pub credentials: Arc<dyn BrokerCredentials>,
+    pub broker: Arc<dyn Broker>,
+    pub resolver: Arc<dyn SrvResolver>,
+    pub clock: Clock,
+    /// Random numbers for the order of brokers and for jitter.
+    pub random_u32: Arc<dyn Fn() -> u32 + Send + Sync>,
+    pub observer: LinkObserver,
+}
+
+impl LinkParts {
+    /// Uses the real broker client, DNS resolver and random number generator.
+    pub fn real(credentials: Arc<dyn BrokerCredentials>, clock: Clock, observer: LinkObserver) -> Self {
+        Self {
+            credentials,
+            broker: Arc::new(NatsBroker),
+            resolver: Arc::new(SystemResolver::default()),
+            clock,
+            random_u32: Arc::new(rand::random),
+            observer,
+        }
+    }
+
+    fn report(&self, event: LinkEvent) {
+        (self.observer)(event);
+    }
+}
+
+/// State that survives restarts of the link actor.
+struct LinkShared {
+    /// The snapshot and the time of its last state change.
+    status: watch::Sender<(LinkSnapshot, Instant)>,
+    session: watch::Sender<Option<Arc<dyn Session>>>,
+    /// Number of the current instance of the actor.
+    instance: watch::Sender<u64>,
+}
+
+impl LinkShared {
+    fn set_state(&self, state: LinkState) {
+        self.status.send_modify(|(snapshot, at)| (snapshot.state, *at) = (state, Instant::now()));
+    }
+
+    fn is_current(&self, number: u64) -> bool {
+        *self.instance.borrow() == number
+    }
+
+    /// Waits until a newer instance has started.
+    async fn replaced(&self, number: u64) {
+        let mut instance = self.instance.subscribe();
+        // The sender lives as long as `self`, so waiting cannot fail.
+        let _ = instance.wait_for(|now| *now != number).await;
+    }
+}
+
+/// Handle of the link. Cheap to clone; stays valid when the actor restarts.
+#[derive(Clone)]
+pub struct LinkHandle {
+    slot: Slot<BrokerLink>,
+    settings: Arc<LinkSettings>,
+    parts: LinkParts,
+    shared: Arc<LinkShared>,
+}
+
+impl fmt::Debug for LinkHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LinkHandle").field("slot", &self.slot).finish_non_exhaustive()
+    }
+}
+
+impl LinkHandle {
+    /// Creates the handle of a link that isn't running yet. Its owner has to supervise [`LinkHandle::child`].
+    pub fn new(settings: LinkSettings, parts: LinkParts) -> Self {
+        let slot = Slot::new(settings.position, settings.max_pending.saturating_add(1024));
+        let shared = LinkShared {
+            status: watch::Sender::new((LinkSnapshot::default(), Instant::now())),
+            session: watch::Sender::new(None),
+            instance: watch::Sender::new(0),
+        };
+        Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
+    }
+
+    /// The supervisor's slot for the actor.
+    pub const fn slot(&self) -> &Slot<BrokerLink> {
+        &self.slot
+    }
+
+    /// Host names of this provisioner and its brokers.
+    pub fn reserved_names(&self) -> ReservedNames {
+        self.settings.reserved_names.clone()
+    }
+
+    /// The actor that owns the connection.
+    pub fn child(&self, policy: RestartPolicy) -> ChildSpec<BrokerLink> {
+        let me = self.clone();
+        ChildSpec::new(self.slot.clone(), policy, move |notice| me.actor(notice))
+    }
+
+    fn actor(&self, notice: ExitNotice) -> BrokerLink {
+        // The previous instance notices the new number and stops.
+        self.shared.instance.send_modify(|number| *number += 1);
+        BrokerLink { instance: Rc::new(LinkInstance::new(self.clone())), _notice: notice }
+    }
+
+    /// Runs `request` on the link's thread. It may take this long, plus a grace period if the link is reconnecting.
+    async fn ask<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        request: impl FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send + 'static,
+    ) -> Result<T, LinkError> {
+        let limit = limit + self.settings.reconnect_grace + MARGIN;
+        let answer = self.slot.ask(LinkRequest(Box::new(request)), limit).await;
+        answer.unwrap_or_else(|error| {
+            Err(match error {
+                AskError::Full { .. } => LinkError::QueueFull,
+                AskError::Down { .. } | AskError::Dropped { .. } => LinkError::Down,
+                AskError::TimedOut { after, .. } => LinkError::TimedOut { after },
+            })
+        })
+    }
+
+    /// Calls one action on one host and waits for the reply, at most until the agent's deadline.
+    pub async fn call(&self, call: AgentCall) -> Result<AgentReply, LinkError> {
+        let limit = self.settings.deadline(call.agent);
+        self.ask(limit, move |link| Box::pin(link.call(call))).await
+    }
+
+    /// Broadcasts a discovery request. Each host that replies is passed to the sink once, as soon as its reply arrives.
+    pub async fn discover(
+        &self,
+        sink: impl Fn(Identity) -> Result<(), SinkFull> + Send + Sync + 'static,
+    ) -> Result<Discovered, LinkError> {
+        self.discover_tokens(move |host, _| sink(host)).await
+    }
+
+    /// Like [`Self::discover`], and also passes the token whose key has signed each reply.
+    pub async fn discover_tokens(
+        &self,
+        sink: impl Fn(Identity, Option<String>) -> Result<(), SinkFull> + Send + Sync + 'static,
+    ) -> Result<Discovered, LinkError> {
+        let limit = self.settings.discovery_timeout;
+        self.ask(limit, move |link| Box::pin(link.discover(Arc::new(sink)))).await
+    }
+
+    /// Publishes a message without a reply subject.
+    pub async fn publish(
+        &self,
+        subject: impl Into<String>,
+        payload: impl Into<Bytes>,
+    ) -> Result<(), LinkError> {
+        let (subject, payload) = (subject.into(), payload.into());
+        self.ask(Duration::ZERO, move |link| Box::pin(link.publish(subject, payload))).await
+    }
+
+    /// Current state and counters. Does not wait for the actor.
+    pub fn snapshot(&self) -> LinkSnapshot {
+        let (snapshot, changed) = self.shared.status.borrow().clone();
+        LinkSnapshot { since: changed.elapsed(), ..snapshot }
+    }
+
+    /// True if the link is connected and its subscriptions are active.
+    pub fn is_connected(&self) -> bool {
+        self.shared.status.borrow().0.state.is_connected()
+    }
+
+    /// Waits until the link is connected. Returns false on a timeout.
+    pub async fn ready(&self, limit: Duration) -> bool {
+        let mut status = self.shared.status.subscribe();
+        tokio::time::timeout(limit, status.wait_for(|(now, _)| now.state.is_connected())).await.is_ok()
+    }
+
+    /// Returns a watcher that follows the link's connections.
+    pub fn watch_client(&self) -> ClientWatch {
+        ClientWatch { sessions: self.shared.session.subscribe() }
+    }
+
+    /// Checks whether clients without a login may publish below this subject; false while there is no connection.
+    pub async fn is_open_to_all(&self, subject: String) -> bool {
+        let Some(session) = self.shared.session.borrow().clone() else { return false };
+        session.is_open_to_all(subject).await
+    }
+
+    /// The client library's handle for the current connection, for JetStream, key-value and micro services.
+    pub fn client(&self) -> Option<async_nats::Client> {
+        self.shared.session.borrow().as_ref().and_then(|session| session.client())
+    }
+}
+
+/// Mailbox capacity. The number of open requests is limited separately, by `max_pending`.
+const MAILBOX: usize = 1024;
+
+/// The actor that owns the broker connection. `LinkInstance` does its work.
+pub struct BrokerLink {
+    instance: Rc<LinkInstance>,
+    _notice: ExitNotice,
+}
+
+impl Actor for BrokerLink {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        ctx.spawn(Rc::clone(&self.instance).expire().into_actor(self));
+        let connecting = Rc::clone(&self.instance).stay_connected().into_actor(self);
+        ctx.spawn(connecting.map(|(), _, ctx| ctx.stop()));
+    }
+}
+
+impl Drop for BrokerLink {
+    fn drop(&mut self) {
+        self.instance.end();
+    }
+}
+
+crate::supervised!(BrokerLink);
+
+type LinkWork<T> = Box<dyn FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send>;
+
+/// An async function that runs on the link's thread.
+struct LinkRequest<T>(LinkWork<T>);
+
+impl<T: Send + 'static> Message for LinkRequest<T> {
+    type Result = Result<T, LinkError>;
+}
+
+impl<T: Send + 'static> Handler<LinkRequest<T>> for BrokerLink {
+    type Result = ResponseFuture<Result<T, LinkError>>;
+
+    fn handle(&mut self, request: LinkRequest<T>, _: &mut Self::Context) -> Self::Result {
+        request.0(Rc::clone(&self.instance))
+    }
+}

@@ -16,11 +16,13 @@ use async_nats::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use secrecy::ExposeSecret;
 use tokio::sync::mpsc;
 
-use super::broker::{Attempt, Broker, ConnectFault, PublishFault, RawMessage, Session, printable};
+use super::broker::{
+    Attempt, Broker, ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture, printable,
+};
 use super::servers::ServerAddress;
 use crate::text::chain;
 use crate::vault::Login;
@@ -53,14 +55,9 @@ struct NatsSession {
 
 impl Broker for NatsBroker {
     fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>> {
-        async move {
-            let limit = attempt.timeout;
-            match tokio::time::timeout(limit, connect(attempt)).await {
-                Ok(done) => done,
-                Err(_) => Err(ConnectFault::TimedOut(limit)),
-            }
-        }
-        .boxed()
+        let limit = attempt.timeout;
+        let connected = tokio::time::timeout(limit, connect(attempt));
+        Box::pin(async move { connected.await.unwrap_or(Err(ConnectFault::TimedOut(limit))) })
     }
 }
 
@@ -139,6 +136,7 @@ fn auth(login: Login) -> Auth {
 
 fn fault(error: &async_nats::ConnectError) -> ConnectFault {
     let detail = chain(error);
+    let mentions = |word: &str| detail.to_lowercase().contains(word);
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation => ConnectFault::Refused(detail),
         ConnectErrorKind::Authentication => ConnectFault::Credentials(detail),
@@ -146,14 +144,13 @@ fn fault(error: &async_nats::ConnectError) -> ConnectFault {
         // The rustls error for a reply without TLS.
         _ if detail.contains("InvalidContentType") => ConnectFault::NoTls,
         // TLS errors arrive as I/O errors with the text of rustls or of the broker.
-        _ if ["certificate", "tls", "fatal alert"]
-            .iter()
-            .any(|word| detail.to_lowercase().contains(word)) =>
-        {
-            ConnectFault::Tls(detail)
-        }
+        _ if ["certificate", "tls", "fatal alert"].into_iter().any(mentions) => ConnectFault::Tls(detail),
         _ => ConnectFault::Network(detail),
     }
+}
+
+fn publish_fault(error: impl std::error::Error) -> PublishFault {
+    PublishFault(chain(&error))
 }
 
 impl Session for NatsSession {
@@ -170,91 +167,61 @@ impl Session for NatsSession {
         info.connect_urls.iter().filter_map(|url| ServerAddress::parse(url).ok()).collect()
     }
 
-    fn publish(&self, subject: String, payload: Bytes) -> BoxFuture<'static, Result<(), PublishFault>> {
-        let client = self.client.clone();
-        async move { client.publish(subject, payload).await.map_err(|error| PublishFault(chain(&error))) }
-            .boxed()
+    fn publish(&self, subject: String, payload: Bytes) -> SessionFuture<'_, ()> {
+        self.client.publish(subject, payload).map_err(publish_fault).boxed()
     }
 
-    fn subscribe(
-        &self,
-        subject: String,
-    ) -> BoxFuture<'static, Result<BoxStream<'static, RawMessage>, PublishFault>> {
-        let client = self.client.clone();
-        async move {
-            let messages = client.subscribe(subject).await.map_err(|error| PublishFault(chain(&error)))?;
-            Ok(messages
-                .map(|message| RawMessage {
-                    subject: message.subject.into_string(),
-                    payload: message.payload,
-                    reply: message.reply.map(async_nats::Subject::into_string),
-                })
-                .boxed())
+    fn subscribe(&self, subject: String) -> SessionFuture<'_, BoxStream<'static, RawMessage>> {
+        let convert = |message: async_nats::Message| RawMessage {
+            subject: message.subject.into_string(),
+            payload: message.payload,
+            reply: message.reply.map(async_nats::Subject::into_string),
+        };
+        let subscribed = self.client.subscribe(subject).map_err(publish_fault);
+        subscribed.map_ok(move |messages| messages.map(convert).boxed()).boxed()
+    }
+
+    fn answer(&self, to: String, headers: Headers, payload: Bytes) -> SessionFuture<'_, ()> {
+        if headers.is_empty() {
+            return self.publish(to, payload);
         }
-        .boxed()
-    }
-
-    fn answer(
-        &self,
-        to: String,
-        headers: Vec<(&'static str, String)>,
-        payload: Bytes,
-    ) -> BoxFuture<'static, Result<(), PublishFault>> {
-        let client = self.client.clone();
-        async move {
-            let sent = if headers.is_empty() {
-                client.publish(to, payload).await
-            } else {
-                let mut map = HeaderMap::new();
-                for (name, value) in headers {
-                    map.insert(name, value.as_str());
-                }
-                client.publish_with_headers(to, map, payload).await
-            };
-            sent.map_err(|error| PublishFault(chain(&error)))
+        let mut map = HeaderMap::new();
+        for (name, value) in headers {
+            map.insert(name, value.as_str());
         }
-        .boxed()
+        self.client.publish_with_headers(to, map, payload).map_err(publish_fault).boxed()
     }
 
-    fn is_open_to_all(&self, subject: String) -> BoxFuture<'static, bool> {
-        let (own, address, tls) = (self.client.clone(), self.address.to_string(), self.tls.clone());
-        async move {
+    fn is_open_to_all(&self, subject: String) -> BoxFuture<'_, bool> {
+        let attempt = async move {
             // A broker that requires a login announces it on connect.
-            if own.server_info().auth_required {
-                return false;
+            if self.client.server_info().auth_required {
+                return None;
             }
-            let tried = async {
-                let subject = format!("{subject}.{}", uuid::Uuid::new_v4().simple());
-                let mut heard = own.subscribe(subject.clone()).await.ok()?;
-                own.flush().await.ok()?;
-                let mut options = ConnectOptions::new().name("quartermaster: test without a login");
-                if let Some(tls) = tls {
-                    options = options.tls_client_config(tls.as_ref().clone());
-                }
-                let stranger = options.connect(address).await.ok()?;
-                stranger.publish(subject, Bytes::new()).await.ok()?;
-                stranger.flush().await.ok()?;
-                heard.next().await
-            };
-            matches!(tokio::time::timeout(OPEN_LIMIT, tried).await, Ok(Some(_)))
-        }
-        .boxed()
+            let subject = format!("{subject}.{}", uuid::Uuid::new_v4().simple());
+            let mut messages = self.client.subscribe(subject.clone()).await.ok()?;
+            self.client.flush().await.ok()?;
+            let mut options = ConnectOptions::new().name("quartermaster: test without a login");
+            if let Some(tls) = &self.tls {
+                options = options.tls_client_config(tls.as_ref().clone());
+            }
+            let anonymous = options.connect(self.address.to_string()).await.ok()?;
+            anonymous.publish(subject, Bytes::new()).await.ok()?;
+            anonymous.flush().await.ok()?;
+            messages.next().await
+        };
+        Box::pin(async { matches!(tokio::time::timeout(OPEN_LIMIT, attempt).await, Ok(Some(_))) })
     }
 
     fn notices(&self) -> BoxStream<'static, String> {
-        let taken = self.notices.lock().unwrap_or_else(PoisonError::into_inner).take();
-        match taken {
-            Some(receiver) => futures::stream::unfold(receiver, |mut receiver| async move {
-                receiver.recv().await.map(|notice| (notice, receiver))
-            })
-            .boxed(),
+        match self.notices.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            Some(mut receiver) => futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed(),
             None => futures::stream::empty().boxed(),
         }
     }
 
-    fn flush(&self) -> BoxFuture<'static, Result<(), PublishFault>> {
-        let client = self.client.clone();
-        async move { client.flush().await.map_err(|error| PublishFault(chain(&error))) }.boxed()
+    fn flush(&self) -> SessionFuture<'_, ()> {
+        self.client.flush().map_err(publish_fault).boxed()
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {

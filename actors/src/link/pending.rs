@@ -56,9 +56,11 @@ pub enum ReplyVerdict<T> {
 
 struct WaitingCall<T> {
     expected: Expected<T>,
+    /// Its key in `deadlines`.
     key: (Instant, u64),
     sent: Instant,
     examined: u8,
+    /// What was wrong with the last invalid reply.
     invalid: Option<String>,
     /// The connection over which the request was sent is lost.
     cut_off: bool,
@@ -76,20 +78,17 @@ struct EndedCall {
     examined: u8,
 }
 
-enum TableEntry<T> {
-    Waiting(WaitingCall<T>),
-    Ended(EndedCall),
-}
-
 /// The table. `T` identifies a waiting caller.
 pub struct PendingRequests<T> {
     generation: Generation,
     invalid_grace: Duration,
     memory: Duration,
     capacity: usize,
-    entries: HashMap<String, TableEntry<T>>,
+    waiting: HashMap<String, WaitingCall<T>>,
     deadlines: BTreeMap<(Instant, u64), String>,
-    ended: VecDeque<String>,
+    ended: HashMap<String, EndedCall>,
+    /// The ids of ended requests, least recently checked first.
+    to_check: VecDeque<String>,
     serial: u64,
 }
 
@@ -102,9 +101,10 @@ impl<T> PendingRequests<T> {
             invalid_grace,
             memory,
             capacity,
-            entries: HashMap::new(),
+            waiting: HashMap::new(),
             deadlines: BTreeMap::new(),
-            ended: VecDeque::new(),
+            ended: HashMap::new(),
+            to_check: VecDeque::new(),
             serial: 0,
         }
     }
@@ -117,7 +117,7 @@ impl<T> PendingRequests<T> {
     /// Number of ended requests in the table.
     #[cfg(test)]
     pub fn remembered(&self) -> usize {
-        self.ended.len()
+        self.to_check.len()
     }
 
     /// Adds a request that is about to be sent. Returns it as an error if the table is full.
@@ -128,71 +128,65 @@ impl<T> PendingRequests<T> {
         now: Instant,
         deadline: Duration,
     ) -> Result<(), Expected<T>> {
-        if self.deadlines.len() >= self.capacity || self.entries.contains_key(id) {
+        let is_known = self.waiting.contains_key(id) || self.ended.contains_key(id);
+        if is_known || self.waiting.len() >= self.capacity {
             return Err(expected);
         }
         self.serial += 1;
         let key = (now + deadline, self.serial);
         self.deadlines.insert(key, id.to_owned());
         let waiting = WaitingCall { expected, key, sent: now, examined: 0, invalid: None, cut_off: false };
-        self.entries.insert(id.to_owned(), TableEntry::Waiting(waiting));
+        self.waiting.insert(id.to_owned(), waiting);
         Ok(())
     }
 
     /// Removes a request that could not be sent.
     pub fn withdraw(&mut self, id: &str) {
-        if let Some(TableEntry::Waiting(waiting)) = self.entries.get(id) {
+        if let Some(waiting) = self.waiting.remove(id) {
             self.deadlines.remove(&waiting.key);
-            self.entries.remove(id);
         }
     }
 
     /// The flag of the cycle that sent this request; `None` if the cycle has ended.
     pub fn cycle_of(&self, id: &str) -> Option<ConflictFlag> {
-        match self.entries.get(id)? {
-            TableEntry::Waiting(waiting) => Some(waiting.expected.conflict.clone()),
-            TableEntry::Ended(ended) => ended.conflict.upgrade(),
+        match self.waiting.get(id) {
+            Some(waiting) => Some(waiting.expected.conflict.clone()),
+            None => self.ended.get(id)?.conflict.upgrade(),
         }
     }
 
     /// Handles the reply `bytes` to the request `id`.
     pub fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyVerdict<T> {
-        match self.entries.get_mut(id) {
-            None => ReplyVerdict::Late,
-            Some(TableEntry::Ended(ended)) => {
-                let heard = again(ended, id, self.generation, bytes, now);
-                if matches!(heard, ReplyVerdict::Late) {
-                    self.entries.remove(id);
-                }
-                heard
+        if let Some(ended) = self.ended.get_mut(id) {
+            let verdict = ended.handle(id, self.generation, bytes, now);
+            if matches!(verdict, ReplyVerdict::Late) {
+                self.ended.remove(id);
             }
-            Some(TableEntry::Waiting(waiting)) => {
-                if waiting.examined >= MAX_EXAMINED {
-                    return ReplyVerdict::Excess;
-                }
-                waiting.examined += 1;
-                let expected = &waiting.expected;
-                match check_reply(bytes, self.generation, id, &expected.identity, expected.agent) {
-                    Ok(open) => self.answer(id, open, now),
-                    Err(reason) => {
-                        let identity = expected.identity.clone();
-                        let sooner = now + self.invalid_grace;
-                        if waiting.invalid.is_none() && sooner < waiting.key.0 {
-                            self.deadlines.remove(&waiting.key);
-                            waiting.key.0 = sooner;
-                            self.deadlines.insert(waiting.key, id.to_owned());
-                        }
-                        waiting.invalid = Some(reason.clone());
-                        ReplyVerdict::Rejected { identity, reason }
-                    }
-                }
-            }
+            return verdict;
         }
+        let Some(waiting) = self.waiting.get_mut(id) else { return ReplyVerdict::Late };
+        if waiting.examined >= MAX_EXAMINED {
+            return ReplyVerdict::Excess;
+        }
+        waiting.examined += 1;
+        let Expected { identity, agent, .. } = &waiting.expected;
+        let reason = match check_reply(bytes, self.generation, id, identity, agent) {
+            Ok(open) => return self.answer(id, open, now),
+            Err(reason) => reason,
+        };
+        let sooner = now + self.invalid_grace;
+        if waiting.invalid.is_none() && sooner < waiting.key.0 {
+            self.deadlines.remove(&waiting.key);
+            waiting.key.0 = sooner;
+            self.deadlines.insert(waiting.key, id.to_owned());
+        }
+        waiting.invalid = Some(reason.clone());
+        ReplyVerdict::Rejected { identity: identity.clone(), reason }
     }
 
     fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyVerdict<T> {
         let (payload, token) = (open.reply.payload, open.token);
-        let Some(TableEntry::Waiting(waiting)) = self.entries.remove(id) else { return ReplyVerdict::Late };
+        let Some(waiting) = self.waiting.remove(id) else { return ReplyVerdict::Late };
         self.deadlines.remove(&waiting.key);
         self.forget(SWEEP, now);
         self.remember(id, &waiting, Some(digest(&payload)), now);
@@ -204,7 +198,7 @@ impl<T> PendingRequests<T> {
     }
 
     fn remember(&mut self, id: &str, waiting: &WaitingCall<T>, digest: Option<Vec<u8>>, now: Instant) {
-        if self.ended.len() >= self.capacity {
+        if self.to_check.len() >= self.capacity {
             return;
         }
         let ended = EndedCall {
@@ -216,20 +210,17 @@ impl<T> PendingRequests<T> {
             until: now + self.memory,
             examined: waiting.examined,
         };
-        self.entries.insert(id.to_owned(), TableEntry::Ended(ended));
-        self.ended.push_back(id.to_owned());
+        self.ended.insert(id.to_owned(), ended);
+        self.to_check.push_back(id.to_owned());
     }
 
     /// Removes and returns the calls whose deadline has expired, with their errors. Also removes some ended requests
     /// that are no longer needed.
     pub fn expire(&mut self, now: Instant) -> Vec<(T, LinkError)> {
         let mut ended = Vec::new();
-        while let Some(first) = self.deadlines.first_entry() {
-            if first.key().0 > now {
-                break;
-            }
+        while let Some(first) = self.deadlines.first_entry().filter(|first| first.key().0 <= now) {
             let id = first.remove();
-            if let Some(TableEntry::Waiting(mut waiting)) = self.entries.remove(&id) {
+            if let Some(mut waiting) = self.waiting.remove(&id) {
                 self.remember(&id, &waiting, None, now);
                 let error = match waiting.invalid.take() {
                     Some(reason) => LinkError::Malformed { reason },
@@ -246,31 +237,20 @@ impl<T> PendingRequests<T> {
     /// Handles a lost connection: replies to open requests may still arrive over the next connection, but the requests
     /// expire after `grace` at the latest.
     pub fn shorten_deadlines(&mut self, grace: Duration, now: Instant) {
-        let end = now + grace;
-        for id in self.deadlines.values() {
-            if let Some(TableEntry::Waiting(waiting)) = self.entries.get_mut(id) {
-                waiting.cut_off = true;
-            }
-        }
-        let later = self.deadlines.split_off(&(end, 0));
-        for (old, id) in later {
-            let key = (end, old.1);
-            if let Some(TableEntry::Waiting(waiting)) = self.entries.get_mut(&id) {
-                waiting.key = key;
-            }
-            self.deadlines.insert(key, id);
+        self.deadlines.clear();
+        for (id, waiting) in &mut self.waiting {
+            waiting.cut_off = true;
+            waiting.key.0 = waiting.key.0.min(now + grace);
+            self.deadlines.insert(waiting.key, id.clone());
         }
     }
 
     /// Empties the table and returns all waiting callers.
     pub fn clear(&mut self) -> Vec<T> {
         self.deadlines.clear();
+        self.to_check.clear();
         self.ended.clear();
-        let waiting = self.entries.drain().filter_map(|(_, entry)| match entry {
-            TableEntry::Waiting(waiting) => Some(waiting.expected.waiter),
-            TableEntry::Ended(_) => None,
-        });
-        waiting.collect()
+        self.waiting.drain().map(|(_, waiting)| waiting.expected.waiter).collect()
     }
 
     /// When [`PendingRequests::expire`] must be called next.
@@ -280,48 +260,46 @@ impl<T> PendingRequests<T> {
 
     /// Checks the `count` ended requests that were checked least recently, and removes those that are no longer needed.
     fn forget(&mut self, count: usize, now: Instant) {
-        for _ in 0..count.min(self.ended.len()) {
-            let Some(id) = self.ended.pop_front() else { return };
-            let keep = match self.entries.get(&id) {
-                Some(TableEntry::Ended(ended)) => ended.until > now && ended.conflict.upgrade().is_some(),
-                _ => continue,
-            };
-            if keep {
-                self.ended.push_back(id);
+        for _ in 0..count.min(self.to_check.len()) {
+            let Some(id) = self.to_check.pop_front() else { return };
+            if self.ended.get(&id).is_some_and(|ended| ended.flag(now).is_some()) {
+                self.to_check.push_back(id);
             } else {
-                self.entries.remove(&id);
+                self.ended.remove(&id);
             }
         }
     }
 }
 
-fn again<T>(
-    ended: &mut EndedCall,
-    id: &str,
-    generation: Generation,
-    bytes: &[u8],
-    now: Instant,
-) -> ReplyVerdict<T> {
-    let Some(flag) = ended.conflict.upgrade().filter(|_| ended.until > now) else {
-        return ReplyVerdict::Late;
-    };
-    if ended.examined >= MAX_EXAMINED {
-        return ReplyVerdict::Excess;
+impl EndedCall {
+    /// The flag of its cycle; `None` if further replies no longer matter.
+    fn flag(&self, now: Instant) -> Option<ConflictFlag> {
+        self.conflict.upgrade().filter(|_| self.until > now)
     }
-    ended.examined += 1;
-    match (check_reply(bytes, generation, id, &ended.identity, ended.agent), &ended.digest) {
-        (Err(reason), _) => ReplyVerdict::Rejected { identity: ended.identity.clone(), reason },
-        (Ok(_), None) => {
-            flag.note_late(ended.action);
-            ReplyVerdict::Late
+
+    /// Handles a further reply.
+    fn handle<T>(&mut self, id: &str, generation: Generation, bytes: &[u8], now: Instant) -> ReplyVerdict<T> {
+        let Some(flag) = self.flag(now) else {
+            return ReplyVerdict::Late;
+        };
+        if self.examined >= MAX_EXAMINED {
+            return ReplyVerdict::Excess;
         }
-        (Ok(open), Some(known)) if digest(&open.reply.payload) == *known => ReplyVerdict::Repeated,
-        (Ok(_), Some(_)) => {
-            flag.raise();
-            ReplyVerdict::Conflict {
-                identity: ended.identity.clone(),
-                agent: ended.agent,
-                action: ended.action,
+        self.examined += 1;
+        match (check_reply(bytes, generation, id, &self.identity, self.agent), &self.digest) {
+            (Err(reason), _) => ReplyVerdict::Rejected { identity: self.identity.clone(), reason },
+            (Ok(_), None) => {
+                flag.note_late(self.action);
+                ReplyVerdict::Late
+            }
+            (Ok(open), Some(known)) if digest(&open.reply.payload) == *known => ReplyVerdict::Repeated,
+            (Ok(_), Some(_)) => {
+                flag.raise();
+                ReplyVerdict::Conflict {
+                    identity: self.identity.clone(),
+                    agent: self.agent,
+                    action: self.action,
+                }
             }
         }
     }

@@ -1,6 +1,5 @@
 //! The link's settings. They don't change while it runs and contain no secrets.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,15 +33,6 @@ pub struct EventSubscription {
     pub sink: EventSink,
 }
 
-impl fmt::Debug for EventSubscription {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EventSubscription")
-            .field("subject", &self.subject)
-            .field("stage", &self.stage)
-            .finish_non_exhaustive()
-    }
-}
-
 /// Timeouts per agent. The discovery timeout is added to them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AgentDeadlines {
@@ -50,18 +40,6 @@ pub struct AgentDeadlines {
     pub provision: Duration,
     /// For `rpcutil` and all other agents.
     pub other: Duration,
-}
-
-impl Default for AgentDeadlines {
-    fn default() -> Self {
-        Self { provision: Duration::from_secs(20), other: Duration::from_secs(2) }
-    }
-}
-
-impl AgentDeadlines {
-    pub fn of(&self, agent: &str) -> Duration {
-        if agent == "choria_provision" { self.provision } else { self.other }
-    }
 }
 
 /// The subject prefix for the client library's own inboxes.
@@ -96,7 +74,7 @@ pub struct ConnectHints {
     pub login: Hint,
 }
 
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct LinkSettings {
     /// Name of the link in the supervision tree.
     pub position: &'static str,
@@ -119,14 +97,10 @@ pub struct LinkSettings {
     /// A broadcast discovery ends if no reply arrives for this long.
     pub discovery_window: Duration,
     pub deadlines: AgentDeadlines,
-    /// How long a call continues after its first invalid reply.
-    pub invalid_grace: Duration,
     /// How long a call waits for the link to reconnect, within its own deadline.
     pub reconnect_grace: Duration,
     /// How long to wait for replies to open requests after their connection is lost.
     pub lost_grace: Duration,
-    /// How long an answered request is remembered, to detect a second, different reply.
-    pub conflict_memory: Duration,
     /// Time between pings on an idle connection. Two missed pongs end the connection. The interval is short enough to
     /// notice a suspended broker or a half-open connection before the calls over it time out.
     pub ping_interval: Duration,
@@ -155,11 +129,9 @@ impl LinkSettings {
             connect_timeout: Duration::from_secs(2),
             discovery_timeout: Duration::from_secs(2),
             discovery_window: Duration::from_millis(300),
-            deadlines: AgentDeadlines::default(),
-            invalid_grace: Duration::from_secs(2),
+            deadlines: AgentDeadlines { provision: Duration::from_secs(20), other: Duration::from_secs(2) },
             reconnect_grace: Duration::from_secs(5),
             lost_grace: Duration::from_secs(8),
-            conflict_memory: Duration::from_mins(1),
             ping_interval: Duration::from_secs(5),
             backoff_scale: 1.0,
             max_pending: 65_536,
@@ -170,6 +142,7 @@ impl LinkSettings {
 
     /// The total timeout of a call to `agent`.
     pub fn deadline(&self, agent: &str) -> Duration {
-        self.deadlines.of(agent) + self.discovery_timeout
+        let own = if agent == "choria_provision" { self.deadlines.provision } else { self.deadlines.other };
+        own + self.discovery_timeout
     }
 }

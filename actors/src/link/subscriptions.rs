@@ -1,18 +1,44 @@
 //! Streams from the broker that are subscribed again on every new connection.
 
 use std::future::{pending, ready};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::{self, kv};
-use futures::future::BoxFuture;
+use futures::StreamExt;
 use futures::stream::{BoxStream, SelectAll, unfold};
-use futures::{FutureExt, StreamExt};
+use tokio::sync::watch;
 
-use super::ClientWatch;
-use super::cas::EXPECTED;
+use super::Session;
+use super::bucket::EXPECTED;
 
 /// Wait before subscribing again after an error.
 const AGAIN: Duration = Duration::from_millis(500);
+
+/// Follows the link across reconnects.
+pub struct ClientWatch {
+    pub(super) sessions: watch::Receiver<Option<Arc<dyn Session>>>,
+}
+
+impl ClientWatch {
+    /// Waits until the link is connected and returns its client. `None` only if the link has shut down, or with a fake
+    /// broker.
+    pub async fn connected(&mut self) -> Option<async_nats::Client> {
+        self.session().await?.client()
+    }
+
+    /// Waits until the link is connected and returns the session. `None` only if the link has shut down.
+    pub async fn session(&mut self) -> Option<Arc<dyn Session>> {
+        self.sessions.wait_for(Option::is_some).await.ok()?.clone()
+    }
+
+    /// Waits until the connection that [`ClientWatch::connected`] returned last is lost or replaced.
+    pub async fn changed(&mut self) {
+        if self.sessions.changed().await.is_err() {
+            pending::<()>().await;
+        }
+    }
+}
 
 /// A message with the header of a compare-and-set write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,14 +63,14 @@ pub enum KvSeen {
 
 /// Subscribes to these subjects for as long as the stream lives. Messages sent while the link is disconnected are lost.
 pub fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'static, ReceivedMessage> {
-    let heard = on_every_connection(clients, move |client| {
+    let messages = on_every_connection(clients, move |client| {
         let subjects = subjects.clone();
         async move {
             let mut all = SelectAll::new();
             for subject in subjects {
-                all.push(client.subscribe(subject).await.map_err(|error| error.to_string())?);
+                all.push(client.subscribe(subject).await?);
             }
-            let heard = all.map(|message| {
+            let messages = all.map(|message| {
                 let expected = message.headers.as_ref().and_then(|headers| headers.get(EXPECTED));
                 let after = expected.and_then(|expected| expected.as_str().parse().ok());
                 Ok(ReceivedMessage {
@@ -53,11 +79,10 @@ pub fn listen(clients: ClientWatch, subjects: Vec<String>) -> BoxStream<'static,
                     after,
                 })
             });
-            Ok(heard.boxed())
+            Ok(messages.boxed())
         }
-        .boxed()
     });
-    heard.filter_map(|heard| ready(heard.ok())).boxed()
+    messages.filter_map(|message| ready(message.ok())).boxed()
 }
 
 /// Watches the latest values of `keys` (wildcards allowed) in `bucket` for as long as the stream lives. The client
@@ -72,12 +97,10 @@ pub fn watch_rebuilding(
     let entries = on_every_connection(clients, move |client| {
         let (bucket, keys) = (bucket.clone(), keys.clone());
         async move {
-            let store =
-                jetstream::new(client).get_key_value(bucket).await.map_err(|error| error.to_string())?;
-            let watch = store.watch_with_history(keys).await.map_err(|error| error.to_string())?;
+            let store = jetstream::new(client).get_key_value(bucket).await?;
+            let watch = store.watch_with_history(keys).await?;
             Ok(watch.map(|entry| entry.map_err(|error| error.to_string())).boxed())
         }
-        .boxed()
     });
     let seen = |entry| match entry {
         Ok(entry) => KvSeen::Entry(Box::new(entry)),
@@ -88,49 +111,36 @@ pub fn watch_rebuilding(
 
 type Items<T> = BoxStream<'static, Result<T, String>>;
 
-struct Subscription<T, S> {
-    clients: ClientWatch,
-    subscribe: S,
-    items: Option<Items<T>>,
-}
-
 /// Calls `subscribe` on every new connection, and again whenever its stream has ended or failed. The stream contains those errors
 /// and never ends.
-fn on_every_connection<T, S>(clients: ClientWatch, subscribe: S) -> Items<T>
+fn on_every_connection<T, S, F>(clients: ClientWatch, subscribe: S) -> Items<T>
 where
     T: Send + 'static,
-    S: Fn(async_nats::Client) -> BoxFuture<'static, Result<Items<T>, String>> + Send + 'static,
+    S: Fn(async_nats::Client) -> F + Send + Sync + 'static,
+    F: Future<Output = Result<Items<T>, async_nats::Error>> + Send,
 {
-    let subscription = Subscription { clients, subscribe, items: None };
-    unfold(subscription, |mut subscription| async move {
-        let item = subscription.next().await;
-        Some((item, subscription))
-    })
-    .boxed()
-}
-
-impl<T, S: Fn(async_nats::Client) -> BoxFuture<'static, Result<Items<T>, String>>> Subscription<T, S> {
-    async fn next(&mut self) -> Result<T, String> {
-        if self.items.is_none() {
-            // `None` only if the link has shut down.
-            let Some(client) = self.clients.connected().await else { return pending().await };
-            let subscribed = (self.subscribe)(client);
-            match subscribed.await {
-                Ok(items) => self.items = Some(items),
-                Err(why) => {
-                    tokio::time::sleep(AGAIN).await;
-                    return Err(why);
-                }
+    unfold((clients, subscribe, None), |(mut clients, subscribe, items)| async move {
+        let subscribed = match items {
+            Some(items) => Ok(items),
+            None => match clients.connected().await {
+                Some(client) => subscribe(client).await.map_err(|error| error.to_string()),
+                // The link has shut down.
+                None => pending().await,
+            },
+        };
+        let mut items: Items<T> = match subscribed {
+            Ok(items) => items,
+            Err(why) => {
+                tokio::time::sleep(AGAIN).await;
+                return Some((Err(why), (clients, subscribe, None)));
             }
-        }
-        let Some(items) = &mut self.items else { return pending().await };
+        };
         let item = tokio::select! {
             item = items.next() => item.unwrap_or_else(|| Err("the subscription ended".to_owned())),
-            () = self.clients.changed() => Err("the connection changed".to_owned()),
+            () = clients.changed() => Err("the connection changed".to_owned()),
         };
-        if item.is_err() {
-            self.items = None;
-        }
-        item
-    }
+        let items = item.is_ok().then_some(items);
+        Some((item, (clients, subscribe, items)))
+    })
+    .boxed()
 }

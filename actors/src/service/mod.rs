@@ -1,18 +1,156 @@
 //! A NATS service: receives requests, passes them to a handler and sends the responses.
 //!
-//! `micro.rs` contains the messages and statistics of the service protocol, `serve.rs` subscribes and responds. The service
-//! implementation of the client library isn't used for two reasons. It belongs to one connection, so that a reconnect would start
-//! a new service with empty statistics. And it puts every endpoint into a queue group, so that only one instance would answer a
-//! request to all.
-mod handle;
-mod messages;
-mod micro;
+//! The service implementation of the client library isn't used for two reasons. It belongs to one connection, so that a reconnect
+//! would start a new service with empty statistics. And it puts every endpoint into a queue group, so that only one instance
+//! would answer a request to all.
+
 mod serve;
 #[cfg(test)]
 mod tests;
 
-pub use handle::ServiceHandle;
-pub use messages::{
-    Endpoint, EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, RequestHandler, ServiceSettings,
-    ServiceSnapshot,
-};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use self::serve::{EndpointStats, serve};
+use crate::link::LinkHandle;
+use crate::supervise::{ChildSpec, RestartPolicy, Task, task};
+
+/// What survives a restart of the task.
+struct ServiceShared {
+    settings: ServiceSettings,
+    /// Identifies this process. Stays the same on new connections.
+    id: String,
+    /// In the order of the endpoints.
+    stats: Mutex<Vec<EndpointStats>>,
+    state: watch::Sender<ServiceSnapshot>,
+}
+
+/// A handle to the service. Stays valid when its task is restarted; the id and the statistics of the service are kept.
+#[derive(Clone)]
+pub struct ServiceHandle(Arc<ServiceShared>);
+
+impl ServiceHandle {
+    /// Creates a handle. Its owner has to supervise [`ServiceHandle::child`].
+    pub fn new(settings: ServiceSettings) -> Self {
+        Self(Arc::new(ServiceShared {
+            id: uuid::Uuid::new_v4().simple().to_string(),
+            stats: Mutex::new(vec![EndpointStats::default(); settings.endpoints.len()]),
+            state: watch::Sender::new(ServiceSnapshot::default()),
+            settings,
+        }))
+    }
+
+    /// The task that answers the requests.
+    pub fn child(&self, policy: RestartPolicy) -> ChildSpec<Task> {
+        let shared = Arc::clone(&self.0);
+        task("service", policy, move || serve(Arc::clone(&shared)))
+    }
+
+    /// The current state of the service.
+    pub fn snapshot(&self) -> ServiceSnapshot {
+        *self.0.state.borrow()
+    }
+
+    /// Subscribes to changes of the state.
+    pub fn subscribe(&self) -> watch::Receiver<ServiceSnapshot> {
+        self.0.state.subscribe()
+    }
+
+    /// Waits until no request is in progress, at most for `limit`.
+    pub async fn settled(&self, limit: Duration) {
+        let mut state = self.subscribe();
+        let settled = state.wait_for(|now| now.under_way == 0);
+        // Ignore the timeout; the caller continues either way.
+        drop(tokio::time::timeout(limit, settled).await);
+    }
+}
+
+/// Whether an endpoint changes something. Each kind has its own queue, so that neither blocks the other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndpointKind {
+    /// For requests that change something.
+    Command,
+    /// For requests that only read.
+    Query,
+}
+
+#[derive(Debug, Clone)]
+pub struct Endpoint {
+    /// The name, which is also the last token of its subject.
+    pub name: &'static str,
+    pub kind: EndpointKind,
+    /// Published metadata of the endpoint.
+    pub metadata: BTreeMap<String, String>,
+}
+
+/// A request to an endpoint.
+#[derive(Debug, Clone)]
+pub struct EndpointRequest {
+    pub endpoint: &'static str,
+    pub payload: Bytes,
+    /// The largest response that the broker accepts, in bytes.
+    pub most: usize,
+}
+
+/// The response to a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EndpointReply {
+    Answer(Bytes),
+    Fault {
+        /// The value of the header `Nats-Service-Error-Code`.
+        status: u16,
+        /// The value of the header `Nats-Service-Error`, one line.
+        text: String,
+        /// The full error response.
+        body: Bytes,
+    },
+}
+
+/// Handles requests. Called for several requests concurrently.
+pub type RequestHandler = Arc<dyn Fn(EndpointRequest) -> BoxFuture<'static, EndpointReply> + Send + Sync>;
+
+/// The settings of a service.
+#[derive(Clone)]
+pub struct ServiceSettings {
+    /// The service name: letters, digits, `-` and `_`.
+    pub name: &'static str,
+    /// The version, in the format of semantic versioning.
+    pub version: &'static str,
+    /// A description in one sentence.
+    pub description: &'static str,
+    /// Published metadata of this instance.
+    pub metadata: BTreeMap<String, String>,
+    /// The subject prefix: `<prefix>.<endpoint>` reaches every instance.
+    pub prefix: String,
+    /// The last tokens of the subjects for this instance only: `<prefix>.<endpoint>.<instance>`.
+    pub instance: String,
+    /// The start time of this instance, RFC 3339 in UTC.
+    pub started: String,
+    pub endpoints: Vec<Endpoint>,
+    pub handler: RequestHandler,
+    /// The response if there are too many requests.
+    pub busy: EndpointReply,
+    pub link: LinkHandle,
+}
+
+/// Explains [`ServiceSnapshot::open_to_all`] to users.
+pub const OPEN_TO_ALL: &str = "everybody who can reach the broker can control this instance, for example \
+                               pause or drain it, because the broker accepts clients without a login: set \
+                               up users and permissions as described in docs/control.md, or set \
+                               control.enabled to false";
+
+/// The state of the service.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ServiceSnapshot {
+    /// Whether it is subscribed.
+    pub listening: bool,
+    /// Whether clients without a login may send commands.
+    pub open_to_all: bool,
+    /// Number of requests in progress.
+    pub under_way: usize,
+}

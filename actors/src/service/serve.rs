@@ -1,18 +1,21 @@
-//! The task of a service: subscribes again on every new connection, passes requests to the handler and sends the responses.
+//! The task of a service: subscribes again on every new connection, passes requests to the handler, sends the responses, and
+//! answers `PING`, `INFO` and `STATS` of the NATS service protocol.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, SelectAll};
 use quartermaster_proto::choria::subject::is_inbox;
+use quartermaster_proto::named_enum;
 use quartermaster_proto::text::escape_bounded;
+use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::handle::ServiceShared;
-use super::messages::{EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, ServiceSettings};
-use super::micro::{ERROR, ERROR_CODE, ServiceVerb};
+use super::{EndpointKind, EndpointReply, EndpointRequest, OPEN_TO_ALL, ServiceSettings, ServiceShared};
 use crate::link::{PublishFault, RawMessage, Session};
 
 /// Maximum number of concurrent commands. Further ones are rejected and can be retried.
@@ -25,6 +28,11 @@ const SUBSCRIBE_AGAIN: Duration = Duration::from_secs(1);
 /// The longest text in a header.
 const MAX_HEADER: usize = 300;
 
+/// The header with the description of an error.
+const ERROR: &str = "Nats-Service-Error";
+/// The header with the code of an error.
+const ERROR_CODE: &str = "Nats-Service-Error-Code";
+
 /// What a request is addressed to.
 #[derive(Debug, Clone, Copy)]
 enum Target {
@@ -34,13 +42,6 @@ enum Target {
 }
 
 type Requests = SelectAll<BoxStream<'static, (Target, RawMessage)>>;
-
-/// The subscriptions of one connection, by [`EndpointKind`].
-#[derive(Default)]
-struct Subscriptions {
-    commands: Requests,
-    queries: Requests,
-}
 
 struct Server {
     service: Arc<ServiceShared>,
@@ -77,8 +78,9 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
 }
 
 impl Server {
-    async fn subscribe(&self, session: &dyn Session) -> Result<Subscriptions, PublishFault> {
-        let mut subscriptions = Subscriptions::default();
+    /// Returns the commands and the queries of one connection.
+    async fn subscribe(&self, session: &dyn Session) -> Result<(Requests, Requests), PublishFault> {
+        let (mut commands, mut queries) = (Requests::new(), Requests::new());
         let ServiceSettings { name, prefix, instance, endpoints, .. } = &self.service.settings;
         for (number, endpoint) in endpoints.iter().enumerate() {
             let everybody = format!("{prefix}.{}", endpoint.name);
@@ -86,42 +88,40 @@ impl Server {
                 let requests = session.subscribe(subject).await?;
                 let requests = requests.map(move |request| (Target::Endpoint(number), request)).boxed();
                 match endpoint.kind {
-                    EndpointKind::Command => subscriptions.commands.push(requests),
-                    EndpointKind::Query => subscriptions.queries.push(requests),
+                    EndpointKind::Command => commands.push(requests),
+                    EndpointKind::Query => queries.push(requests),
                 }
             }
         }
-        let id = self.service.record().id().to_owned();
+
         for verb in ServiceVerb::ALL {
-            for subject in verb.subjects(name, &id) {
+            for subject in verb.subjects(name, &self.service.id) {
                 let requests = session.subscribe(subject).await?;
-                subscriptions
-                    .queries
-                    .push(requests.map(move |request| (Target::Protocol(verb), request)).boxed());
+                queries.push(requests.map(move |request| (Target::Protocol(verb), request)).boxed());
             }
         }
         session.flush().await?;
-        Ok(subscriptions)
+        Ok((commands, queries))
     }
 
     /// Answers requests until the connection changes. The queues are independent, so that neither blocks the other. Never returns:
     /// the caller watches the connection.
-    async fn answer(&self, subscriptions: Subscriptions, session: &Arc<dyn Session>) {
+    async fn answer(&self, (commands, queries): (Requests, Requests), session: &Arc<dyn Session>) {
         futures::join!(
-            self.answer_queue(subscriptions.commands, session),
-            self.answer_queue(subscriptions.queries, session),
-            self.check_permissions(),
+            self.answer_queue(commands, session),
+            self.answer_queue(queries, session),
+            self.check_permissions(session.as_ref()),
         );
         std::future::pending::<()>().await;
     }
 
     /// Warns if clients without a login may send commands.
-    async fn check_permissions(&self) {
-        let ServiceSettings { prefix, instance, endpoints, link, .. } = &self.service.settings;
+    async fn check_permissions(&self, session: &dyn Session) {
+        let ServiceSettings { prefix, instance, endpoints, .. } = &self.service.settings;
         let Some(command) = endpoints.iter().find(|endpoint| endpoint.kind == EndpointKind::Command) else {
             return;
         };
-        let open = link.is_open_to_all(format!("{prefix}.{}.{instance}", command.name)).await;
+        let open = session.is_open_to_all(format!("{prefix}.{}.{instance}", command.name)).await;
         self.service.state.send_modify(|state| state.open_to_all = open);
         if open {
             tracing::warn!(component = "control", "{OPEN_TO_ALL}");
@@ -141,7 +141,7 @@ impl Server {
             }
             match target {
                 Target::Protocol(verb) => {
-                    let response = self.service.record().response(verb);
+                    let response = self.service.report(verb);
                     respond(session.as_ref(), request.reply, EndpointReply::Answer(response)).await;
                 }
                 Target::Endpoint(number) => self.start_request(number, request, session).await,
@@ -160,7 +160,7 @@ impl Server {
             EndpointKind::Query => &self.queries,
         };
         let Ok(permit) = Arc::clone(limit).try_acquire_owned() else {
-            self.service.record().note(number, Duration::ZERO, Some("too many open requests".to_owned()));
+            self.service.count_request(number, Duration::ZERO, Some("too many open requests".to_owned()));
             return respond(session.as_ref(), request.reply, busy.clone()).await;
         };
         let in_progress = InProgress::begin(&self.service, permit);
@@ -178,7 +178,7 @@ impl Server {
                 EndpointReply::Answer(_) => None,
                 EndpointReply::Fault { status, text, .. } => Some(format!("{status}:{text}")),
             };
-            in_progress.service.record().note(number, began.elapsed(), error);
+            in_progress.service.count_request(number, began.elapsed(), error);
             respond(session.as_ref(), request.reply, response).await;
             // Flush before the request counts as done: the process may be waiting for that in order to exit.
             if session.flush().await.is_err() {
@@ -236,5 +236,104 @@ async fn respond(session: &dyn Session, to: Option<String>, response: EndpointRe
     };
     if let Err(fault) = session.answer(to, headers, payload).await {
         tracing::debug!(component = "control", "could not send a response: {fault}");
+    }
+}
+
+named_enum! {
+    /// The requests that every service answers (NATS ADR-32).
+    enum ServiceVerb {
+        Ping = "PING",
+        Info = "INFO",
+        Stats = "STATS",
+    }
+}
+
+impl ServiceVerb {
+    /// The subjects of the request: for all services, for those with this name, and for this instance.
+    fn subjects(self, name: &str, id: &str) -> [String; 3] {
+        let verb = self.name();
+        [format!("$SRV.{verb}"), format!("$SRV.{verb}.{name}"), format!("$SRV.{verb}.{name}.{id}")]
+    }
+}
+
+/// The response to a [`ServiceVerb`]. The verb decides which of the optional fields are set.
+#[derive(Serialize)]
+struct ServiceReport<'a> {
+    r#type: &'static str,
+    name: &'static str,
+    id: &'a str,
+    version: &'static str,
+    metadata: &'a BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    description: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    started: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    endpoints: Option<Vec<EndpointReport<'a>>>,
+}
+
+#[derive(Serialize)]
+struct EndpointReport<'a> {
+    name: &'static str,
+    subject: String,
+    /// Always empty, so that every instance answers.
+    queue_group: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metadata: Option<&'a BTreeMap<String, String>>,
+    #[serde(flatten)]
+    stats: Option<&'a EndpointStats>,
+}
+
+#[derive(Clone, Default, Serialize)]
+pub(super) struct EndpointStats {
+    num_requests: u64,
+    num_errors: u64,
+    last_error: String,
+    /// In nanoseconds, like the average.
+    processing_time: u64,
+    average_processing_time: u64,
+}
+
+impl ServiceShared {
+    /// Records that a request to the endpoint with this index was answered.
+    fn count_request(&self, endpoint: usize, took: Duration, error: Option<String>) {
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(stats) = stats.get_mut(endpoint) else { return };
+        let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        stats.num_requests = stats.num_requests.saturating_add(1);
+        stats.processing_time = stats.processing_time.saturating_add(took);
+        stats.average_processing_time = stats.processing_time.checked_div(stats.num_requests).unwrap_or(0);
+        if let Some(error) = error {
+            stats.num_errors = stats.num_errors.saturating_add(1);
+            stats.last_error = error;
+        }
+    }
+
+    fn report(&self, verb: ServiceVerb) -> Bytes {
+        let settings = &self.settings;
+        let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let endpoints = settings.endpoints.iter().zip(&*stats).map(|(endpoint, stats)| EndpointReport {
+            name: endpoint.name,
+            subject: format!("{}.{}", settings.prefix, endpoint.name),
+            queue_group: "",
+            metadata: (verb == ServiceVerb::Info).then_some(&endpoint.metadata),
+            stats: (verb == ServiceVerb::Stats).then_some(stats),
+        });
+        let report = ServiceReport {
+            r#type: match verb {
+                ServiceVerb::Ping => "io.nats.micro.v1.ping_response",
+                ServiceVerb::Info => "io.nats.micro.v1.info_response",
+                ServiceVerb::Stats => "io.nats.micro.v1.stats_response",
+            },
+            name: settings.name,
+            id: &self.id,
+            version: settings.version,
+            metadata: &settings.metadata,
+            description: (verb == ServiceVerb::Info).then_some(settings.description),
+            started: (verb == ServiceVerb::Stats).then_some(&settings.started),
+            endpoints: (verb != ServiceVerb::Ping).then(|| endpoints.collect()),
+        };
+        // Can't fail: all map keys are strings.
+        serde_json::to_vec(&report).unwrap_or_default().into()
     }
 }

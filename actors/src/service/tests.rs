@@ -63,7 +63,6 @@ impl Rig {
                 broker: Arc::new(broker.clone()),
                 resolver: Arc::new(FakeResolver::default()),
                 clock: Arc::new(|| WallClock::from_seconds(0)),
-                random: Arc::new(|| [7; 16]),
                 random_u32: Arc::new(|| 7),
                 observer: Arc::new(|_| ()),
             },

@@ -9,35 +9,20 @@ use quartermaster_proto::choria::pem::PemError;
 use quartermaster_proto::choria::sign::SignError;
 use quartermaster_proto::choria::token::TokenError;
 
-use super::environment::NoRandomness;
+use super::settings::NoRandomness;
 use crate::supervise::AskError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
     /// A file can't be read.
     #[error("failed to read {what} `{}`", path.display())]
-    Read {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Read { what: &'static str, path: PathBuf, source: io::Error },
     /// A file is too large or not valid UTF-8.
     #[error("{what} `{}` is not a text file of at most {limit} bytes", path.display())]
-    NotText {
-        what: &'static str,
-        path: PathBuf,
-        /// The largest accepted size, in bytes.
-        limit: u64,
-    },
+    NotText { what: &'static str, path: PathBuf, limit: u64 },
     /// A key file contains no valid key.
     #[error("{what} `{}` does not contain a valid key", path.display())]
-    Key {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: SignError,
-    },
+    Key { what: &'static str, path: PathBuf, source: SignError },
     /// A NATS credentials file can't be used.
     #[error("NATS credentials `{}` cannot be used: {why}", path.display())]
     NatsCredentials { path: PathBuf, why: &'static str },
@@ -46,12 +31,7 @@ pub enum VaultError {
     NatsSign,
     /// A token file contains no valid token, or a verification key file no valid key.
     #[error("{what} `{}` cannot be used", path.display())]
-    Token {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: TokenError,
-    },
+    Token { what: &'static str, path: PathBuf, source: TokenError },
     /// `jwt_verify_cert` is neither an existing file nor a key.
     #[error("jwt_verify_cert must be an existing file or an Ed25519 public key of 64 hexadecimal digits")]
     VerifyKeyUnusable,

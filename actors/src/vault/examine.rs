@@ -10,8 +10,7 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey};
 use quartermaster_proto::time::WallClock;
 
-use super::nats::NatsCredentials;
-use super::store::{Token, belongs, parse_key, parse_token, parse_verify_key};
+use super::files::{NatsCredentials, Token, belongs, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, Security, TlsMode, VaultError, VaultSettings, files, tls};
 use crate::text::causes;
 
@@ -46,9 +45,9 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
         Security::File { certificate, key, .. } => faults.request_certificate(certificate, key),
         Security::Choria { token_file, seed_file, .. } => {
             let keys = ["plugin.security.choria.token_file", "plugin.security.choria.seed_file"];
-            if faults.member(keys, token_file, seed_file).is_some_and(|granted| !granted.provisioner) {
+            if faults.client_token(keys, token_file, seed_file).is_some_and(|granted| !granted.provisioner) {
                 let message = "the token does not have the permission `provisioner`, so the broker will refuse the login";
-                faults.add(VaultSeverity::Warn, keys[0], Some(token_file), message.to_owned());
+                faults.warn(keys[0], token_file, message.to_owned());
             }
         }
     }
@@ -66,7 +65,7 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
 /// Like [`examine`], for the token of the login `fleet`. `shared`: it is also used for JetStream.
 pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: WallClock) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
-    let granted = faults.member(["fleet.token_file", "fleet.seed_file"], token_file, seed_file);
+    let granted = faults.client_token(["fleet.token_file", "fleet.seed_file"], token_file, seed_file);
     let Some(granted) = granted.filter(|granted| !granted.org_admin) else { return faults.found };
     for (is_met, name, effect) in [
         (granted.fleet_management, "fleet_management", "no server can be confirmed"),
@@ -76,7 +75,7 @@ pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: Wal
     ] {
         if !is_met {
             let message = format!("the token does not have the permission `{name}`, so {effect}");
-            faults.add(VaultSeverity::Warn, "fleet.token_file", Some(token_file), message);
+            faults.warn("fleet.token_file", token_file, message);
         }
     }
     faults.found
@@ -92,19 +91,21 @@ impl VaultFaults {
         self.found.push(VaultFault { severity, key, path: path.map(Path::to_owned), message });
     }
 
+    fn warn(&mut self, key: &'static str, path: &Path, message: String) {
+        self.add(VaultSeverity::Warn, key, Some(path), message);
+    }
+
+    fn refuse(&mut self, key: &'static str, path: &Path, message: String) {
+        self.add(VaultSeverity::Refuse, key, Some(path), message);
+    }
+
     fn refusals(&self) -> usize {
         self.found.iter().filter(|fault| fault.severity == VaultSeverity::Refuse).count()
     }
 
     /// Returns the value, or records an error and returns `None`.
     fn need<T>(&mut self, key: &'static str, path: &Path, result: Result<T, VaultError>) -> Option<T> {
-        match result {
-            Ok(value) => Some(value),
-            Err(error) => {
-                self.add(VaultSeverity::Refuse, key, Some(path), causes(&error));
-                None
-            }
-        }
+        result.map_err(|error| self.refuse(key, path, causes(&error))).ok()
     }
 
     /// Reads a private file. Warns if its permissions are too open.
@@ -123,7 +124,7 @@ impl VaultFaults {
                 "mode {:04o} allows everybody to access this private file: chmod 0640",
                 meta.mode() & 0o7777
             );
-            self.add(VaultSeverity::Warn, key, Some(path), message);
+            self.warn(key, path, message);
         }
         value
     }
@@ -137,17 +138,17 @@ impl VaultFaults {
         let Some(signing) = self.private(private_key, key, parse_key(private_key)) else { return };
         let Some(der) = signing.rsa_public_der() else {
             let message = "protocol 1 requires an RSA key, but this is an Ed25519 seed".to_owned();
-            self.add(VaultSeverity::Refuse, private_key, Some(key), message);
+            self.refuse(private_key, key, message);
             return;
         };
         if public.is_some_and(|public| !matches!(&public, VerifyKey::Rsa { der: of } if of == der)) {
             let message = format!("does not match the certificate `{}`", certificate.display());
-            self.add(VaultSeverity::Refuse, private_key, Some(key), message);
+            self.refuse(private_key, key, message);
         }
     }
 
     /// Checks a client token and its seed. Returns the token's permissions.
-    fn member(
+    fn client_token(
         &mut self,
         [token_key, seed_key]: [&'static str; 2],
         token_file: &Path,
@@ -162,12 +163,12 @@ impl VaultFaults {
             && seed.ed25519_public().is_none()
         {
             let message = "protocol 2 requires an Ed25519 seed, but this is an RSA key".to_owned();
-            self.add(VaultSeverity::Refuse, seed_key, Some(seed_file), message);
+            self.refuse(seed_key, seed_file, message);
         } else if let (Some(token), Some(seed)) = (&token, &seed)
             && !belongs(seed, &token.claims)
         {
             let message = format!("does not match the token in `{}`", token_file.display());
-            self.add(VaultSeverity::Refuse, seed_key, Some(seed_file), message);
+            self.refuse(seed_key, seed_file, message);
         }
         token.map(|token| token.claims.permissions)
     }
@@ -175,21 +176,11 @@ impl VaultFaults {
     /// Warns about expired and not yet valid tokens. They are no errors, since they may be renewed while the instance runs.
     fn times(&mut self, key: &'static str, path: &Path, claims: &StandardClaims) {
         let now = self.now.seconds();
-        if let Some(exp) = claims.exp
-            && now >= exp
-        {
-            self.add(
-                VaultSeverity::Warn,
-                key,
-                Some(path),
-                format!("the token expired {} ago", span(now - exp)),
-            );
+        if let Some(exp) = claims.exp.filter(|exp| now >= *exp) {
+            self.warn(key, path, format!("the token expired {} ago", duration_text(now - exp)));
         }
-        if let Some(nbf) = claims.nbf
-            && now < nbf
-        {
-            let message = format!("the token will be valid in {}", span(nbf - now));
-            self.add(VaultSeverity::Warn, key, Some(path), message);
+        if let Some(nbf) = claims.nbf.filter(|nbf| now < *nbf) {
+            self.warn(key, path, format!("the token will be valid in {}", duration_text(nbf - now)));
         }
     }
 
@@ -219,13 +210,11 @@ impl VaultFaults {
             if settings.own_tls.is_some() || matches!(settings.security, Security::Choria { .. }) {
                 self.private(private_key, path, |_, path| tls::private_key(path));
             } else {
-                let key = tls::private_key(path);
-                self.need(private_key, path, key);
+                self.need(private_key, path, tls::private_key(path));
             }
         }
         if let Some(path) = &ca {
-            let roots = tls::roots(path);
-            self.need(ca_key, path, roots);
+            self.need(ca_key, path, tls::roots(path));
         }
         // Problems of single files are recorded already. If there are none, check whether the files match each other.
         if settings.tls != TlsMode::Off && self.refusals() == before {
@@ -241,11 +230,10 @@ impl VaultFaults {
         let now = self.now.seconds();
         let Some((not_before, not_after)) = certificate::validity(der) else { return };
         if now > not_after {
-            let message = format!("the certificate expired {} ago", span(now - not_after));
-            self.add(VaultSeverity::Warn, key, Some(path), message);
+            self.warn(key, path, format!("the certificate expired {} ago", duration_text(now - not_after)));
         } else if now < not_before {
-            let message = format!("the certificate will be valid in {}", span(not_before - now));
-            self.add(VaultSeverity::Warn, key, Some(path), message);
+            let message = format!("the certificate will be valid in {}", duration_text(not_before - now));
+            self.warn(key, path, message);
         }
     }
 
@@ -272,8 +260,7 @@ impl VaultFaults {
             .and_then(|path| self.private(key_key, path, parse_key(key_key)));
         let Some(token_file) = settings.jwt_signing_token.as_deref() else { return };
         if settings.jwt_signing_key.is_none() {
-            let message = "has no effect without jwt_signing_key".to_owned();
-            self.add(VaultSeverity::Warn, token_key, Some(token_file), message);
+            self.warn(token_key, token_file, "has no effect without jwt_signing_key".to_owned());
         }
         let Some(token) = self.private(token_key, token_file, parse_token(token_key)) else { return };
         let Token { claims, .. } = &token;
@@ -284,20 +271,20 @@ impl VaultFaults {
         {
             let message = format!(
                 "the token expires in {}, and all new server tokens expire with it: renew it, or shorten `server_jwt_validity`",
-                span(left)
+                duration_text(left)
             );
-            self.add(VaultSeverity::Warn, token_key, Some(token_file), message);
+            self.warn(token_key, token_file, message);
         }
         if let Some(key) = key
             && let Err(error) = TokenIssuer::new(Arc::new(key), Some(claims))
         {
-            self.add(VaultSeverity::Refuse, token_key, Some(token_file), causes(&error));
+            self.refuse(token_key, token_file, causes(&error));
         }
     }
 }
 
 /// Formats a duration in the largest unit that fits.
-fn span(seconds: i64) -> String {
+fn duration_text(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),

@@ -1,4 +1,4 @@
-//! Files that are read again when they change.
+//! Reads and parses keys, tokens and NATS credentials, again whenever their files change.
 
 use std::fs::{File, Metadata};
 use std::io::Read as _;
@@ -6,7 +6,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use nkeys::KeyPair;
+use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_proto::choria::token::{ClientClaims, VerifyKey, parse_client};
 use quartermaster_proto::time::WallClock;
+use secrecy::SecretString;
 use zeroize::Zeroizing;
 
 use super::VaultError;
@@ -50,7 +54,7 @@ impl Stamp {
 #[derive(Debug)]
 pub(super) struct WatchedFile<T> {
     what: &'static str,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     last: Mutex<Option<(Stamp, Arc<T>)>>,
 }
 
@@ -59,8 +63,8 @@ impl<T> WatchedFile<T> {
         Self { what, path: path.to_owned(), last: Mutex::new(None) }
     }
 
-    pub(super) fn path(&self) -> &Path {
-        &self.path
+    pub(super) fn optional(what: &'static str, path: Option<&Path>) -> Option<Self> {
+        path.map(|path| Self::new(what, path))
     }
 
     /// Returns the parsed content of the file. Reads and parses it again only if it has changed.
@@ -82,6 +86,18 @@ impl<T> WatchedFile<T> {
         let value = Arc::new(parse(&text, &self.path)?);
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((stamp, Arc::clone(&value)));
         Ok(value)
+    }
+}
+
+impl WatchedFile<SigningKey> {
+    pub(super) fn key(&self, now: WallClock) -> Result<Arc<SigningKey>, VaultError> {
+        self.get(now, parse_key(self.what))
+    }
+}
+
+impl WatchedFile<Token> {
+    pub(super) fn token(&self, now: WallClock) -> Result<Arc<Token>, VaultError> {
+        self.get(now, parse_token(self.what))
     }
 }
 
@@ -115,8 +131,79 @@ pub(super) fn read(what: &'static str, path: &Path) -> Result<(Stamp, Zeroizing<
     Ok((Stamp::of(&meta), Zeroizing::new(text)))
 }
 
+/// A client token and its parsed claims.
+pub(super) struct Token {
+    pub(super) jwt: SecretString,
+    pub(super) claims: ClientClaims,
+}
+
+/// Whether the token was issued for this key or contains no key.
+pub(super) fn belongs(seed: &SigningKey, token: &ClientClaims) -> bool {
+    match (&token.standard.public_key, seed.ed25519_public()) {
+        (None, _) => true,
+        (Some(claimed), Some(public)) => *claimed == hex::encode(public),
+        (Some(_), None) => false,
+    }
+}
+
+pub(super) fn parse_key(what: &'static str) -> impl Fn(&str, &Path) -> Result<SigningKey, VaultError> {
+    move |text, path| {
+        SigningKey::from_text(text).map_err(|source| VaultError::Key { what, path: path.to_owned(), source })
+    }
+}
+
+pub(super) fn parse_token(what: &'static str) -> impl Fn(&str, &Path) -> Result<Token, VaultError> {
+    move |text, path| {
+        let claims =
+            parse_client(text).map_err(|source| VaultError::Token { what, path: path.to_owned(), source })?;
+        Ok(Token { jwt: SecretString::from(text.trim()), claims })
+    }
+}
+
+pub(super) fn parse_verify_key(text: &str, path: &Path) -> Result<VerifyKey, VaultError> {
+    VerifyKey::from_text(text).map_err(|source| VaultError::Token {
+        what: "jwt_verify_cert",
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// A NATS credentials file: a user JWT, and the seed that signs the broker's challenge.
+pub(super) struct NatsCredentials {
+    pub(super) jwt: SecretString,
+    pair: KeyPair,
+}
+
+impl NatsCredentials {
+    /// Parses the two blocks of the file.
+    pub(super) fn parse(text: &str, path: &Path) -> Result<Self, VaultError> {
+        let unusable = |why| VaultError::NatsCredentials { path: path.to_owned(), why };
+        let jwt = block(text, "USER JWT").ok_or_else(|| unusable("it does not contain a user JWT"))?;
+        let seed = block(text, "NKEY SEED").ok_or_else(|| unusable("it does not contain a seed"))?;
+        // Drop the library's error, since it may contain the seed.
+        let pair = KeyPair::from_seed(seed).map_err(|_| unusable("its seed is not valid"))?;
+        Ok(Self { jwt: SecretString::from(jwt), pair })
+    }
+
+    pub(super) fn sign(&self, nonce: &[u8]) -> Result<Vec<u8>, VaultError> {
+        self.pair.sign(nonce).map_err(|_| VaultError::NatsSign)
+    }
+}
+
+/// The first non-empty line after `-----BEGIN … <name>-----`.
+fn block<'t>(text: &'t str, name: &str) -> Option<&'t str> {
+    let mut lines = text
+        .lines()
+        .map(str::trim)
+        .skip_while(|line| !(line.starts_with("-----BEGIN") && line.trim_end_matches('-').ends_with(name)));
+    lines.next()?;
+    lines.find(|line| !line.is_empty()).filter(|line| !line.starts_with('-'))
+}
+
 #[cfg(test)]
 mod tests {
+    use secrecy::ExposeSecret as _;
+
     use super::*;
 
     fn far_ahead() -> WallClock {
@@ -157,5 +244,38 @@ mod tests {
         assert!(watched.get(far_ahead(), refuse).is_err());
         assert!(watched.get(far_ahead(), refuse).is_err());
         assert!(watched.get(far_ahead(), |text, _| Ok(text.to_owned())).is_ok());
+    }
+
+    fn file(jwt: &str, seed: &str) -> String {
+        format!(
+            "-----BEGIN NATS USER JWT-----\n{jwt}\n------END NATS USER JWT------\n\n\
+             ************************* IMPORTANT *************************\n\
+             -----BEGIN USER NKEY SEED-----\r\n{seed}\r\n------END USER NKEY SEED------\n"
+        )
+    }
+
+    #[test]
+    fn a_credentials_file_gives_its_token_and_signs_with_its_seed() {
+        let pair = KeyPair::new_user();
+        let read = NatsCredentials::parse(&file("a.b.c", &pair.seed().unwrap()), Path::new("x")).unwrap();
+        assert_eq!(read.jwt.expose_secret(), "a.b.c");
+        pair.verify(b"nonce", &read.sign(b"nonce").unwrap()).unwrap();
+    }
+
+    #[test]
+    fn errors_name_the_problem_without_secrets() {
+        let seed = KeyPair::new_user().seed().unwrap();
+        for (text, words) in [
+            (String::new(), "does not contain a user JWT"),
+            (file("", &seed), "does not contain a user JWT"),
+            (file("a.b.c", ""), "does not contain a seed"),
+            (file("a.b.c", "SUSECRET"), "its seed is not valid"),
+        ] {
+            let error = NatsCredentials::parse(&text, Path::new("x.creds")).err().unwrap().to_string();
+            assert!(
+                error.contains(words) && error.contains("x.creds") && !error.contains("SUSECRET"),
+                "{error}"
+            );
+        }
     }
 }

@@ -7,25 +7,294 @@
 //! the files in advance, for `quartermaster check` and at startup.
 //!
 //! Nothing here reveals a secret: no `Debug` output and no error contains key material, tokens or passwords.
-mod actor;
-mod environment;
+
 mod error;
 mod examine;
 mod files;
-mod handle;
-mod nats;
 mod settings;
-mod signed;
 mod store;
 mod tls;
 
 #[cfg(test)]
 mod tests;
 
-pub use actor::VaultKeeper;
-pub use environment::{NoRandomness, VaultEnvironment};
 pub use error::VaultError;
 pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet};
-pub use handle::{Login, SealedKey, VaultHandle};
-pub use settings::{ClientTls, PROVISIONER_USER, Security, TlsMode, VaultSettings};
+pub use settings::{
+    ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
+};
 pub use tls::Unverified;
+
+use std::cell::Cell;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::{Actor, Addr, Context, Handler, Message, ResponseFuture, SyncArbiter, SyncContext};
+use quartermaster_proto::choria::chain::ServerTokenOrder;
+use quartermaster_proto::choria::envelope::Proof;
+use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
+use secrecy::SecretString;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use zeroize::Zeroizing;
+
+use self::store::Store;
+use crate::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
+
+/// How long callers wait for a response. Many times what a full queue needs.
+const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
+
+/// The credentials in a NATS CONNECT message. Missing fields are not sent.
+#[derive(Clone, Default)]
+pub struct Login {
+    pub user: Option<String>,
+    pub password: Option<SecretString>,
+    /// The `auth_token` field. The client token in networks with an organization issuer.
+    pub token: Option<SecretString>,
+    /// The `jwt` field. The same token in networks with an organization issuer, or that of the NATS credentials.
+    pub jwt: Option<SecretString>,
+    /// The signature of the broker's nonce, 64 bytes.
+    pub signature: Option<Vec<u8>>,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login")
+            .field("user", &self.user)
+            .field("password", &self.password.is_some())
+            .field("token", &self.token.is_some())
+            .field("signature", &self.signature.is_some())
+            .finish_non_exhaustive()
+    }
+}
+
+/// A private key encrypted for one host.
+#[derive(Clone)]
+pub struct SealedKey {
+    /// The encrypted PEM block: `key` of the `configure` action.
+    pub pem: String,
+    /// Our public key of the exchange, 64 hexadecimal digits: `ecdh_public` of the `configure` action.
+    pub ecdh_public: String,
+}
+
+impl fmt::Debug for SealedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SealedKey").field("ecdh_public", &self.ecdh_public).finish_non_exhaustive()
+    }
+}
+
+/// A handle to the vault. Stays valid when the vault is restarted.
+#[derive(Debug, Clone)]
+pub struct VaultHandle {
+    slot: Slot<VaultKeeper>,
+    /// Whether requests are sent without a signature.
+    unsigned: bool,
+}
+
+impl VaultHandle {
+    fn new(settings: &VaultSettings) -> Self {
+        let slot = Slot::new(settings.position, settings.queue.get());
+        Self { slot, unsigned: settings.security == Security::Insecure }
+    }
+
+    pub const fn slot(&self) -> &Slot<VaultKeeper> {
+        &self.slot
+    }
+
+    /// Runs `request` on a signing thread.
+    async fn ask<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(&Store) -> Result<T, VaultError> + Send + 'static,
+    ) -> Result<T, VaultError> {
+        self.slot
+            .ask(VaultRequest(Box::new(request)), ANSWER_DEADLINE)
+            .await
+            .map_err(VaultError::Unanswered)?
+    }
+
+    /// Signs the body of a request. The request has to be sent with exactly these bytes.
+    pub async fn sign_request(
+        &self,
+        body: impl Into<Zeroizing<Vec<u8>>> + Send,
+    ) -> Result<Proof, VaultError> {
+        if self.unsigned {
+            // There is nothing to sign. Answering here avoids two thread switches per request.
+            return Ok(Proof::Insecure);
+        }
+        let body = body.into();
+        self.ask(move |store| store.sign_request(&body)).await
+    }
+
+    /// The credentials for the next connect. `nonce` is the broker's challenge.
+    pub async fn login(&self, nonce: Option<Vec<u8>>) -> Result<Login, VaultError> {
+        self.ask(move |store| store.login(nonce.as_deref())).await
+    }
+
+    /// The TLS configuration for the next connect, built from the current files. `None` if TLS is off.
+    pub async fn tls_config(&self) -> Result<Option<Arc<rustls::ClientConfig>>, VaultError> {
+        self.ask(Store::tls_config).await
+    }
+
+    /// Our caller id: `choria=<certname>` in protocol 1, `callerid` of the token in protocol 2.
+    pub async fn caller(&self) -> Result<String, VaultError> {
+        self.ask(Store::caller).await
+    }
+
+    /// The token that servers expect in every request. Secret.
+    pub async fn provisioning_token(&self) -> Result<SecretString, VaultError> {
+        self.ask(|store| Ok(store.provisioning_token())).await
+    }
+
+    /// Verifies the provisioning token of a host with the configured key.
+    pub async fn verify_provisioning(
+        &self,
+        jwt: impl Into<String> + Send,
+    ) -> Result<ProvisioningClaims, VaultError> {
+        let jwt = jwt.into();
+        self.ask(move |store| store.verify_provisioning(&jwt)).await
+    }
+
+    /// Verifies that a server token was valid when it was issued. It may have expired since.
+    pub async fn verify_server_token(&self, jwt: String) -> Result<ServerClaims, VaultError> {
+        self.ask(move |store| store.verify_server_token(&jwt)).await
+    }
+
+    /// Expiry of `jwt_signing_token` in Unix seconds.
+    pub async fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
+        self.ask(Store::signer_expires).await
+    }
+
+    /// Issues a server token. Logs a warning for the host if the validity had to be corrected.
+    pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
+        let cycle = tracing::Span::current();
+        self.ask(move |store| cycle.in_scope(|| store.issue_server_token(&order))).await
+    }
+
+    /// Encrypts a private key (PEM) for the host with this public key (64 hexadecimal digits).
+    pub async fn seal_private_key(
+        &self,
+        pem: SecretString,
+        node_public: impl Into<String> + Send,
+    ) -> Result<SealedKey, VaultError> {
+        let node_public = node_public.into();
+        self.ask(move |store| store.seal_private_key(&pem, &node_public)).await
+    }
+}
+
+/// If requests wait and none finishes for this long, the threads count as stuck, for example because of a failing disk.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
+
+/// Holds all private keys, tokens and passwords, and signs for the rest of the process. See the module documentation.
+pub struct VaultKeeper {
+    workers: Addr<Worker>,
+    places: Arc<Semaphore>,
+    queue: usize,
+    /// When a request last made progress.
+    progress: Rc<Cell<Instant>>,
+    // Dropped with the actor, which tells the owner that it has ended.
+    _notice: Option<ExitNotice>,
+}
+
+impl VaultKeeper {
+    /// Creates the actor and its threads. `notice` tells its supervisor when it ends.
+    fn new(settings: VaultSettings, environment: VaultEnvironment, notice: Option<ExitNotice>) -> Self {
+        let threads = settings.threads.get();
+        let queue = settings.queue.get();
+        let store = Arc::new(Store::new(settings, environment));
+        let builder = || std::thread::Builder::new().name("vault".to_owned());
+        let workers =
+            SyncArbiter::start_with_thread_builder(threads, builder, move || Worker(Arc::clone(&store)));
+        let progress = Rc::new(Cell::new(Instant::now()));
+        let places = Arc::new(Semaphore::new(queue.min(Semaphore::MAX_PERMITS)));
+        Self { workers, places, queue, progress, _notice: notice }
+    }
+
+    /// A supervised vault. It restarts without limit: the first time at once, then with backoff.
+    pub fn owned(settings: VaultSettings, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<Self>) {
+        let handle = VaultHandle::new(&settings);
+        let owned = ChildSpec::new(handle.slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
+            Self::new(settings.clone(), environment.clone(), Some(notice))
+        });
+        (handle, owned)
+    }
+
+    /// Starts a vault without a supervisor on the current arbiter.
+    pub fn start_alone(settings: VaultSettings, environment: VaultEnvironment) -> VaultHandle {
+        let handle = VaultHandle::new(&settings);
+        handle.slot.set(Self::new(settings, environment, None).start());
+        handle
+    }
+
+    fn liveness(&self) -> Liveness {
+        let busy = self.queue.saturating_sub(self.places.available_permits());
+        let idle = self.progress.get().elapsed();
+        if busy > 0 && idle > STALLED_AFTER {
+            return Liveness::Stalled(format!(
+                "{busy} requests are waiting and none was finished for {} s",
+                idle.as_secs()
+            ));
+        }
+        Liveness::Alive
+    }
+}
+
+impl Actor for VaultKeeper {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(self.queue);
+    }
+}
+
+crate::supervised!(VaultKeeper, |me| me.liveness());
+
+/// A function that runs on a signing thread. It may read files and compute signatures.
+type VaultWork<T> = Box<dyn FnOnce(&Store) -> Result<T, VaultError> + Send>;
+
+struct VaultRequest<T>(VaultWork<T>);
+
+impl<T: Send + 'static> Message for VaultRequest<T> {
+    type Result = Result<T, VaultError>;
+}
+
+impl<T: Send + 'static> Handler<VaultRequest<T>> for VaultKeeper {
+    type Result = ResponseFuture<Result<T, VaultError>>;
+
+    fn handle(&mut self, request: VaultRequest<T>, _: &mut Self::Context) -> Self::Result {
+        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+            let queue = self.queue;
+            return Box::pin(async move { Err(VaultError::Busy { queue }) });
+        };
+        if self.places.available_permits() + 1 == self.queue {
+            // The first request after an idle period. The idle time must not count as a stall.
+            self.progress.set(Instant::now());
+        }
+        let progress = Rc::clone(&self.progress);
+        let answer = self.workers.send(request);
+        Box::pin(async move {
+            let answer = answer.await;
+            progress.set(Instant::now());
+            drop(place);
+            answer.unwrap_or(Err(VaultError::Panicked))
+        })
+    }
+}
+
+/// One of the threads that carry out requests.
+struct Worker(Arc<Store>);
+
+impl Actor for Worker {
+    type Context = SyncContext<Self>;
+}
+
+impl<T: Send + 'static> Handler<VaultRequest<T>> for Worker {
+    type Result = Result<T, VaultError>;
+
+    fn handle(&mut self, request: VaultRequest<T>, _: &mut SyncContext<Self>) -> Self::Result {
+        // A panic would remove this thread from the pool, so turn it into an error of this request.
+        catch_unwind(AssertUnwindSafe(|| request.0(&self.0))).unwrap_or(Err(VaultError::Panicked))
+    }
+}

@@ -1,37 +1,50 @@
 //! The keys and tokens and the operations on them. Blocks; doesn't need the actor.
 
+use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use aws_lc_rs::digest::{Digest, SHA256, digest};
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{
-    ClientClaims, ProvisioningClaims, ServerClaims, VerifyKey, parse_client, parse_server, verify_server,
+    ProvisioningClaims, ServerClaims, SignedProvisioning, TokenError, VerifyKey, parse_server, verify_server,
 };
 use quartermaster_proto::time::WallClock;
 use secrecy::{ExposeSecret as _, SecretString};
 
-use super::files::WatchedFile;
-use super::handle::{Login, SealedKey};
-use super::nats::NatsCredentials;
+use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};
 use super::settings::PROVISIONER_USER;
-use super::signed::Signed;
-use super::{Security, TlsMode, VaultEnvironment, VaultError, VaultSettings, tls};
-
-/// A client token and its parsed claims.
-pub(super) struct Token {
-    pub(super) jwt: SecretString,
-    pub(super) claims: ClientClaims,
-}
+use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, VaultSettings, tls};
 
 /// What requests are signed with.
 enum Signer {
     Insecure,
     File { certificate: WatchedFile<String>, key: WatchedFile<SigningKey> },
-    Choria { token: WatchedFile<Token>, seed: WatchedFile<SigningKey> },
+    Choria(ClientFiles),
+}
+
+/// Our client token and its seed.
+struct ClientFiles {
+    token: WatchedFile<Token>,
+    seed: WatchedFile<SigningKey>,
+}
+
+impl ClientFiles {
+    /// Fails if the two don't match, which happens while both files are being renewed.
+    fn read(&self, now: WallClock) -> Result<(Arc<Token>, Arc<SigningKey>), VaultError> {
+        let (seed, token) = (self.seed.key(now)?, self.token.token(now)?);
+        if !belongs(&seed, &token.claims) {
+            return Err(VaultError::SeedMismatch {
+                seed: self.seed.path.clone(),
+                token: self.token.path.clone(),
+            });
+        }
+        Ok((token, seed))
+    }
 }
 
 /// All keys and tokens. Each is read on first use and again when its file changes.
@@ -41,7 +54,7 @@ pub(super) struct Store {
     signer: Signer,
     nats: Option<WatchedFile<NatsCredentials>>,
     verify: Option<Verify>,
-    signed: Signed,
+    verified: TokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
     signing_token: Option<WatchedFile<Token>>,
 }
@@ -59,30 +72,24 @@ impl Store {
                 certificate: WatchedFile::new("client certificate", certificate),
                 key: WatchedFile::new("private key", key),
             },
-            Security::Choria { token_file, seed_file, .. } => Signer::Choria {
+            Security::Choria { token_file, seed_file, .. } => Signer::Choria(ClientFiles {
                 token: WatchedFile::new("client token", token_file),
                 seed: WatchedFile::new("seed", seed_file),
-            },
+            }),
         };
         let verify = settings.jwt_verify_cert.as_ref().map(|given| match VerifyKey::from_text(given) {
             Ok(key) => Verify::Given(Arc::new(key)),
             Err(_) => Verify::File(WatchedFile::new("jwt_verify_cert", Path::new(given))),
         });
-        let signing_key =
-            settings.jwt_signing_key.as_deref().map(|path| WatchedFile::new("jwt_signing_key", path));
-        let signing_token =
-            settings.jwt_signing_token.as_deref().map(|path| WatchedFile::new("jwt_signing_token", path));
-        let nats =
-            settings.nats_credentials.as_deref().map(|path| WatchedFile::new("NATS credentials", path));
         Self {
+            signer,
+            verify,
+            verified: TokenCache::default(),
+            nats: WatchedFile::optional("NATS credentials", settings.nats_credentials.as_deref()),
+            signing_key: WatchedFile::optional("jwt_signing_key", settings.jwt_signing_key.as_deref()),
+            signing_token: WatchedFile::optional("jwt_signing_token", settings.jwt_signing_token.as_deref()),
             settings,
             environment,
-            signer,
-            nats,
-            verify,
-            signed: Signed::default(),
-            signing_key,
-            signing_token,
         }
     }
 
@@ -91,15 +98,15 @@ impl Store {
         match &self.signer {
             Signer::Insecure => Ok(Proof::Insecure),
             Signer::File { certificate, key } => {
-                let key = key.get(now, parse_key("private key"))?;
+                let key = key.key(now)?;
                 let certificate = certificate.get(now, |text, _| Ok(text.to_owned()))?;
                 Ok(Proof::V1 {
                     signature: key.sign(body).map_err(VaultError::Sign)?,
                     certificate_pem: String::clone(&certificate),
                 })
             }
-            Signer::Choria { .. } => {
-                let (token, seed) = self.member()?;
+            Signer::Choria(files) => {
+                let (token, seed) = files.read(now)?;
                 Ok(Proof::V2 {
                     signature: seed.sign(body).map_err(VaultError::Sign)?,
                     caller_jwt: token.jwt.expose_secret().to_owned(),
@@ -116,8 +123,8 @@ impl Store {
             password,
             ..Login::default()
         };
-        if let Signer::Choria { .. } = &self.signer {
-            let (token, seed) = self.member()?;
+        if let Signer::Choria(files) = &self.signer {
+            let (token, seed) = files.read(self.environment.now())?;
             login.token = Some(token.jwt.clone());
             login.jwt = Some(token.jwt.clone());
             login.signature = nonce.map(|nonce| seed.sign(nonce)).transpose().map_err(VaultError::Sign)?;
@@ -133,10 +140,7 @@ impl Store {
     pub(super) fn caller(&self) -> Result<String, VaultError> {
         match &self.signer {
             Signer::Insecure | Signer::File { .. } => Ok(format!("choria={}", self.settings.certname)),
-            Signer::Choria { token, .. } => {
-                let token = token.get(self.environment.now(), parse_token("client token"))?;
-                Ok(token.claims.callerid.clone())
-            }
+            Signer::Choria(files) => Ok(files.token.token(self.environment.now())?.claims.callerid.clone()),
         }
     }
 
@@ -157,13 +161,13 @@ impl Store {
         Ok(match &self.verify {
             None => return Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
             Some(Verify::Given(key)) => Arc::clone(key),
-            Some(Verify::File(file)) if !file.path().exists() => return Err(VaultError::VerifyKeyUnusable),
+            Some(Verify::File(file)) if !file.path.exists() => return Err(VaultError::VerifyKeyUnusable),
             Some(Verify::File(file)) => file.get(now, parse_verify_key)?,
         })
     }
 
     pub(super) fn verify_provisioning(&self, jwt: &str) -> Result<ProvisioningClaims, VaultError> {
-        self.signed.verify(jwt, &self.verify_key()?, self.environment.now()).map_err(VaultError::Verify)
+        self.verified.verify(jwt, &self.verify_key()?, self.environment.now()).map_err(VaultError::Verify)
     }
 
     pub(super) fn verify_server_token(&self, jwt: &str) -> Result<ServerClaims, VaultError> {
@@ -174,18 +178,15 @@ impl Store {
 
     pub(super) fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
         let Some(file) = &self.signing_token else { return Ok(None) };
-        Ok(file.get(self.environment.now(), parse_token("jwt_signing_token"))?.claims.standard.exp)
+        Ok(file.token(self.environment.now())?.claims.standard.exp)
     }
 
     pub(super) fn issue_server_token(&self, order: &ServerTokenOrder) -> Result<SecretString, VaultError> {
         let now = self.environment.now();
         let key_file =
             self.signing_key.as_ref().ok_or(VaultError::NotConfigured { what: "jwt_signing_key" })?;
-        let key = key_file.get(now, parse_key("jwt_signing_key"))?;
-        let token = match &self.signing_token {
-            Some(file) => Some(file.get(now, parse_token("jwt_signing_token"))?),
-            None => None,
-        };
+        let key = key_file.key(now)?;
+        let token = self.signing_token.as_ref().map(|file| file.token(now)).transpose()?;
         let issuer =
             TokenIssuer::new(key, token.as_ref().map(|token| &token.claims)).map_err(VaultError::Chain)?;
         let validity = i64::try_from(self.settings.server_jwt_validity.as_secs()).unwrap_or(i64::MAX);
@@ -208,52 +209,116 @@ impl Store {
         let pem = encrypt_private_key(pem.expose_secret(), &shared, *iv).map_err(VaultError::Encrypt)?;
         Ok(SealedKey { pem, ecdh_public: ours.public_hex() })
     }
+}
 
-    /// Our token and its seed. Fails if they don't match, which happens while both files are being renewed.
-    fn member(&self) -> Result<(Arc<Token>, Arc<SigningKey>), VaultError> {
-        let Signer::Choria { token, seed } = &self.signer else {
-            return Err(VaultError::NotConfigured { what: "plugin.security.choria.token_file" });
-        };
-        let now = self.environment.now();
-        let seed_value = seed.get(now, parse_key("seed"))?;
-        let token_value = token.get(now, parse_token("client token"))?;
-        if !belongs(&seed_value, &token_value.claims) {
-            return Err(VaultError::SeedMismatch {
-                seed: seed.path().to_owned(),
-                token: token.path().to_owned(),
-            });
+/// Size of the cache. Sites have one token for each kind of server; beyond this number, the oldest is verified again.
+const CACHED_TOKENS: usize = 16;
+
+/// A verified token, identified by the digest of its text.
+struct VerifiedToken {
+    key: Arc<VerifyKey>,
+    digest: Digest,
+    token: Arc<SignedProvisioning>,
+}
+
+/// Verifies provisioning tokens. Checks the signature of the same token with the same key only once. All servers of a
+/// network usually send the same token.
+#[derive(Default)]
+struct TokenCache(Mutex<VecDeque<VerifiedToken>>);
+
+impl TokenCache {
+    /// Verifies that a token was signed with `key` and is valid at `now`, and returns its claims.
+    fn verify(
+        &self,
+        jwt: &str,
+        key: &Arc<VerifyKey>,
+        now: WallClock,
+    ) -> Result<ProvisioningClaims, TokenError> {
+        let digest = digest(&SHA256, jwt.as_bytes());
+        if let Some(token) = self.known(&digest, key) {
+            return token.at(now);
         }
-        Ok((token_value, seed_value))
+        let token = Arc::new(SignedProvisioning::verify(jwt, key)?);
+        let claims = token.at(now)?;
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Forget tokens that were verified with a key that has been replaced.
+        known.retain(|known| Arc::ptr_eq(&known.key, key) && known.digest.as_ref() != digest.as_ref());
+        known.truncate(CACHED_TOKENS - 1);
+        known.push_front(VerifiedToken { key: Arc::clone(key), digest, token });
+        Ok(claims)
+    }
+
+    fn known(&self, digest: &Digest, key: &Arc<VerifyKey>) -> Option<Arc<SignedProvisioning>> {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        known
+            .iter()
+            .find(|known| known.digest.as_ref() == digest.as_ref() && Arc::ptr_eq(&known.key, key))
+            .map(|known| Arc::clone(&known.token))
     }
 }
 
-/// Whether the token was issued for this key or contains no key.
-pub(super) fn belongs(seed: &SigningKey, token: &ClientClaims) -> bool {
-    match (&token.standard.public_key, seed.ed25519_public()) {
-        (None, _) => true,
-        (Some(claimed), Some(public)) => *claimed == hex::encode(public),
-        (Some(_), None) => false,
-    }
-}
+#[cfg(test)]
+mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    use ed25519_dalek::{Signer as _, SigningKey};
 
-pub(super) fn parse_key(what: &'static str) -> impl Fn(&str, &Path) -> Result<SigningKey, VaultError> {
-    move |text, path| {
-        SigningKey::from_text(text).map_err(|source| VaultError::Key { what, path: path.to_owned(), source })
-    }
-}
+    use super::*;
 
-pub(super) fn parse_token(what: &'static str) -> impl Fn(&str, &Path) -> Result<Token, VaultError> {
-    move |text, path| {
-        let claims =
-            parse_client(text).map_err(|source| VaultError::Token { what, path: path.to_owned(), source })?;
-        Ok(Token { jwt: SecretString::from(text.trim()), claims })
+    fn key(seed: u8) -> (SigningKey, Arc<VerifyKey>) {
+        let key = SigningKey::from_bytes(&[seed; 32]);
+        let public = VerifyKey::from_text(&hex::encode(key.verifying_key().to_bytes())).unwrap();
+        (key, Arc::new(public))
     }
-}
 
-pub(super) fn parse_verify_key(text: &str, path: &Path) -> Result<VerifyKey, VaultError> {
-    VerifyKey::from_text(text).map_err(|source| VaultError::Token {
-        what: "jwt_verify_cert",
-        path: path.to_owned(),
-        source,
-    })
+    fn token(key: &SigningKey, name: usize) -> String {
+        let claims = format!(
+            r#"{{"purpose":"choria_provisioning","cht":"s3cret","ou":"site{name}","exp":1000,"nbf":10}}"#
+        );
+        let head = URL_SAFE_NO_PAD.encode(r#"{"alg":"EdDSA","typ":"JWT"}"#);
+        let text = format!("{head}.{}", URL_SAFE_NO_PAD.encode(claims));
+        let signature = key.sign(text.as_bytes()).to_bytes();
+        format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature))
+    }
+
+    fn at(seconds: i64) -> WallClock {
+        WallClock::from_seconds(seconds)
+    }
+
+    #[test]
+    fn cached_tokens_are_checked_against_the_current_time() {
+        let (signing, key) = key(1);
+        let (signed, token) = (TokenCache::default(), token(&signing, 0));
+        assert_eq!(signed.verify(&token, &key, at(10)).unwrap().ou, "site0");
+        assert!(signed.known(&digest(&SHA256, token.as_bytes()), &key).is_some());
+        assert!(matches!(signed.verify(&token, &key, at(9)), Err(TokenError::NotYetValid { .. })));
+        assert!(matches!(signed.verify(&token, &key, at(1000)), Err(TokenError::Expired { .. })));
+    }
+
+    #[test]
+    fn cached_tokens_are_not_accepted_for_another_key() {
+        let ((signing, old), (_, new)) = (key(1), key(2));
+        let (signed, token) = (TokenCache::default(), token(&signing, 0));
+        signed.verify(&token, &old, at(10)).unwrap();
+        assert!(matches!(signed.verify(&token, &new, at(10)), Err(TokenError::Signature)));
+        let changed = token.replacen('A', "B", 1);
+        assert!(signed.verify(&changed, &old, at(10)).is_err());
+        assert!(signed.verify(&token, &old, at(10)).is_ok());
+    }
+
+    #[test]
+    fn the_cache_is_limited_and_contains_no_invalid_tokens() {
+        let (signing, key) = key(1);
+        let signed = TokenCache::default();
+        for name in 0..3 * CACHED_TOKENS {
+            signed.verify(&token(&signing, name), &key, at(10)).unwrap();
+            assert!(signed.verify(&token(&signing, 1_000 + name), &key, at(9)).is_err());
+        }
+        let known = signed.0.lock().unwrap();
+        assert_eq!(known.len(), CACHED_TOKENS);
+        assert_eq!(
+            known.front().unwrap().token.at(at(10)).unwrap().ou,
+            format!("site{}", 3 * CACHED_TOKENS - 1)
+        );
+    }
 }

@@ -8,9 +8,9 @@ use quartermaster_proto::choria::sign::SigningKey;
 use secrecy::SecretString;
 use tempfile::TempDir;
 
-use super::handle::{Login, SealedKey};
-use super::store::{Store, parse_key, parse_token};
-use super::{ClientTls, Security, TlsMode, VaultEnvironment, VaultSettings, files, tls};
+use super::files::{parse_key, parse_token};
+use super::store::Store;
+use super::{ClientTls, Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultSettings, files, tls};
 
 /// 64 hexadecimal digits, so that it is a valid seed and easy to find.
 const CANARY: &str = "c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00";

@@ -110,7 +110,6 @@ pub enum CsrError {
 pub struct DenyPatternError {
     /// Escaped and shortened.
     pub pattern: String,
-    #[source]
     pub source: regex::Error,
 }
 

@@ -10,10 +10,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 pub enum EcdhError {
     /// The server's public key is not 64 hex digits.
     #[error("ecdh_public is not 64 hexadecimal digits ({found} characters)")]
-    PublicKey {
-        /// Number of characters found.
-        found: usize,
-    },
+    PublicKey { found: usize },
     /// The server's public key has a small order, so the shared secret would be all zeros.
     #[error("ecdh_public yields an all-zero shared secret")]
     Weak,

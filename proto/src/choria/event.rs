@@ -71,21 +71,15 @@ pub enum EventError {
     #[error("neither a lifecycle event nor a CloudEvent with a lifecycle event")]
     Unsupported,
     #[error("unknown event protocol `{found}`")]
-    Kind {
-        /// The event's protocol, escaped and shortened.
-        found: String,
-    },
+    Kind { found: String },
 }
 
 #[derive(Serialize, Deserialize)]
 struct EventDocument<'a> {
     #[serde(borrow)]
     protocol: Cow<'a, str>,
-    #[serde(borrow)]
     id: Cow<'a, str>,
-    #[serde(borrow)]
     identity: Cow<'a, str>,
-    #[serde(borrow)]
     component: Cow<'a, str>,
     timestamp: i64,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]

@@ -19,27 +19,16 @@ pub enum IdentityError {
     #[error("an identity must not be empty")]
     Empty,
     #[error("an identity of {length} bytes is longer than {MAX_IDENTITY}")]
-    TooLong {
-        /// Bytes.
-        length: usize,
-    },
+    TooLong { length: usize },
     /// The text contains a character that is not allowed at this position.
     #[error(
         "an identity can only contain letters, digits, `.`, `-` and `_`, and must not begin with `-`; this \
          one has byte 0x{byte:02x} at offset {offset}"
     )]
-    Forbidden {
-        /// The first byte of the character.
-        byte: u8,
-        /// Offset of the character, in bytes.
-        offset: usize,
-    },
+    Forbidden { byte: u8, offset: usize },
     /// The text has two dots in a row, or starts or ends with a dot.
     #[error("an identity must not have an empty label (at offset {offset})")]
-    EmptyLabel {
-        /// Where a label is missing, in bytes.
-        offset: usize,
-    },
+    EmptyLabel { offset: usize },
 }
 
 impl Identity {

@@ -122,9 +122,7 @@ impl fmt::Debug for RpcReply {
 
 #[derive(Serialize, Deserialize)]
 struct WireRequest<'a> {
-    #[serde(borrow)]
     agent: Cow<'a, str>,
-    #[serde(borrow)]
     action: Cow<'a, str>,
     #[serde(borrow)]
     data: Option<&'a RawValue>,
@@ -132,10 +130,8 @@ struct WireRequest<'a> {
 
 #[derive(Serialize, Deserialize)]
 struct WireReply<'a> {
-    #[serde(borrow)]
     action: Cow<'a, str>,
     statuscode: u8,
-    #[serde(borrow)]
     statusmsg: Cow<'a, str>,
     #[serde(borrow)]
     data: Option<&'a RawValue>,

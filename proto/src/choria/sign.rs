@@ -33,13 +33,7 @@ pub enum SignError {
     Refused,
     /// A hex value has the wrong length or invalid characters.
     #[error("{what} is not {digits} hexadecimal digits ({found} characters)")]
-    Hex {
-        /// Name of the value.
-        what: &'static str,
-        /// The expected number of digits.
-        digits: usize,
-        found: usize,
-    },
+    Hex { what: &'static str, digits: usize, found: usize },
     /// The public key is not a point on the curve, or is a weak key that accepts forged signatures.
     #[error("public key is not a valid Ed25519 key")]
     WeakKey,

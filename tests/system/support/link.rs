@@ -123,7 +123,6 @@ impl Link {
             broker: Arc::new(NatsBroker),
             resolver: Arc::new(resolver.clone()),
             clock: Arc::new(|| WallClock::from_seconds(1_795_976_869)),
-            random: Arc::new(rand::random),
             random_u32: Arc::new(rand::random),
             observer: Arc::new(move |event| heard.lock().unwrap().push(event)),
         };

@@ -58,7 +58,6 @@ impl Rig {
             broker: Arc::new(broker.clone()),
             resolver: Arc::new(resolver.clone()),
             clock: Arc::new(|| WallClock::from_seconds(1_795_976_869)),
-            random: Arc::new(rand::random),
             random_u32: Arc::new(|| u32::MAX / 2),
             observer: Arc::new(move |event| heard.lock().unwrap().push(event)),
         };

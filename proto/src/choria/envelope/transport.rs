@@ -7,10 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
-use super::{
-    error::{Layer, WireError},
-    message::Generation,
-};
+use super::{Generation, Layer, WireError};
 use crate::{choria::subject, json};
 
 const V1: &str = "choria:transport:1";
@@ -79,13 +76,8 @@ pub(super) fn open(bytes: &[u8]) -> Result<OpenTransport, WireError> {
         }
         other => return Err(WireError::protocol(Layer::Transport, other)),
     };
-    if !reply_to.is_empty() && !subject::is_publishable(&reply_to) {
-        return Err(WireError::Schema {
-            layer: Layer::Transport,
-            field: "reply",
-            rule: "must be a subject without wildcards",
-        });
-    }
+    let is_valid = reply_to.is_empty() || subject::is_publishable(&reply_to);
+    Layer::Transport.require(is_valid, "reply", "must be a subject without wildcards")?;
     let secure = decode(Layer::Transport, "data", &received.data)?;
     Ok(OpenTransport { generation, reply_to, sender, secure })
 }

@@ -7,11 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use super::{
-    error::{Layer, WireError},
-    message::{Generation, Proof, Reply, Request, not_empty},
-    transport::decode,
-};
+use super::{Generation, Layer, Proof, Reply, Request, WireError, transport::decode};
 use crate::{
     choria::filter::Filter,
     json::{self, Object},
@@ -35,7 +31,6 @@ struct SecureRequest<'a> {
     message: Cow<'a, str>,
     #[serde(borrow)]
     signature: Cow<'a, str>,
-    #[serde(borrow)]
     pubcert: Cow<'a, str>,
 }
 
@@ -61,15 +56,10 @@ struct Layered<'a, E> {
 
 #[derive(Serialize, Deserialize)]
 struct RequestEnvelope<'a> {
-    #[serde(borrow)]
     requestid: Cow<'a, str>,
-    #[serde(borrow)]
     senderid: Cow<'a, str>,
-    #[serde(borrow)]
     callerid: Cow<'a, str>,
-    #[serde(borrow)]
     collective: Cow<'a, str>,
-    #[serde(borrow)]
     agent: Cow<'a, str>,
     ttl: u32,
     time: i64,
@@ -78,11 +68,8 @@ struct RequestEnvelope<'a> {
 
 #[derive(Serialize, Deserialize)]
 struct ReplyEnvelope<'a> {
-    #[serde(borrow)]
     requestid: Cow<'a, str>,
-    #[serde(borrow)]
     senderid: Cow<'a, str>,
-    #[serde(borrow)]
     agent: Cow<'a, str>,
     time: i64,
 }
@@ -125,9 +112,9 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
 pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, Proof), WireError> {
     let secure: SecureRequest<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REQUEST)?;
-    not_empty(Layer::Secure, "message", &secure.message)?;
-    not_empty(Layer::Secure, "signature", &secure.signature)?;
-    not_empty(Layer::Secure, "pubcert", &secure.pubcert)?;
+    Layer::Secure.not_empty("message", &secure.message)?;
+    Layer::Secure.not_empty("signature", &secure.signature)?;
+    Layer::Secure.not_empty("pubcert", &secure.pubcert)?;
     let proof = if secure.signature == INSECURE {
         Proof::Insecure
     } else {
@@ -143,20 +130,13 @@ pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     let message: Layered<'_, Object<RequestEnvelope<'_>>> = Layer::Message.read(bytes)?;
     Layer::Message.check_protocol(&message.protocol, REQUEST)?;
     let envelope = message.envelope.0;
-    not_empty(Layer::Message, "message", &message.message)?;
-    not_empty(Layer::Message, "callerid", &envelope.callerid)?;
-    not_empty(Layer::Message, "collective", &envelope.collective)?;
-    not_empty(Layer::Message, "agent", &envelope.agent)?;
-    if envelope.requestid.chars().count() != ID_LENGTH {
-        return Err(WireError::Schema {
-            layer: Layer::Message,
-            field: "requestid",
-            rule: "must have 32 characters",
-        });
-    }
-    if envelope.ttl < MIN_TTL {
-        return Err(WireError::Schema { layer: Layer::Message, field: "ttl", rule: "must be at least 30" });
-    }
+    Layer::Message.not_empty("message", &message.message)?;
+    Layer::Message.not_empty("callerid", &envelope.callerid)?;
+    Layer::Message.not_empty("collective", &envelope.collective)?;
+    Layer::Message.not_empty("agent", &envelope.agent)?;
+    let id_length = envelope.requestid.chars().count();
+    Layer::Message.require(id_length == ID_LENGTH, "requestid", "must have 32 characters")?;
+    Layer::Message.require(envelope.ttl >= MIN_TTL, "ttl", "must be at least 30")?;
     Ok(Request {
         id: envelope.requestid.into_owned(),
         sender: envelope.senderid.into_owned(),

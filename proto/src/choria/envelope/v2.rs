@@ -8,8 +8,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::{
-    error::{Layer, WireError},
-    message::{Generation, Proof, Reply, Request, not_empty},
+    Generation, Layer, Proof, Reply, Request, WireError,
     transport::{decode, encode},
 };
 use crate::{
@@ -35,7 +34,6 @@ struct SecureRequest<'a> {
     request: Cow<'a, str>,
     #[serde(borrow)]
     signature: Cow<'a, str>,
-    #[serde(borrow)]
     caller: Cow<'a, str>,
 }
 
@@ -60,19 +58,15 @@ struct RequestMessage<'a> {
     protocol: Cow<'a, str>,
     #[serde(borrow)]
     message: Cow<'a, str>,
-    #[serde(borrow)]
     id: Cow<'a, str>,
-    #[serde(borrow)]
     sender: Cow<'a, str>,
-    #[serde(borrow)]
     caller: Cow<'a, str>,
-    #[serde(borrow)]
     collective: Cow<'a, str>,
-    #[serde(borrow)]
     agent: Cow<'a, str>,
     ttl: u32,
     time: i64,
-    #[serde(default = "no_filter")]
+    /// Choria always sends a filter, but its schema makes it optional.
+    #[serde(default)]
     filter: Object<Cow<'a, Filter>>,
 }
 
@@ -84,16 +78,9 @@ struct ReplyMessage<'a> {
     message: Cow<'a, str>,
     #[serde(borrow)]
     request: Cow<'a, str>,
-    #[serde(borrow)]
     sender: Cow<'a, str>,
-    #[serde(borrow)]
     agent: Cow<'a, str>,
     time: i64,
-}
-
-/// Choria always sends a filter, but its schema makes it optional.
-fn no_filter<'a>() -> Object<Cow<'a, Filter>> {
-    Object(Cow::Owned(Filter::default()))
 }
 
 pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
@@ -128,9 +115,9 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
 pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, Proof), WireError> {
     let secure: SecureRequest<'_> = Layer::Secure.read(bytes)?;
     Layer::Secure.check_protocol(&secure.protocol, SECURE_REQUEST)?;
-    not_empty(Layer::Secure, "request", &secure.request)?;
-    not_empty(Layer::Secure, "signature", &secure.signature)?;
-    not_empty(Layer::Secure, "caller", &secure.caller)?;
+    Layer::Secure.not_empty("request", &secure.request)?;
+    Layer::Secure.not_empty("signature", &secure.signature)?;
+    Layer::Secure.not_empty("caller", &secure.caller)?;
     let signature = decode(Layer::Secure, "signature", &secure.signature)?.to_vec();
     let body = decode(Layer::Secure, "request", &secure.request)?;
     Ok((body, Proof::V2 { signature, caller_jwt: secure.caller.into_owned() }))
@@ -139,16 +126,12 @@ pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, P
 pub(super) fn open_request_body(bytes: &[u8]) -> Result<Request, WireError> {
     let message: RequestMessage<'_> = Layer::Message.read(bytes)?;
     Layer::Message.check_protocol(&message.protocol, REQUEST)?;
-    not_empty(Layer::Message, "id", &message.id)?;
-    not_empty(Layer::Message, "caller", &message.caller)?;
-    not_empty(Layer::Message, "collective", &message.collective)?;
-    not_empty(Layer::Message, "agent", &message.agent)?;
-    if message.ttl < 1 {
-        return Err(WireError::Schema { layer: Layer::Message, field: "ttl", rule: "must be at least 1" });
-    }
-    if message.time < 1 {
-        return Err(WireError::Schema { layer: Layer::Message, field: "time", rule: "must be at least 1" });
-    }
+    Layer::Message.not_empty("id", &message.id)?;
+    Layer::Message.not_empty("caller", &message.caller)?;
+    Layer::Message.not_empty("collective", &message.collective)?;
+    Layer::Message.not_empty("agent", &message.agent)?;
+    Layer::Message.require(message.ttl >= 1, "ttl", "must be at least 1")?;
+    Layer::Message.require(message.time >= 1, "time", "must be at least 1")?;
     Ok(Request {
         payload: decode(Layer::Message, "message", &message.message)?,
         id: message.id.into_owned(),

@@ -1,6 +1,5 @@
 //! Reads the claims of tokens, and reports each claim with a wrong type.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
@@ -11,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{TokenError, VerifyKey};
+use crate::choria::chain::CHAIN_PREFIX;
 use crate::choria::token::shown;
 use crate::json::{self, Limits};
 use crate::time::WallClock;
@@ -77,6 +77,11 @@ impl StandardClaims {
         })
     }
 
+    /// Whether `iss` names a chain issuer.
+    pub(crate) fn is_chained(&self) -> bool {
+        self.iss.as_deref().is_some_and(|iss| iss.starts_with(CHAIN_PREFIX))
+    }
+
     pub(super) fn check_purpose(&self, expected: &'static str) -> Result<(), TokenError> {
         if self.purpose == expected {
             return Ok(());
@@ -121,9 +126,9 @@ pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
         Ok(token) => Claims::read(token.claims.get()),
         Err(error) => Err(match error.kind() {
             ErrorKind::InvalidSignature => TokenError::Signature,
-            ErrorKind::Base64(_) => TokenError::Malformed { what: "not base64" },
-            ErrorKind::Json(_) => TokenError::Malformed { what: "the claims are not JSON" },
-            _ => TokenError::Malformed { what: "not a signed JSON Web Token" },
+            ErrorKind::Base64(_) => malformed("not base64"),
+            ErrorKind::Json(_) => malformed("the claims are not JSON"),
+            _ => malformed("not a signed JSON Web Token"),
         }),
     }
 }
@@ -132,18 +137,14 @@ pub(crate) fn decode(jwt: &str, key: &VerifyKey) -> Result<Claims, TokenError> {
 pub(crate) fn decode_unverified(jwt: &str) -> Result<Claims, TokenError> {
     let (jwt, _) = token_and_algorithm(jwt)?;
     let payload = jwt.split('.').nth(1).unwrap_or_default();
-    let bytes = URL_SAFE_NO_PAD
-        .decode(payload)
-        .map_err(|_| TokenError::Malformed { what: "the claims are not base64" })?;
-    let text = std::str::from_utf8(&bytes)
-        .map_err(|_| TokenError::Malformed { what: "the claims are not UTF-8" })?;
+    let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| malformed("the claims are not base64"))?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| malformed("the claims are not UTF-8"))?;
     Claims::read(text)
 }
 
 #[derive(Deserialize)]
-struct JwtHeader<'a> {
-    #[serde(borrow)]
-    alg: Cow<'a, str>,
+struct JwtHeader {
+    alg: String,
 }
 
 /// Returns the token without surrounding white space, and the algorithm in its header.
@@ -153,26 +154,21 @@ fn token_and_algorithm(jwt: &str) -> Result<(&str, String), TokenError> {
     }
     let jwt = jwt.trim();
     if jwt.split('.').count() != 3 {
-        return Err(TokenError::Malformed { what: "not three parts separated by dots" });
+        return Err(malformed("not three parts separated by dots"));
     }
     let head = jwt.split('.').next().unwrap_or_default();
-    let head = URL_SAFE_NO_PAD
-        .decode(head)
-        .map_err(|_| TokenError::Malformed { what: "the header is not base64" })?;
-    let no_alg = TokenError::Malformed { what: "the header is not an object with a string `alg`" };
-    json::check(&head, &LIMITS)
-        .map_err(|_| TokenError::Malformed { what: "the header is not JSON within limits" })?;
-    let header: JwtHeader<'_> = serde_json::from_slice(&head).map_err(|_| no_alg)?;
-    Ok((jwt, header.alg.into_owned()))
+    let head = URL_SAFE_NO_PAD.decode(head).map_err(|_| malformed("the header is not base64"))?;
+    let no_alg = malformed("the header is not an object with a string `alg`");
+    json::check(&head, &LIMITS).map_err(|_| malformed("the header is not JSON within limits"))?;
+    let header: JwtHeader = serde_json::from_slice(&head).map_err(|_| no_alg)?;
+    Ok((jwt, header.alg))
 }
 
 impl Claims {
     fn read(text: &str) -> Result<Self, TokenError> {
         json::check(text.as_bytes(), &LIMITS)
-            .map_err(|_| TokenError::Malformed { what: "the claims are not JSON within limits" })?;
-        serde_json::from_str(text)
-            .map(Self)
-            .map_err(|_| TokenError::Malformed { what: "the claims are not an object" })
+            .map_err(|_| malformed("the claims are not JSON within limits"))?;
+        serde_json::from_str(text).map(Self).map_err(|_| malformed("the claims are not an object"))
     }
 
     fn get(&self, claim: &str) -> Option<&RawValue> {
@@ -239,10 +235,7 @@ impl Claims {
         }
         let wrong = TokenError::Type { claim, expected: "a number of Unix seconds", found: kind(raw) };
         let seconds = serde_json::from_str::<f64>(raw.get()).map_err(|_| wrong)?;
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "a float beyond i64 saturates, which is as far away as can be"
-        )]
+        #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
         Ok(Some(seconds.floor() as i64))
     }
 }
@@ -256,4 +249,8 @@ fn kind(raw: &RawValue) -> &'static str {
         Some(b'n') => "null",
         _ => "a number",
     }
+}
+
+const fn malformed(what: &'static str) -> TokenError {
+    TokenError::Malformed { what }
 }

@@ -4,20 +4,152 @@
 //! against the time that the caller passes, without leeway.
 
 mod claims;
-mod client;
-mod error;
-mod key;
-mod provisioning;
-mod server;
+mod kinds;
 
 pub use claims::{
     DEFAULT_OU, MAX_TOKEN, PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER, StandardClaims,
 };
-pub use client::{ClientClaims, ClientPermissions, parse_client};
-pub use error::TokenError;
-pub use key::VerifyKey;
-pub use provisioning::{ProvisioningClaims, SignedProvisioning, parse_provisioning, verify_provisioning};
-pub use server::{ServerClaims, ServerPermissions, parse_server, verify_server};
+pub use kinds::{
+    ClientClaims, ClientPermissions, ProvisioningClaims, ServerClaims, ServerPermissions, SignedProvisioning,
+    parse_client, parse_provisioning, parse_server, verify_provisioning, verify_server,
+};
 
 pub(crate) use claims::{Claims, check_times, decode, decode_unverified};
-pub(crate) use error::shown;
+
+use jsonwebtoken::{Algorithm, DecodingKey};
+use x509_parser::pem::parse_x509_pem;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::x509::SubjectPublicKeyInfo;
+
+use crate::choria::chain::ChainError;
+use crate::choria::sign::MAX_KEY_TEXT;
+use crate::text::escape_bounded;
+
+/// A public key that verifies tokens. Only its type decides which algorithms are accepted, not the token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VerifyKey {
+    Rsa {
+        /// An RSAPublicKey (PKCS#1) as DER.
+        der: Vec<u8>,
+    },
+    Ed25519([u8; 32]),
+}
+
+impl VerifyKey {
+    /// Reads a verification key: a PEM `CERTIFICATE` or `PUBLIC KEY` is an RSA key, 64 hex digits are an Ed25519 key. White
+    /// space around the text is ignored.
+    pub fn from_text(text: &str) -> Result<Self, TokenError> {
+        if text.len() > MAX_KEY_TEXT {
+            return Err(TokenError::Key { what: "too long" });
+        }
+        let trimmed = text.trim();
+        if trimmed.starts_with("-----BEGIN CERTIFICATE") || trimmed.starts_with("-----BEGIN PUBLIC KEY") {
+            return rsa_from_pem(trimmed);
+        }
+        let mut key = [0_u8; 32];
+        hex::decode_to_slice(trimmed, &mut key)
+            .map_err(|_| TokenError::Key { what: "not 64 hexadecimal digits" })?;
+        Ok(Self::Ed25519(key))
+    }
+
+    /// The accepted algorithms, for error messages.
+    pub const fn accepts(&self) -> &'static str {
+        match self {
+            Self::Rsa { .. } => "RS256, RS384 or RS512",
+            Self::Ed25519(_) => "EdDSA",
+        }
+    }
+
+    fn algorithms(&self) -> Vec<Algorithm> {
+        match self {
+            Self::Rsa { .. } => vec![Algorithm::RS256, Algorithm::RS384, Algorithm::RS512],
+            Self::Ed25519(_) => vec![Algorithm::EdDSA],
+        }
+    }
+
+    fn decoding_key(&self) -> DecodingKey {
+        match self {
+            Self::Rsa { der } => DecodingKey::from_rsa_der(der),
+            Self::Ed25519(key) => DecodingKey::from_ed_der(key),
+        }
+    }
+}
+
+fn rsa_from_pem(text: &str) -> Result<VerifyKey, TokenError> {
+    let not_rsa = TokenError::Key { what: "the PEM block does not contain an RSA public key" };
+    let Ok((_, block)) = parse_x509_pem(text.as_bytes()) else {
+        return Err(TokenError::Key { what: "invalid PEM block" });
+    };
+    let spki_der = if block.label == "CERTIFICATE" {
+        match X509Certificate::from_der(&block.contents) {
+            Ok((_, certificate)) => certificate.public_key().raw.to_vec(),
+            Err(_) => return Err(TokenError::Key { what: "invalid certificate" }),
+        }
+    } else {
+        block.contents
+    };
+    match SubjectPublicKeyInfo::from_der(&spki_der) {
+        Ok((_, spki))
+            if spki.parsed().is_ok_and(|key| matches!(key, x509_parser::public_key::PublicKey::RSA(_))) =>
+        {
+            Ok(VerifyKey::Rsa { der: spki.subject_public_key.data.to_vec() })
+        }
+        // Choria servers write a bare RSAPublicKey (PKCS#1) in a block labelled PUBLIC KEY.
+        Err(_) if aws_lc_rs::rsa::PublicKey::from_der(&spki_der).is_ok() => {
+            Ok(VerifyKey::Rsa { der: spki_der })
+        }
+        _ => Err(not_rsa),
+    }
+}
+
+/// Maximum length of received text in error messages, in characters.
+const MAX_SHOWN: usize = 96;
+
+/// Escapes and shortens received text for error messages.
+pub(crate) fn shown(text: &str) -> String {
+    escape_bounded(text, MAX_SHOWN)
+}
+
+/// Why a token was refused. Messages are short, printable, and don't contain secret claims.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    #[error("token of {bytes} bytes is longer than {} bytes", MAX_TOKEN)]
+    TooLong { bytes: usize },
+    /// The text is not a JSON Web Token.
+    #[error("token is malformed: {what}")]
+    Malformed { what: &'static str },
+    /// The configured key doesn't support the token's algorithm.
+    #[error("token is signed with `{found}`, but the configured key requires {expected}")]
+    Algorithm {
+        /// The algorithm in the token's header, escaped and shortened.
+        found: String,
+        /// The algorithms that the configured key supports.
+        expected: &'static str,
+    },
+    /// The configured key didn't create the signature.
+    #[error("token signature does not match the configured key")]
+    Signature,
+    #[error("token has no claim `{claim}`")]
+    Missing { claim: &'static str },
+    /// A claim has the wrong type.
+    #[error("token claim `{claim}` must be {expected} but is {found}")]
+    Type { claim: &'static str, expected: &'static str, found: &'static str },
+    #[error("token purpose is `{found}`, expected `{expected}`")]
+    Purpose {
+        /// Escaped and shortened.
+        found: String,
+        expected: &'static str,
+    },
+    #[error("token is expired: exp {at}, now {now} (Unix seconds)")]
+    Expired { at: i64, now: i64 },
+    #[error("token is not yet valid: nbf {from}, now {now} (Unix seconds)")]
+    NotYetValid { from: i64, now: i64 },
+    /// The configured verification key is invalid.
+    #[error(
+        "verification key is neither a PEM certificate, a PEM public key, nor 64 hexadecimal digits: {what}"
+    )]
+    Key { what: &'static str },
+    /// The chain of trust is invalid.
+    #[error("token's chain of trust is invalid")]
+    Chain(#[source] ChainError),
+}

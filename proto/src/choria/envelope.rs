@@ -1,16 +1,23 @@
-//! Requests and replies, the same for both generations.
+//! The three layers around a payload (transport, secure and message) in both generations.
+//!
+//! A request is built in two steps, because the signature covers the exact text of the inner layer: [`request_body`] returns
+//! that text, the owner of the key creates a [`Proof`] for it, and [`seal_request`] combines both. A host opens the result with
+//! [`open_request`]. For replies, use [`seal_reply`] and [`open_reply`].
+
+mod transport;
+mod v1;
+mod v2;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::{
-    error::{Layer, WireError},
-    transport, v1, v2,
-};
+use crate::choria::filter::Filter;
 use crate::choria::sign::SigningKey;
-use crate::{choria::filter::Filter, time::WallClock};
+use crate::json::{self, JsonError, Limits};
+use crate::text::escape_bounded;
+use crate::time::WallClock;
 
 /// The generation of the Choria protocol. It depends on the network's security provider, and a process uses exactly one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -76,7 +83,7 @@ impl fmt::Debug for Proof {
 }
 
 impl Proof {
-    pub(super) const fn kind(&self) -> &'static str {
+    const fn kind(&self) -> &'static str {
         match self {
             Self::Insecure => "no signature",
             Self::V1 { .. } => "an x509 signature",
@@ -235,6 +242,78 @@ pub fn v1_id(random: [u8; 16]) -> String {
     uuid::Builder::from_random_bytes(random).into_uuid().simple().to_string()
 }
 
-pub(super) fn not_empty(layer: Layer, field: &'static str, text: &str) -> Result<(), WireError> {
-    if text.is_empty() { Err(WireError::Schema { layer, field, rule: "must not be empty" }) } else { Ok(()) }
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Layer {
+    /// The outermost layer, with headers.
+    Transport,
+    /// The layer with the signature or hash.
+    Secure,
+    /// The request or reply itself.
+    Message,
+}
+
+impl fmt::Display for Layer {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            Self::Transport => "transport",
+            Self::Secure => "secure",
+            Self::Message => "message",
+        })
+    }
+}
+
+/// Why an envelope couldn't be opened or created. Received text in messages is escaped and shortened.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum WireError {
+    /// A layer is not valid JSON, has the wrong fields, or exceeds a limit.
+    #[error("cannot read the {layer} layer")]
+    Json { layer: Layer, source: JsonError },
+    /// A layer has an unexpected protocol.
+    #[error("the {layer} layer has unknown protocol `{found}`")]
+    Protocol { layer: Layer, found: String },
+    #[error("field `{field}` of the {layer} layer is not base64")]
+    Base64 { layer: Layer, field: &'static str },
+    /// A field violates the schema of its layer.
+    #[error("field `{field}` of the {layer} layer {rule}")]
+    Schema {
+        layer: Layer,
+        field: &'static str,
+        /// Predicate of a sentence, such as "must not be empty".
+        rule: &'static str,
+    },
+    /// The hash of a reply doesn't match its content.
+    #[error("the hash of the reply does not match its content")]
+    Hash,
+    /// Protocol 1 can only transmit UTF-8.
+    #[error("protocol 1 can only transmit text, but the payload is not UTF-8")]
+    NotText,
+    /// The proof belongs to the other generation.
+    #[error("a request of {generation:?} cannot carry {proof}")]
+    ProofKind { generation: Generation, proof: &'static str },
+}
+
+impl WireError {
+    fn protocol(layer: Layer, found: &str) -> Self {
+        Self::Protocol { layer, found: escape_bounded(found, 80) }
+    }
+}
+
+impl Layer {
+    /// Decodes this layer.
+    fn read<'a, T: Deserialize<'a>>(self, bytes: &'a [u8]) -> Result<T, WireError> {
+        json::object(bytes, &Limits::FRAME).map_err(|source| WireError::Json { layer: self, source })
+    }
+
+    fn require(self, is_met: bool, field: &'static str, rule: &'static str) -> Result<(), WireError> {
+        if is_met { Ok(()) } else { Err(WireError::Schema { layer: self, field, rule }) }
+    }
+
+    fn not_empty(self, field: &'static str, text: &str) -> Result<(), WireError> {
+        self.require(!text.is_empty(), field, "must not be empty")
+    }
+
+    fn check_protocol(self, found: &str, expected: &str) -> Result<(), WireError> {
+        if found == expected { Ok(()) } else { Err(WireError::protocol(self, found)) }
+    }
 }

@@ -1,0 +1,316 @@
+//! The actor that keeps the claims: opens and watches the bucket, renews claims, and takes over servers of other instances.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, WrapFuture};
+use futures::StreamExt as _;
+use quartermaster_proto::time::rounded;
+use tokio::sync::watch;
+use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
+
+use super::lease::{
+    ClaimRecord, ClaimWritten, Lease, Overwrite, RecordState, Subject, member_key, subject_of,
+};
+use super::{ClaimSettings, ClaimShared, ClaimSnapshot};
+use crate::discovery::SeenHost;
+use crate::link::{BucketFault, BucketFound, KvSeen, watch_rebuilding};
+use crate::supervise::ExitNotice;
+
+/// Maximum number of waiting messages about ended claims. If one doesn't fit, its claim expires.
+const MAILBOX: usize = 16_384;
+/// Interval of renewing claims and looking for hosts to take over.
+const ROUND: Duration = Duration::from_secs(1);
+/// Delay between two attempts to open the bucket.
+const REOPEN: Duration = Duration::from_secs(2);
+/// How long to read the keys of other instances after opening the bucket before claiming any host.
+const SETTLE: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent renewals.
+const MAX_RENEWALS: usize = 64;
+/// The shortest usable TTL of the bucket.
+const MIN_TTL: Duration = Duration::from_secs(3);
+
+/// Runs a `ClaimWorker` and writes the results of ended claims.
+pub struct ClaimKeeper {
+    worker: Rc<ClaimWorker>,
+    /// Number of ended claims that are being written.
+    ending: watch::Sender<usize>,
+    _notice: ExitNotice,
+}
+
+/// The state that the background loops share. Each restart creates a new one.
+struct ClaimWorker {
+    shared: Arc<ClaimShared>,
+    /// The TTL of the bucket, once it is open.
+    ttl: Cell<Option<Duration>>,
+    /// Revision of this instance's own `member` key.
+    member_seq: Cell<u64>,
+    trouble: RefCell<Option<String>>,
+    /// Set if another instance with the same identity was seen: until when it may still be running.
+    duplicate: Cell<Option<Instant>>,
+}
+
+impl ClaimWorker {
+    async fn run(self: Rc<Self>) {
+        let use_bucket = async {
+            let ttl = loop {
+                match self.open_bucket().await {
+                    Ok(ttl) => break ttl,
+                    Err(trouble) => self.report(Some(trouble)),
+                }
+                sleep(REOPEN).await;
+            };
+            self.ttl.set(Some(ttl));
+            self.shared.assignments().set_ttl(ttl);
+            let allow_claims = async {
+                sleep(SETTLE).await;
+                self.report(None);
+                self.shared.ttl.send_replace(Some(ttl));
+            };
+            tokio::join!(self.watch_bucket(), self.announce(ttl), self.renew_claims(ttl), allow_claims);
+        };
+        tokio::join!(use_bucket, self.take_over_hosts());
+    }
+
+    /// Opens or creates the bucket and returns its TTL.
+    async fn open_bucket(&self) -> Result<Duration, String> {
+        let ClaimSettings { link, bucket, limit, .. } = &self.shared.settings;
+        let name = &bucket.name;
+        let opened = if link.is_connected() {
+            link.open_bucket(bucket, *limit).await
+        } else {
+            Err(BucketFault::Asking("not connected to the broker".to_owned()))
+        };
+        let BucketFound { ttl, replicas, made } =
+            opened.map_err(|fault| format!("bucket {name}: {fault}"))?;
+        if ttl < MIN_TTL {
+            return Err(format!(
+                "bucket {name} has a TTL of {}, which is too short for claims; create it again with: {}",
+                rounded(ttl),
+                bucket.command(replicas)
+            ));
+        }
+        if made {
+            tracing::info!(component = "claim", bucket = name, replicas, "Created the bucket for claims");
+        } else if ttl != bucket.ttl {
+            tracing::warn!(
+                component = "claim",
+                bucket = name,
+                "the bucket has a TTL of {}, not {} as configured; the TTL of the bucket is used",
+                rounded(ttl),
+                rounded(bucket.ttl)
+            );
+        }
+        Ok(ttl)
+    }
+
+    /// Keeps the assignments up to date with the keys of all instances.
+    async fn watch_bucket(&self) {
+        let ClaimSettings { link, bucket, identity, fleet, .. } = &self.shared.settings;
+        let mut changes = watch_rebuilding(link.watch_client(), &bucket.name, ">");
+        let mut has_warned = false;
+        while let Some(change) = changes.next().await {
+            let entry = match change {
+                KvSeen::Entry(entry) => entry,
+                KvSeen::Rebuilt { why } => {
+                    tracing::debug!(component = "claim", "the watch on the bucket was restarted: {why}");
+                    continue;
+                }
+            };
+            let Some(record) = ClaimRecord::parse(&entry.value) else { continue };
+            if record.state == RecordState::Unknown && !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(
+                    component = "claim",
+                    key = entry.key,
+                    "a claim cannot be read, probably because a newer version wrote it; its server is left to the instance that claimed it"
+                );
+            }
+            let now = Instant::now();
+            match subject_of(&entry.key) {
+                Some(Subject::Host(host)) => {
+                    let done = self.shared.assignments().update(&host, &record, entry.revision, now);
+                    if done {
+                        // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
+                        let _ = fleet(SeenHost::Elsewhere(host));
+                    }
+                }
+                Some(Subject::Member(name)) if name != *identity => {
+                    self.shared.assignments().update_member(&name, &record, now);
+                }
+                Some(Subject::Member(_)) | None => {}
+            }
+        }
+    }
+
+    /// Keeps the key of this instance up to date: present, or absent while it is paused or stopping.
+    async fn announce(&self, ttl: Duration) {
+        let ClaimSettings { identity, run_state, .. } = &self.shared.settings;
+        let mut announced: Option<(RecordState, Instant)> = None;
+        let mut rounds = rounds();
+        loop {
+            rounds.tick().await;
+            let works = run_state.borrow().admits();
+            let state = if works { RecordState::Member } else { RecordState::Free };
+            let now = Instant::now();
+            if announced.is_some_and(|(last, at)| last == state && (!works || now < at + ttl / 4)) {
+                continue;
+            }
+            let overwrite = if announced.is_none() { Overwrite::Unfinished } else { Overwrite::Own };
+            match self.write_member(state, overwrite).await {
+                ClaimWritten::Yes => announced = Some((state, now)),
+                ClaimWritten::Other(record, _) => {
+                    if record.is_some_and(|record| record.by == *identity) {
+                        self.duplicate.set(Some(Instant::now() + ttl));
+                    }
+                    // Write the key again in the next round, so that both instances notice the conflict.
+                    announced = None;
+                }
+                ClaimWritten::Failed(why) => {
+                    tracing::debug!(component = "claim", "could not announce this instance: {why}");
+                }
+            }
+        }
+    }
+
+    async fn write_member(&self, state: RecordState, overwrite: Overwrite) -> ClaimWritten {
+        let (key, mut seq) = (member_key(&self.shared.settings.identity), self.member_seq.get());
+        let written = self.shared.write(key, state, overwrite, &mut seq).await;
+        self.member_seq.set(seq);
+        written
+    }
+
+    async fn renew_claims(&self, ttl: Duration) {
+        let renew = |lease: Arc<Lease>| async move {
+            if !lease.renew(&self.shared, ttl).await {
+                self.shared.settings.recorder.claim_lost(lease.host.as_str());
+            }
+        };
+        let mut rounds = rounds();
+        loop {
+            rounds.tick().await;
+            futures::stream::iter(self.shared.due(ttl)).for_each_concurrent(MAX_RENEWALS, renew).await;
+        }
+    }
+
+    /// Passes remembered hosts to the fleet if the instance they were assigned to doesn't take them.
+    async fn take_over_hosts(&self) {
+        let ClaimSettings { room, help, fleet, .. } = &self.shared.settings;
+        loop {
+            sleep(ROUND).await;
+            if self.shared.may_work() {
+                let room = room();
+                let hosts = self.shared.assignments().take_over(room, *help, Instant::now());
+                for host in hosts {
+                    if fleet(SeenHost::Answered(host.clone())).is_err() {
+                        self.shared.assignments().keep(&host, Instant::now());
+                    }
+                }
+            }
+            self.publish();
+        }
+    }
+
+    /// Sets the reason why claims don't work. Logs each problem once.
+    fn report(&self, trouble: Option<String>) {
+        let before = self.trouble.replace(trouble.clone());
+        if let Some(trouble) = trouble.filter(|new| before.as_ref() != Some(new)) {
+            tracing::warn!(component = "claim", "cannot claim servers: {trouble}");
+        }
+        self.publish();
+    }
+
+    fn publish(&self) {
+        let ClaimSettings { link, bucket, identity, recorder, .. } = &self.shared.settings;
+        let kept = self.shared.assignments().kept();
+        let members = self.shared.assignments().members(Instant::now());
+        let held = self.shared.leases().values().filter(|held| held.ended.is_none()).count();
+        recorder.claims_counted(held, kept, members.len());
+        let trouble = match self.trouble.borrow().clone() {
+            // The bucket may use its own connection, so report here if it is lost.
+            None if !link.is_connected() => {
+                Some(format!("bucket {}: not connected to the broker", bucket.name))
+            }
+            None if self.duplicate.get().is_some_and(|until| Instant::now() < until) => Some(format!(
+                "another instance uses the same identity, {identity}: give each instance its own"
+            )),
+            trouble => trouble,
+        };
+        self.shared.published.send_replace(ClaimSnapshot { held, kept, members, trouble });
+    }
+}
+
+/// Ticks at once and then every [`ROUND`], without catching up on missed ticks.
+fn rounds() -> Interval {
+    let mut rounds = tokio::time::interval(ROUND);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    rounds
+}
+
+impl ClaimKeeper {
+    pub(super) fn new(shared: Arc<ClaimShared>, notice: ExitNotice) -> Self {
+        // An earlier instance of this actor may have opened the bucket, but its content has to be read again.
+        shared.ttl.send_replace(None);
+        let worker = ClaimWorker {
+            shared,
+            ttl: Cell::new(None),
+            member_seq: Cell::new(0),
+            trouble: RefCell::new(Some("the bucket has not been opened yet".to_owned())),
+            duplicate: Cell::new(None),
+        };
+        Self { worker: Rc::new(worker), ending: watch::Sender::new(0), _notice: notice }
+    }
+}
+
+impl Actor for ClaimKeeper {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        ctx.set_mailbox_capacity(MAILBOX);
+        ctx.spawn(Rc::clone(&self.worker).run().into_actor(self));
+    }
+}
+
+/// A cycle has ended, and its claim with it.
+#[derive(Debug, Message)]
+#[rtype(result = "()")]
+pub(super) struct ClaimEnded {
+    pub lease: Arc<Lease>,
+    pub round: u64,
+    /// The state to write to the bucket.
+    pub state: RecordState,
+}
+
+impl Handler<ClaimEnded> for ClaimKeeper {
+    type Result = ();
+
+    fn handle(&mut self, ClaimEnded { lease, round, state }: ClaimEnded, ctx: &mut Self::Context) {
+        let Some(ttl) = self.worker.ttl.get() else { return };
+        self.ending.send_modify(|ending| *ending += 1);
+        let shared = Arc::clone(&self.worker.shared);
+        let ended = async move { lease.end(&shared, state, round, ttl).await };
+        ctx.spawn(ended.into_actor(self).map(|(), me, _| me.ending.send_modify(|ending| *ending -= 1)));
+    }
+}
+
+/// Announces that this instance is leaving, after all ended claims were written.
+#[derive(Debug, Message)]
+#[rtype(result = "()")]
+pub(super) struct LeaveCluster;
+
+impl Handler<LeaveCluster> for ClaimKeeper {
+    type Result = ResponseFuture<()>;
+
+    fn handle(&mut self, _: LeaveCluster, _: &mut Self::Context) -> Self::Result {
+        let mut ending = self.ending.subscribe();
+        let worker = Rc::clone(&self.worker);
+        Box::pin(async move {
+            // Fails only if the actor has ended, and this future with it.
+            drop(ending.wait_for(|ending| *ending == 0).await);
+            worker.write_member(RecordState::Free, Overwrite::Own).await;
+        })
+    }
+}
+
+crate::supervised!(ClaimKeeper);

@@ -1,0 +1,194 @@
+//! The task that takes part in the leader election: sends the requests of the plan to the broker and reports changes of
+//! leadership.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::LocalBoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+use quartermaster_proto::text::escape_bounded;
+use tokio::time::Instant;
+
+use super::plan::{BucketRequest, ElectionPlan, PlanInput, PlanOutput, PlanWait};
+use super::{ElectionShared, ElectionSnapshot, ElectionState, ElectorSettings, KnownLeader};
+use crate::link::{CasKey, ReceivedMessage, listen, retry_wait};
+
+/// Delay between the second successful write and acting as the leader.
+const SETTLE: Duration = Duration::from_millis(200);
+
+/// The longest random delay before the first attempt, so that instances started together don't compete at the same time.
+const MAX_SPLAY: Duration = Duration::from_secs(5);
+
+/// The last entry of the backoff table that candidates use: 5 s. A failed attempt costs the broker almost nothing, and longer
+/// delays would only extend the time without a leader.
+const LAST_ENTRY: usize = 10;
+
+/// Timeout for telling the other instances that they may take over.
+const OFFER_WITHIN: Duration = Duration::from_secs(1);
+
+/// Sent by a stopping leader to the other Quartermaster instances.
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Offer {
+    by: String,
+    /// The revision of its last write.
+    seq: u64,
+}
+
+/// A running request to the broker or a timer.
+type NextInput<'a> = LocalBoxFuture<'a, PlanInput>;
+
+/// Takes part in the election until this instance hands over. Every start begins as a candidate.
+pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String> {
+    let ElectorSettings { key, link, control, scale, .. } = &shared.settings;
+    // An earlier run of this task may have been the leader, but this one has won nothing yet.
+    control.lead(false);
+    let mut elector = Elector { shared: &shared, plan: ElectionPlan::new(), leader: None, is_asking: false };
+    let mut leaving = shared.leaving.subscribe();
+    let mut messages = listen(link.watch_client(), vec![key.subject(), offer_subject(key)]);
+    let mut next = due_after(MAX_SPLAY.mul_f64(rand::random::<f64>() * scale));
+    loop {
+        tokio::select! {
+            biased;
+            // Wait for a write in progress, since it changes the revision that the others need.
+            _ = leaving.wait_for(|leaving| *leaving), if !elector.is_asking => break,
+            input = &mut next => next = elector.step(input),
+            Some(message) = messages.next() => {
+                if elector.handle_message(&message) && !elector.is_asking {
+                    next = elector.step(PlanInput::Due);
+                }
+            }
+        }
+    }
+    shared.handed_over.send_replace(Some(elector.resign().await));
+    // The status still shows who leads. This stream never ends.
+    while let Some(message) = messages.next().await {
+        elector.handle_message(&message);
+    }
+    Ok(())
+}
+
+struct Elector<'a> {
+    shared: &'a ElectionShared,
+    plan: ElectionPlan,
+    leader: Option<KnownLeader>,
+    /// Whether a request to the broker is in progress.
+    is_asking: bool,
+}
+
+impl<'a> Elector<'a> {
+    /// Passes an input to the plan, reports changes of leadership, and returns what to wait for next.
+    fn step(&mut self, input: PlanInput) -> NextInput<'a> {
+        let ElectorSettings { key, value, limit, scale, link, control, until, recorder } =
+            &self.shared.settings;
+        let PlanOutput { request, wake, lead } = self.plan.handle(input, Instant::now().into_std());
+        match lead {
+            Some(true) => recorder.leadership_won(),
+            Some(false) => recorder.leadership_lost(),
+            None => {}
+        }
+        // Do this before anybody learns that this instance leads.
+        if let Some(end) = self.plan.holds_until() {
+            until.extend(end.into());
+        }
+        control.lead(self.plan.leads());
+        self.publish();
+        self.is_asking = request.is_some();
+        match request {
+            Some(BucketRequest::Open) => link.cas_ttl(key, *limit).map(PlanInput::Opened).boxed_local(),
+            Some(BucketRequest::Write { after }) => {
+                recorder.campaigned(self.plan.state() != ElectionState::Candidate);
+                link.cas_write(key, value.as_bytes(), after, *limit).map(PlanInput::Written).boxed_local()
+            }
+            None => {
+                let after = wait_for(wake.unwrap_or(PlanWait::None), rand::random());
+                recorder.campaign_due(after);
+                due_after(after.mul_f64(*scale))
+            }
+        }
+    }
+
+    /// Gives up leadership and tells the other instances the revision that they have to overwrite. Returns false if that fails.
+    /// The key is not deleted: for instances of the Choria Provisioner, it expires as usual.
+    async fn resign(&mut self) -> bool {
+        let ElectorSettings { key, value, link, control, recorder, .. } = &self.shared.settings;
+        let led = self.plan.leads();
+        let Some(seq) = self.plan.resign() else { return true };
+        control.lead(false);
+        self.publish();
+        if led {
+            recorder.leadership_handed_over();
+        }
+        let offer = serde_json::to_vec(&Offer { by: value.clone(), seq }).unwrap_or_default();
+        link.publish_and_flush(offer_subject(key), offer, OFFER_WITHIN).await
+    }
+
+    /// Handles a write to the key or an offer. Returns true if the next attempt should be made at once.
+    fn handle_message(&mut self, message: &ReceivedMessage) -> bool {
+        let ElectorSettings { key, value, .. } = &self.shared.settings;
+        if message.subject == offer_subject(key) {
+            let offer = serde_json::from_slice::<Offer>(&message.payload).ok();
+            let Some(Offer { by, seq }) = offer.filter(|offer| offer.by != *value) else { return false };
+            let by = escape_bounded(&by, 255);
+            tracing::info!(component = "election", by, "the leader is stopping and hands over leadership");
+            return self.plan.offer(seq);
+        }
+        // A write that expects a missing key is a candidate's attempt. Only renewals show who leads.
+        if message.after.is_some_and(|after| after > 0) {
+            self.handle_renewal(&escape_bounded(&String::from_utf8_lossy(&message.payload), 255));
+        }
+        false
+    }
+
+    /// Handles a renewal of the leader's key.
+    fn handle_renewal(&mut self, name: &str) {
+        let ElectorSettings { value, recorder, .. } = &self.shared.settings;
+        let now = Instant::now();
+        self.plan.hear(now.into_std());
+        let own = name == value;
+        let known = KnownLeader::heard(self.leader.as_ref(), name, own, self.plan.ttl(), now);
+        let is_new = known.is_new(self.leader.as_ref());
+        recorder.leader_heard(&known.name, is_new, known.since, known.heard + known.ttl);
+        self.leader = Some(known);
+        self.publish();
+    }
+
+    /// Publishes the state of the election. Logs each problem once.
+    fn publish(&self) {
+        let snapshot = &self.shared.snapshot;
+        let trouble = self.plan.trouble();
+        if let Some(trouble) = trouble.filter(|new| snapshot.borrow().trouble.as_deref() != Some(*new)) {
+            tracing::warn!(component = "election", "the leader election does not work: {trouble}");
+        }
+        snapshot.send_replace(ElectionSnapshot {
+            state: self.plan.state(),
+            campaigns: self.plan.campaigns(),
+            leader: self.leader.clone(),
+            trouble: trouble.map(str::to_owned),
+        });
+    }
+}
+
+impl Drop for Elector<'_> {
+    fn drop(&mut self) {
+        // Nobody renews the key until this task has been restarted and has won again.
+        self.shared.settings.control.lead(false);
+    }
+}
+
+fn due_after<'a>(wait: Duration) -> NextInput<'a> {
+    tokio::time::sleep(wait).map(|()| PlanInput::Due).boxed_local()
+}
+
+/// Converts a wait of the plan to a duration. `random` is uniform over the range of `u32`.
+pub(super) fn wait_for(wait: PlanWait, random: u32) -> Duration {
+    match wait {
+        PlanWait::Settle => SETTLE,
+        PlanWait::Table(entry) => retry_wait(entry.min(LAST_ENTRY), random),
+        PlanWait::None => Duration::ZERO,
+    }
+}
+
+/// The subject on which a stopping leader announces this. Only Quartermaster instances listen there.
+fn offer_subject(key: &CasKey) -> String {
+    format!("quartermaster.election.{}.{}.offer", key.bucket, key.key)
+}

@@ -1,0 +1,283 @@
+//! The three kinds of tokens: of a server that wants to be provisioned (provisioning.jwt), of a provisioned server, and of a client
+//! such as the provisioner itself.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::{
+    Claims, DEFAULT_OU, PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER, StandardClaims, TokenError,
+    VerifyKey, check_times, decode, decode_unverified,
+};
+use crate::choria::chain::{self, ChainError};
+use crate::choria::token::shown;
+use crate::time::WallClock;
+
+/// The claims of a provisioning token, with the names and the order of the Choria Provisioner. `Debug` shows neither the token
+/// nor the password.
+#[derive(Clone, Serialize)]
+pub struct ProvisioningClaims {
+    /// The shared provisioning token in clear text. Secret.
+    pub cht: String,
+    /// Protocol security. Current servers ignore it.
+    pub chs: bool,
+    /// Brokers, separated by commas.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub chu: String,
+    /// SRV domain for finding brokers.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub chsrv: String,
+    /// Whether the server provisions by default.
+    pub chpd: bool,
+    /// Path of the registration file.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub chrd: String,
+    /// Paths of the facts files.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub chf: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub chusr: String,
+    /// NATS password. Secret.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub chpwd: String,
+    /// Custom data: an object with sorted keys, or `None`.
+    pub extensions: Option<Box<RawValue>>,
+    pub ou: String,
+    /// Whether the server uses protocol 2.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub v2: bool,
+    /// Whether `release_update` is allowed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub update: bool,
+    #[serde(flatten)]
+    pub standard: StandardClaims,
+}
+
+impl fmt::Debug for ProvisioningClaims {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProvisioningClaims")
+            .field("ou", &shown(&self.ou))
+            .field("v2", &self.v2)
+            .field("update", &self.update)
+            .field("exp", &self.standard.exp)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ProvisioningClaims {
+    fn read(claims: &Claims) -> Result<Self, TokenError> {
+        let read = Self {
+            cht: claims.text("cht")?,
+            chs: claims.flag("chs")?,
+            chu: claims.text("chu")?,
+            chsrv: claims.text("chsrv")?,
+            chpd: claims.flag("chpd")?,
+            chrd: claims.text("chrd")?,
+            chf: claims.text("chf")?,
+            chusr: claims.text("chusr")?,
+            chpwd: claims.text("chpwd")?,
+            extensions: claims.sorted_object("extensions")?,
+            ou: claims.text_given("ou")?.unwrap_or_else(|| DEFAULT_OU.to_owned()),
+            v2: claims.flag("v2")?,
+            update: claims.flag("update")?,
+            standard: StandardClaims::read(claims)?,
+        };
+        if read.standard.sub.as_deref() != Some(PURPOSE_PROVISIONING) {
+            read.standard.check_purpose(PURPOSE_PROVISIONING)?;
+        }
+        Ok(read)
+    }
+
+    /// The claims as JSON, as passed to the helper in `jwt`: compact, in the order of the Choria Provisioner, without empty
+    /// claims.
+    ///
+    /// # Errors
+    /// Never fails in practice: these types can always be encoded.
+    pub fn helper_json(&self) -> Result<Box<RawValue>, TokenError> {
+        serde_json::value::to_raw_value(self)
+            .map_err(|_| TokenError::Malformed { what: "claims cannot be encoded" })
+    }
+}
+
+/// A provisioning token with verified signature and purpose. These stay valid, so only the times must be checked on each use.
+#[derive(Debug, Clone)]
+pub struct SignedProvisioning(ProvisioningClaims);
+
+impl SignedProvisioning {
+    /// Verifies the signature and the purpose (claim `purpose` or `sub`).
+    pub fn verify(jwt: &str, key: &VerifyKey) -> Result<Self, TokenError> {
+        ProvisioningClaims::read(&decode(jwt, key)?).map(Self)
+    }
+
+    /// Returns the claims if the token is valid at `now`. If it has a trust chain signature, its chain issuer must not have
+    /// expired either.
+    pub fn at(&self, now: WallClock) -> Result<ProvisioningClaims, TokenError> {
+        let Self(claims) = self;
+        check_times(&claims.standard, now)?;
+        if claims.standard.tcs.is_some() {
+            if !claims.standard.is_chained() {
+                return Err(TokenError::Chain(ChainError::NotChained));
+            }
+            if let Some(at) = claims.standard.issexp
+                && now >= WallClock::from_seconds(at)
+            {
+                return Err(TokenError::Chain(ChainError::IssuerExpired { at, now: now.seconds() }));
+            }
+        }
+        Ok(claims.clone())
+    }
+}
+
+/// Verifies a provisioning token completely.
+pub fn verify_provisioning(
+    jwt: &str,
+    key: &VerifyKey,
+    now: WallClock,
+) -> Result<ProvisioningClaims, TokenError> {
+    SignedProvisioning::verify(jwt, key)?.at(now)
+}
+
+/// Reads a provisioning token like the server that owns it: only verifies its purpose.
+pub fn parse_provisioning(jwt: &str) -> Result<ProvisioningClaims, TokenError> {
+    ProvisioningClaims::read(&decode_unverified(jwt)?)
+}
+
+/// Additional permissions of a server. False values are not written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ServerPermissions {
+    /// Publish to submission streams.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub submission: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub streams: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub governor: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub service_host: bool,
+}
+
+/// The claims of a server token, in the order in which they are written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ServerClaims {
+    pub identity: String,
+    /// At least one.
+    pub collectives: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub permissions: Option<ServerPermissions>,
+    pub ou: String,
+    /// Additional subjects that the server may publish to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pub_subjects: Vec<String>,
+    #[serde(flatten)]
+    pub standard: StandardClaims,
+}
+
+impl ServerClaims {
+    fn read(claims: &Claims) -> Result<Self, TokenError> {
+        let read = Self {
+            identity: claims.text_given("identity")?.ok_or(TokenError::Missing { claim: "identity" })?,
+            collectives: claims.texts("collectives")?,
+            permissions: claims.object("permissions", "an object with boolean values")?,
+            ou: claims.text("ou")?,
+            pub_subjects: claims.texts("pub_subjects")?,
+            standard: StandardClaims::read(claims)?,
+        };
+        read.standard.check_purpose(PURPOSE_SERVER)?;
+        Ok(read)
+    }
+}
+
+/// Verifies a server token. `key` must have signed it directly or, if it is the organisation issuer's Ed25519 key, through a
+/// chain issuer.
+pub fn verify_server(jwt: &str, key: &VerifyKey, now: WallClock) -> Result<ServerClaims, TokenError> {
+    let issuer = StandardClaims::read(&decode_unverified(jwt)?)?;
+    if issuer.tcs.is_some() && !issuer.is_chained() {
+        return Err(TokenError::Chain(ChainError::NotChained));
+    }
+    let key = chain::signer_of(&issuer, key, now).map_err(TokenError::Chain)?;
+    let claims = ServerClaims::read(&decode(jwt, &key)?)?;
+    check_times(&claims.standard, now)?;
+    Ok(claims)
+}
+
+/// Reads a server token like the server that owns it: only verifies its purpose.
+pub fn parse_server(jwt: &str) -> Result<ServerClaims, TokenError> {
+    ServerClaims::read(&decode_unverified(jwt)?)
+}
+
+/// Permissions of a client. False values are not written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ClientPermissions {
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub streams_admin: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub streams_user: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub events_viewer: bool,
+    /// Use leader elections.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub election_user: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub system_user: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub governor: bool,
+    /// Administer the organisation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub org_admin: bool,
+    /// Manage the fleet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fleet_management: bool,
+    /// Manage the fleet, but only with requests signed by a signing service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub signed_fleet_management: bool,
+    /// Marks a long-lived service token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub service: bool,
+    /// Sign requests for others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub authentication_delegator: bool,
+    /// Log in as provisioner.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub provisioner: bool,
+}
+
+/// The claims of a client token that are used here, in the order in which they are written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ClientClaims {
+    /// Can have any format.
+    pub callerid: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub agents: Vec<String>,
+    pub ou: String,
+    pub permissions: ClientPermissions,
+    /// Additional subjects that the client may publish to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pub_subjects: Vec<String>,
+    /// Additional subjects that the client may subscribe to.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sub_subjects: Vec<String>,
+    #[serde(flatten)]
+    pub standard: StandardClaims,
+}
+
+impl ClientClaims {
+    fn read(claims: &Claims) -> Result<Self, TokenError> {
+        let read = Self {
+            callerid: claims.text_given("callerid")?.ok_or(TokenError::Missing { claim: "callerid" })?,
+            agents: claims.texts("agents")?,
+            ou: claims.text("ou")?,
+            permissions: claims.object("permissions", "an object with boolean values")?,
+            pub_subjects: claims.texts("pub_subjects")?,
+            sub_subjects: claims.texts("sub_subjects")?,
+            standard: StandardClaims::read(claims)?,
+        };
+        read.standard.check_purpose(PURPOSE_CLIENT)?;
+        Ok(read)
+    }
+}
+
+/// Reads our own client token without verifying its signature or times: only the broker has the key to verify it.
+pub fn parse_client(jwt: &str) -> Result<ClientClaims, TokenError> {
+    ClientClaims::read(&decode_unverified(jwt)?)
+}
