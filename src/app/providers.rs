@@ -8,7 +8,7 @@ use actix_rt::Arbiter;
 use quartermaster_actors::child::Orphans;
 use quartermaster_actors::metrics::{MetricsError, Recorder};
 use quartermaster_actors::provider::{
-    Compat, EnvironmentRules, Policy, ProviderHandle, ProviderParts, ProviderRunner, ProviderSettings, Trust,
+    Compat, EnvironmentRules, ProviderHandle, ProviderParts, ProviderRunner, ProviderSettings, Trust,
     environment,
 };
 use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
@@ -97,10 +97,7 @@ pub fn settings(config: &Config, provider: &ProviderConfig) -> ProviderSettings 
         sha256: provider.sha256,
         copy: provider.pin == PinMode::Copy,
         directory: config.providers_dir.clone(),
-        policy: config
-            .providers_allow
-            .as_ref()
-            .map_or(Policy::AllowAll, |list| Policy::AllowList(list.clone())),
+        allowed: config.providers_allow.clone(),
     };
     settings.folder = config.yaml_file.parent().map(Path::to_owned).unwrap_or_default();
     settings.config = provider.config.0.clone();
@@ -109,12 +106,8 @@ pub fn settings(config: &Config, provider: &ProviderConfig) -> ProviderSettings 
     settings.instances = provider.instances;
     settings.directory.clone_from(&provider.cwd);
     let set = provider.env.set.iter().map(|(name, value)| (name.into(), value.expose_secret().into()));
-    let rules = EnvironmentRules {
-        inherit: provider.env.mode,
-        pass: provider.env.pass.clone(),
-        set: set.collect(),
-        remove: Vec::new(),
-    };
+    let rules =
+        EnvironmentRules { inherit: provider.env.mode, pass: provider.env.pass.clone(), set: set.collect() };
     settings.environment = environment(std::env::vars_os(), &rules);
     settings.restart = provider.restart;
     settings.compat = Compat {

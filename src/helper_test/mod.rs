@@ -1,15 +1,279 @@
 //! `quartermaster helper test`: runs the site's helper once, exactly like the daemon, and shows its input, its output and the
 //! requests that would be sent to the server. Nothing is sent.
-mod certificate;
-mod command;
+
 mod outcome;
-mod provided;
-mod redact;
 mod report;
 mod sample;
 
 #[cfg(test)]
 mod tests;
 
-pub use command::{HelperTestArgs, run};
-pub use redact::redact;
+pub use report::redact;
+
+use std::io::{IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use quartermaster_actors::child::Orphans;
+use quartermaster_actors::helper::{HelperSettings, execute};
+use quartermaster_actors::provider::{
+    CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply,
+    ProviderRequest,
+};
+use quartermaster_actors::text::causes;
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_proto::helper::{HelperReply, PROVISION, reply_of_outputs, schema_problems};
+use quartermaster_proto::provider::Value;
+use quartermaster_proto::time::rounded;
+use secrecy::ExposeSecret as _;
+use zeroize::Zeroizing;
+
+use self::outcome::{ReplyContext, ServerInput};
+use self::report::HelperReport;
+use crate::app::settings;
+use crate::check::{Style, render};
+use crate::cli::out::{Out, say};
+use crate::config::{Config, Faults, HelperProtocol, PACKAGED_FILE, load};
+use crate::exit::Exit;
+
+/// Maximum size of the recorded input, in bytes.
+const MAX_INPUT: u64 = 64 * 1024 * 1024;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    group = clap::ArgGroup::new("whom").required(true),
+    after_help = "Nothing is sent to any server. It succeeds if the reply is valid; deferring and stopping a server are valid replies."
+)]
+pub struct HelperTestArgs {
+    /// YAML configuration file; only the settings of the helper must be valid
+    #[arg(long, value_name = "FILE", default_value = PACKAGED_FILE)]
+    pub config: PathBuf,
+    /// Choria client configuration file; not needed for the helper
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub choria_config: Option<PathBuf>,
+    /// Use this recorded input for the helper, unchanged (- is standard input)
+    #[arg(long, value_name = "FILE", group = "whom")]
+    pub server: Option<PathBuf>,
+    /// Generate the input of a sample server with this name, according to the configured features
+    #[arg(long, value_name = "NAME", group = "whom")]
+    pub identity: Option<String>,
+    /// Show tokens, keys and passwords
+    #[arg(long)]
+    pub show_secrets: bool,
+    /// One JSON object instead of text
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// An error that prevents the test from producing a report.
+#[derive(Debug, thiserror::Error)]
+enum TestError {
+    #[error("cannot read {}", .file.display())]
+    Read { file: PathBuf, source: std::io::Error },
+    #[error("{} is not helper input: it must be a JSON object with a string `identity`", .file.display())]
+    Input { file: PathBuf, source: serde_json::Error },
+    #[error("--identity")]
+    Identity(#[from] quartermaster_proto::choria::identity::IdentityError),
+    #[error(transparent)]
+    Sample(#[from] sample::SampleError),
+    #[error("cannot start")]
+    Runtime(#[from] std::io::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// Runs the helper once and prints a report.
+pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
+    let Some(config) = configuration(args) else { return Exit::Failure };
+    match test(args, &config) {
+        Ok(report) => {
+            out.text(&if args.json { report.json() } else { report.text() });
+            report.exit()
+        }
+        Err(error) => {
+            say(&format!("{}\n", causes(&error)));
+            match error {
+                TestError::Identity(_) => Exit::Usage,
+                _ => Exit::Failure,
+            }
+        }
+    }
+}
+
+/// Loads the configuration and prints its errors. Fails only because of errors that affect the helper.
+fn configuration(args: &HelperTestArgs) -> Option<Config> {
+    let system = crate::machine::system_context();
+    // Helper authors usually have no choria.cfg, and helpers don't depend on it.
+    let choria = args.choria_config.as_deref().unwrap_or_else(|| Path::new("/dev/null"));
+    let loaded = load(&args.config, Some(choria), &system);
+    let mut relevant = Faults::default();
+    for fault in loaded.faults.list() {
+        let key = fault.key.as_deref().unwrap_or_default();
+        if loaded.config.is_none() || key.starts_with("helper") || key.starts_with("features") {
+            relevant.push(fault.clone());
+        }
+    }
+    if !relevant.list().is_empty() {
+        say(&render(&relevant, Style::of_terminal(false, system.env)));
+    }
+    loaded.config.filter(|_| relevant.may_start())
+}
+
+fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestError> {
+    let now = crate::clock::now().seconds();
+    let (input, server) = input(args, config, now)?;
+    let settings = settings::helper(config);
+    let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
+    let reply = match config.helper_protocol {
+        HelperProtocol::Exec => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            // Like in the daemon, terminate processes that the helper leaves behind.
+            let orphans = Orphans::adopt()?;
+            let reply = runtime.block_on(execute_once(&settings, &orphans, &input, &mut report));
+            orphans.sweep();
+            reply
+        }
+        HelperProtocol::Provider => call_provider(config, settings.timeout, &input, &mut report),
+    };
+    match reply {
+        Ok(reply) => {
+            let site = ReplyContext {
+                features: config.features,
+                upgrades_repository: &config.upgrades_repository,
+                upgrades_optional: config.upgrades_optional,
+                token: config.token.expose_secret(),
+                now,
+            };
+            let mut outcome = outcome::outcome(&reply, &server, &site);
+            outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
+            outcome.warnings.extend(config.fleet.as_ref().and_then(|_| outcome::missing_policy(&reply)));
+            if report.took * 2 > settings.timeout {
+                outcome.warnings.push(format!(
+                    "it took {}, more than half of helper_timeout ({})",
+                    rounded(report.took),
+                    rounded(settings.timeout)
+                ));
+            }
+            report.outcome = outcome;
+        }
+        Err(error) => report.outcome.errors.push(error),
+    }
+    if !args.show_secrets {
+        report.redact();
+    }
+    Ok(report)
+}
+
+/// Runs the helper's program. Returns its reply, or why there is none.
+async fn execute_once(
+    settings: &HelperSettings,
+    orphans: &Orphans,
+    input: &[u8],
+    report: &mut HelperReport,
+) -> Result<HelperReply, String> {
+    let started = Instant::now();
+    let execution = execute(settings, orphans, input, |line| report.stderr.push(line)).await;
+    report.took = started.elapsed();
+    let execution = execution.map_err(|error| error.chain())?;
+    report.ended(&execution);
+    execution.reply(settings).map_err(|error| error.chain())
+}
+
+fn input(
+    args: &HelperTestArgs,
+    config: &Config,
+    now: i64,
+) -> Result<(Zeroizing<Vec<u8>>, ServerInput), TestError> {
+    if let Some(file) = &args.server {
+        let bytes = read(file).map_err(|source| TestError::Read { file: file.clone(), source })?;
+        let server = serde_json::from_slice(&bytes)
+            .map_err(|source| TestError::Input { file: file.clone(), source })?;
+        return Ok((bytes, server));
+    }
+    let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
+    let sample = sample::input(&identity, config.features, config.token.expose_secret(), now)?;
+    let bytes = Zeroizing::new(sample.to_json());
+    let server = serde_json::from_slice(&bytes)?;
+    Ok((bytes, server))
+}
+
+fn read(file: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
+    let mut bytes = Zeroizing::new(Vec::new());
+    if file.as_os_str() == "-" {
+        let stdin = std::io::stdin();
+        if stdin.is_terminal() {
+            return Err(std::io::Error::other("standard input is a terminal"));
+        }
+        stdin.lock().take(MAX_INPUT).read_to_end(&mut bytes)?;
+    } else {
+        std::fs::File::open(file)?.take(MAX_INPUT).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
+}
+
+/// Starts a helper that is a provider, makes one call and stops it. Returns its reply, or why there is none.
+fn call_provider(
+    config: &Config,
+    limit: Duration,
+    input: &[u8],
+    report: &mut HelperReport,
+) -> Result<HelperReply, String> {
+    actix_rt::System::new().block_on(async {
+        let stderr: Arc<Mutex<Vec<String>>> = Arc::default();
+        let lines = Arc::clone(&stderr);
+        let record = Arc::new(move |event: ProviderEvent| {
+            let line = match event {
+                ProviderEvent::Log(_, line) => line.text,
+                ProviderEvent::Warning(_, what) => format!("(provider: {what})"),
+                _ => return,
+            };
+            lines.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        });
+        let mut settings = settings::helper_provider(config);
+        "test".clone_into(&mut settings.run);
+        // Don't restart it after a failure.
+        settings.restart.limit = 1;
+        let provider =
+            ProviderHandle::start_alone(ProviderParts::new(settings, record, Orphans::unadopted()));
+
+        let reply = provision(&provider, config, limit, input, report).await;
+        provider.close(Duration::ZERO).await;
+        report.stderr = std::mem::take(&mut *stderr.lock().unwrap_or_else(PoisonError::into_inner));
+        reply
+    })
+}
+
+async fn provision(
+    provider: &ProviderHandle,
+    config: &Config,
+    limit: Duration,
+    input: &[u8],
+    report: &mut HelperReport,
+) -> Result<HelperReply, String> {
+    report.answered(None);
+    let schema = provider.start().await.map_err(|error| format!("the provider did not start: {error}"))?;
+    let problems = schema_problems(&schema, config.features);
+    if !problems.is_empty() {
+        return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
+    }
+    let action = JsonAction { action: PROVISION.to_owned(), attrs: input.to_vec().into(), context: None };
+    let call =
+        ProviderCall { request: ProviderRequest::ExecuteJson(action), timeout: Some(limit), about: None };
+    let begun = Instant::now();
+    let answer = provider.call(call, None).await;
+    report.took = begun.elapsed();
+    let outputs = match answer {
+        Ok(ProviderReply::Executed(done)) => Value::Object(done.outputs),
+        Ok(_) => Value::Null,
+        Err(mut error) => {
+            if error.outcome == CallOutcome::Unknown {
+                // It may quote standard output, which can contain secrets.
+                error.error.detail = None;
+            }
+            return Err(error.to_string());
+        }
+    };
+    report.answered(Some(&Zeroizing::new(outputs.to_json())));
+    reply_of_outputs(&outputs).map_err(|error| format!("the outputs are invalid: {error}"))
+}

@@ -1,6 +1,5 @@
-//! The report on one run as text or JSON.
+//! The report on one run as text or JSON, and the redaction of secrets in it.
 
-use std::fmt::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +11,6 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::outcome::{HelperDecision, HelperOutcome};
-use super::redact::redact;
 use crate::exit::Exit;
 
 /// How the process ended.
@@ -126,56 +124,36 @@ impl HelperReport {
     }
 
     pub fn text(&self) -> String {
-        let mut text = String::new();
         let command: Vec<String> = self.command.iter().map(|word| quoted(word)).collect();
-        line(&mut text, &format!("helper    {}", command.join(" ")));
-        line(&mut text, &format!("server    {} ({})", self.identity, self.input_from));
-        line(
-            &mut text,
-            &format!(
-                "ran       {} ms, {}, {} bytes of output",
-                self.took.as_millis(),
-                self.end(),
-                self.stdout_bytes
-            ),
-        );
-
-        heading(&mut text, "input");
-        value(&mut text, &self.input);
+        let ms = self.took.as_millis();
+        let mut lines = vec![
+            format!("helper    {}", command.join(" ")),
+            format!("server    {} ({})", self.identity, self.input_from),
+            format!("ran       {ms} ms, {}, {} bytes of output", self.end(), self.stdout_bytes),
+            format!("\ninput\n{}", indented(&self.input)),
+        ];
         if !self.stderr.is_empty() {
-            heading(&mut text, "standard error");
-            for said in &self.stderr {
-                line(&mut text, &format!("  {said}"));
-            }
+            lines.push(format!("\nstandard error\n  {}", self.stderr.join("\n  ")));
         }
-        heading(&mut text, "reply");
-        match &self.stdout {
-            Some(stdout) => value(&mut text, stdout),
-            None if self.stdout_bytes > 0 => {
-                line(&mut text, "  (not JSON, use --show-secrets)");
-            }
-            None => line(&mut text, "  (nothing)"),
-        }
+        lines.push("\nreply".to_owned());
+        lines.push(match &self.stdout {
+            Some(stdout) => indented(stdout),
+            None if self.stdout_bytes > 0 => "  (not JSON, use --show-secrets)".to_owned(),
+            None => "  (nothing)".to_owned(),
+        });
         if !self.outcome.requests.is_empty() {
-            heading(&mut text, "would be sent to the server");
-            for request in &self.outcome.requests {
-                line(&mut text, &format!("  {}", request.to));
-                value(&mut text, &request.arguments);
-            }
+            lines.push("\nwould be sent to the server".to_owned());
+        }
+        for request in &self.outcome.requests {
+            lines.push(format!("  {}\n{}", request.to, indented(&request.arguments)));
         }
         if let Some(token) = &self.outcome.server_token {
-            heading(&mut text, "claims of the server token");
-            value(&mut text, token);
+            lines.push(format!("\nclaims of the server token\n{}", indented(token)));
         }
-        line(&mut text, "");
-        for warning in &self.outcome.warnings {
-            line(&mut text, &format!("warning: {}", printable(warning)));
-        }
-        for error in &self.outcome.errors {
-            line(&mut text, &format!("error: {}", printable(error)));
-        }
-        line(&mut text, self.verdict());
-        text
+        lines.push(String::new());
+        lines.extend(self.outcome.warnings.iter().map(|warning| format!("warning: {}", printable(warning))));
+        lines.extend(self.outcome.errors.iter().map(|error| format!("error: {}", printable(error))));
+        format!("{}\n{}\n", lines.join("\n"), self.verdict())
     }
 
     fn end(&self) -> String {
@@ -214,21 +192,66 @@ fn decoded(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned().into())
 }
 
-fn line(text: &mut String, line: &str) {
-    let _ = writeln!(text, "{line}");
-}
-
-fn heading(text: &mut String, heading: &str) {
-    let _ = writeln!(text, "\n{heading}");
-}
-
-/// Adds indented JSON, which contains no control characters except line breaks.
-fn value(text: &mut String, value: &Value) {
-    for row in serde_json::to_string_pretty(value).unwrap_or_default().lines() {
-        let _ = writeln!(text, "    {row}");
-    }
+/// Indented JSON, which contains no control characters except line breaks.
+fn indented(value: &Value) -> String {
+    format!("    {value:#}").replace('\n', "\n    ")
 }
 
 fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+pub const REDACTED: &str = "(secret, use --show-secrets)";
+
+/// If the last part of a key contains one of these words, its value is a secret, unless it is a path.
+const SECRET_WORDS: [&str; 4] = ["passw", "secret", "token", "credential"];
+/// Keys whose values are always secret: token and password in the claims, and our token and the private key in requests.
+const SECRET_KEYS: [&str; 4] = ["cht", "chpwd", "token", "key"];
+
+/// Replaces all secrets in `value`, at any depth.
+pub fn redact(value: &mut Value) {
+    match value {
+        Value::Object(members) => {
+            for (key, member) in members {
+                if is_secret(key, member) {
+                    *member = REDACTED.into();
+                } else {
+                    redact(member);
+                }
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(redact),
+        Value::String(text) if holds_private_key(text) => *value = REDACTED.into(),
+        Value::String(text) => {
+            if let Some(without) = nested(text) {
+                *text = without;
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Redacts JSON inside a string, such as the inventory and the configuration. `None` if there is nothing to redact.
+fn nested(text: &str) -> Option<String> {
+    let before: Value = text.starts_with('{').then(|| serde_json::from_str(text).ok()).flatten()?;
+    let mut after = before.clone();
+    redact(&mut after);
+    (after != before).then(|| after.to_string())
+}
+
+fn is_secret(key: &str, value: &Value) -> bool {
+    let Value::String(text) = value else { return false };
+    if text.is_empty() || text.starts_with('(') {
+        return false;
+    }
+    if SECRET_KEYS.contains(&key) {
+        return true;
+    }
+    let last = key.rsplit('.').next().unwrap_or(key).to_ascii_lowercase();
+    let is_path = text.starts_with('/') || last.ends_with("_file");
+    !is_path && (last == "pass" || SECRET_WORDS.iter().any(|word| last.contains(word)))
+}
+
+fn holds_private_key(text: &str) -> bool {
+    text.contains("PRIVATE KEY-----")
 }

@@ -7,9 +7,11 @@ use quartermaster_proto::helper::decode_reply;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 
-use super::certificate::{CertificateProblems, examine};
-use super::outcome::{HelperDecision, HelperOutcome, ReplyContext, ServerInput, outcome, unknown_keys};
-use super::redact::{REDACTED, redact};
+use super::outcome::{
+    CertificateProblems, HelperDecision, HelperOutcome, ReplyContext, ServerInput, examine_certificate,
+    outcome, unknown_keys,
+};
+use super::report::{REDACTED, redact};
 use super::sample;
 
 const NAME: &str = "web1.example.net";
@@ -234,7 +236,10 @@ fn request(key: &KeyPair) -> String {
 fn a_certificate_that_fits_is_not_commented() {
     let key = KeyPair::generate().unwrap();
     let (leaf, ca) = certificate(NAME, &key);
-    assert_eq!(examine(&leaf, &ca, Some(&request(&key)), NAME, NOW), CertificateProblems::default());
+    assert_eq!(
+        examine_certificate(&leaf, &ca, Some(&request(&key)), NAME, NOW),
+        CertificateProblems::default()
+    );
 }
 
 #[test]
@@ -242,8 +247,9 @@ fn a_certificate_that_does_not_fit_says_why() {
     let (key, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
     let (leaf, ca) = certificate(NAME, &key);
     let (_, other_ca) = certificate(NAME, &key);
-    let errors =
-        |leaf: &str, ca: &str, csr: &KeyPair, now| examine(leaf, ca, Some(&request(csr)), NAME, now).errors;
+    let errors = |leaf: &str, ca: &str, csr: &KeyPair, now| {
+        examine_certificate(leaf, ca, Some(&request(csr)), NAME, now).errors
+    };
     assert_eq!(errors("nonsense", &ca, &key, NOW), ["`certificate` is not a PEM certificate"]);
     assert_eq!(
         errors(&leaf, &ca, &other, NOW),
@@ -251,7 +257,7 @@ fn a_certificate_that_does_not_fit_says_why() {
     );
     assert!(errors(&leaf, &ca, &key, NOW + 1_000)[0].starts_with("`certificate` is valid from "));
     assert!(errors(&leaf, "", &key, NOW)[0].starts_with("`ca` does not contain a PEM certificate"));
-    let warnings = examine(&leaf, &other_ca, None, "db1", NOW).warnings;
+    let warnings = examine_certificate(&leaf, &other_ca, None, "db1", NOW).warnings;
     assert_eq!(
         warnings,
         [

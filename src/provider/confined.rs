@@ -8,7 +8,7 @@ use std::process::Command;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups};
 
-use crate::cli::out::say;
+use super::CommandResult;
 use crate::config::ProviderConfine;
 use crate::exit::Exit;
 
@@ -63,33 +63,25 @@ pub fn launcher(confine: &ProviderConfine) -> Vec<OsString> {
 }
 
 /// Applies the restrictions and replaces this process with the program. Returns only if that fails.
-pub fn run(args: &ConfinedArgs) -> Exit {
-    let failed = |what: &str, error: &io::Error| {
-        say(&format!("{what}: {error}\n"));
-        Exit::Failure
-    };
+pub fn run(args: &ConfinedArgs) -> CommandResult {
     let mut words = args.command.iter();
-    let Some(program) = words.next() else { return Exit::Usage };
+    let Some(program) = words.next() else { return Ok(Exit::Usage) };
     let mut command = Command::new(program);
     command.args(words);
     if let Some(gid) = args.gid {
         command.gid(gid);
         // `Command` removes the supplementary groups only if it changes the user, too.
-        if args.uid.is_none()
-            && geteuid().is_root()
-            && let Err(error) = set_thread_groups(&[])
-        {
-            return failed("could not remove the supplementary groups", &error.into());
+        if args.uid.is_none() && geteuid().is_root() {
+            set_thread_groups(&[])
+                .map_err(|error| format!("could not remove the supplementary groups: {error}"))?;
         }
     }
     if let Some(uid) = args.uid {
         command.uid(uid);
     }
     // Set the limits last, because this process may already exceed them, which makes other system calls fail.
-    if args.no_new_privileges
-        && let Err(error) = set_no_new_privs(true)
-    {
-        return failed("could not drop privileges", &error.into());
+    if args.no_new_privileges {
+        set_no_new_privs(true).map_err(|error| format!("could not drop privileges: {error}"))?;
     }
     let limits = [
         (Resource::Nofile, args.open_files, "open files"),
@@ -97,17 +89,16 @@ pub fn run(args: &ConfinedArgs) -> Exit {
         (Resource::Nproc, args.processes, "processes"),
     ];
     for (resource, limit, name) in limits {
-        if let Some(limit) = limit
-            && let Err(error) = limited(resource, limit)
-        {
-            return failed(&format!("could not limit {name} to {limit}"), &error);
+        if let Some(limit) = limit {
+            limited(resource, limit)
+                .map_err(|error| format!("could not limit {name} to {limit}: {error}"))?;
         }
     }
     let error = command.exec();
     let shown = program.to_string_lossy();
     match (args.uid, args.gid) {
-        (None, None) => failed(&format!("could not start {shown}"), &error),
-        _ => failed(&format!("could not start {shown} as the configured user or group"), &error),
+        (None, None) => Err(format!("could not start {shown}: {error}")),
+        _ => Err(format!("could not start {shown} as the configured user or group: {error}")),
     }
 }
 

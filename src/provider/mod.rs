@@ -1,16 +1,110 @@
 //! `quartermaster provider …`: tests, describes, pins, wraps and replays providers.
-mod builtin;
-mod check;
-mod command;
-mod confined;
-mod lock;
-mod replay;
-mod schema;
-mod trace;
-mod wrap;
 
-pub use command::{ProviderCommand, run};
-pub(crate) use command::{explained, json_object};
+mod check;
+mod confined;
+mod schema;
+mod serve;
+mod trace;
+
 pub use confined::launcher;
 pub(crate) use schema::{SchemaWithWarnings, cached_schema};
 pub use trace::{TraceError, TraceFile};
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::Subcommand;
+use quartermaster_actors::child::printable;
+use quartermaster_actors::provider::{CallError, EnvironmentRules, Inherit, ProviderSettings, environment};
+use quartermaster_proto::provider::{Limits, Members, Value};
+use tokio::task::LocalSet;
+
+use crate::cli::out::{Out, say};
+use crate::exit::Exit;
+
+#[derive(Debug, Subcommand)]
+pub enum ProviderCommand {
+    /// Test whether a program is a correct provider
+    Check(check::ProviderCheckArgs),
+    /// Show what a provider declares
+    Schema(schema::SchemaArgs),
+    /// Run a helper that is a process for each server as a provider
+    Wrap(serve::WrapArgs),
+    /// Run a builtin provider as a separate process, for other hosts and tests
+    Builtin(serve::BuiltinArgs),
+    /// Replay the responses of a recorded provider
+    Replay(trace::ReplayArgs),
+    /// Save the digests of providers, or compare them with the saved ones
+    Lock(schema::LockArgs),
+    /// Drop privileges, then run another program
+    #[command(hide = true)]
+    Confined(confined::ConfinedArgs),
+}
+
+pub fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
+    let result = match command {
+        ProviderCommand::Check(args) => block_on(check::run(args, out)),
+        ProviderCommand::Schema(args) => block_on(schema::show(args, out)),
+        ProviderCommand::Lock(args) => block_on(schema::lock(args, out)),
+        ProviderCommand::Wrap(args) => block_on(serve::wrap(args, out)),
+        ProviderCommand::Builtin(args) => block_on(serve::builtin(args, out)),
+        ProviderCommand::Replay(args) => trace::replay(args),
+        // Without a runtime, because this requires a single thread.
+        ProviderCommand::Confined(args) => confined::run(args),
+    };
+    result.unwrap_or_else(|message| {
+        say(&format!("{message}\n"));
+        Exit::Failure
+    })
+}
+
+/// The exit code of a subcommand, or the message with which it fails.
+type CommandResult = Result<Exit, String>;
+
+fn block_on(command: impl Future<Output = CommandResult>) -> CommandResult {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| format!("could not start: {error}"))?;
+    let result = LocalSet::new().block_on(&runtime, command);
+    // Don't wait for a thread that reads standard input: nothing can wake it.
+    runtime.shutdown_background();
+    result
+}
+
+/// The environment of a provider started from the command line. Like in a shell, it is our own, but without our credentials.
+fn inherited_environment() -> Vec<(OsString, OsString)> {
+    let rules = EnvironmentRules { inherit: Inherit::All, pass: Vec::new(), set: Vec::new() };
+    environment(std::env::vars_os(), &rules)
+}
+
+/// The settings for a provider started from the command line.
+fn settings(program: &Path) -> ProviderSettings {
+    // The program is never searched in PATH.
+    let program = std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
+    let name =
+        program.file_name().map_or_else(|| "provider".into(), |name| name.to_string_lossy().into_owned());
+    let mut settings = ProviderSettings::new(name, program);
+    settings.environment = inherited_environment();
+    settings
+}
+
+/// Parses a JSON object. The error contains no parts of the text, which may contain secrets.
+pub(crate) fn json_object(text: &str) -> Result<Members, String> {
+    match Value::from_json(text, &Limits::PROVIDER) {
+        Ok(Value::Object(members)) => Ok(members),
+        Ok(other) => Err(format!("it is {}", other.kind())),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Formats an error with its details and the program's last lines on standard error.
+pub(crate) fn explained(error: &CallError) -> String {
+    let mut text = error.message().to_owned();
+    if let Some(detail) = &error.error.detail {
+        text = format!("{text}\n  {detail}");
+    }
+    for line in &error.stderr {
+        text = format!("{text}\n  stderr: {line}");
+    }
+    let lines: Vec<String> = text.lines().map(|line| printable(line.as_bytes())).collect();
+    lines.join("\n")
+}

@@ -1,17 +1,20 @@
-//! Gets the schemas of providers without configuring them: for `provider schema`, and for other commands, which keep those of pinned
-//! programs in a cache.
+//! Gets the schemas of providers without configuring them: `provider schema` shows one, `provider lock` records digests to detect
+//! changed programs, and other commands keep the schemas of pinned programs in a cache.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_actors::child::Orphans;
-use quartermaster_actors::provider::{CallError, ProviderSettings, digest, probe, probe_by_describe};
+use quartermaster_actors::provider::{CallError, Probed, ProviderSettings, digest, probe, probe_by_describe};
+use quartermaster_actors::text::causes;
 use quartermaster_proto::provider::{Schema, Warning};
+use serde::{Deserialize, Serialize};
 
-use super::command::{explained, settings};
-use super::lock::replace_file;
+use super::{CommandResult, explained, settings};
 use crate::cli::out::{Out, say};
 use crate::exit::Exit;
 use crate::machine::user_folder;
@@ -27,24 +30,14 @@ pub struct SchemaArgs {
     pub json: bool,
 }
 
-pub async fn run(args: &SchemaArgs, out: &mut Out) -> Exit {
-    match probe(&settings(&args.program), &Orphans::unadopted()).await {
-        Ok(probed) => {
-            for warning in &probed.warnings {
-                say(&format!("warning: {warning}\n"));
-            }
-            if args.json {
-                out.text(&format!("{}\n", probed.schema.to_value().to_json()));
-            } else {
-                out.text(&probed.schema.to_text());
-            }
-            Exit::Success
-        }
-        Err(error) => {
-            say(&format!("{}\n", explained(&error)));
-            Exit::Failure
-        }
+pub async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
+    let probed = probe(&settings(&args.program), &Orphans::unadopted()).await;
+    let Probed { schema, warnings, .. } = probed.map_err(|error| explained(&error))?;
+    for warning in warnings {
+        say(&format!("warning: {warning}\n"));
     }
+    out.text(&if args.json { format!("{}\n", schema.to_value().to_json()) } else { schema.to_text() });
+    Ok(Exit::Success)
 }
 
 /// The schema of a program, and the tolerated errors in it.
@@ -88,4 +81,121 @@ fn cache(file: &Path, printed: &[u8]) -> std::io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     }
     replace_file(file, printed)
+}
+
+/// Version of the file format.
+const FORM: u32 = 1;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "Runs each program with the argument `schema`; nothing is configured or executed. With --check it \
+fails if something is not as written."
+)]
+pub struct LockArgs {
+    /// The providers' programs
+    #[arg(value_name = "PROGRAM", required = true)]
+    pub programs: Vec<PathBuf>,
+    /// The file with the digests
+    #[arg(long, value_name = "FILE", default_value = "providers.lock.json")]
+    pub file: PathBuf,
+    /// Compare with the file instead of writing it
+    #[arg(long)]
+    pub check: bool,
+}
+
+/// The lock file: providers by the path given on the command line.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockFile {
+    /// Version of the file format.
+    pub form: u32,
+    pub providers: BTreeMap<String, LockedProvider>,
+}
+
+/// The recorded state of a provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockedProvider {
+    pub name: String,
+    pub version: String,
+    /// SHA-256 digest of the program file, as in the `sha256` setting of a provider.
+    pub sha256: String,
+    pub schema_sha256: String,
+}
+
+pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
+    let file = args.file.display();
+    let mut lock = read(&args.file).map_err(|error| format!("{file}: {error}"))?;
+    let mut exit = Exit::Success;
+    for program in &args.programs {
+        let key = program.to_string_lossy().into_owned();
+        let seen = inspect(program).await?;
+        if args.check {
+            match compare(lock.providers.get(&key), &seen) {
+                None => out.text(&format!("{key}: as locked ({} {})\n", seen.name, seen.version)),
+                Some(difference) => {
+                    out.text(&format!("{key}: {difference}\n"));
+                    exit = Exit::Failure;
+                }
+            }
+        } else {
+            out.text(&format!("{key}: {} {} {}\n", seen.name, seen.version, seen.sha256));
+            lock.providers.insert(key, seen);
+        }
+    }
+    if !args.check {
+        write(&args.file, &lock).map_err(|error| format!("{file}: {error}"))?;
+    }
+    Ok(exit)
+}
+
+async fn inspect(program: &Path) -> Result<LockedProvider, String> {
+    let settings = settings(program);
+    let sha256 = digest(&settings.program)
+        .map_err(|error| format!("{} cannot be read: {}", program.display(), causes(&error)))?;
+    let probed = probe(&settings, &Orphans::unadopted()).await.map_err(|error| explained(&error))?;
+    Ok(LockedProvider {
+        name: probed.schema.name.clone(),
+        version: probed.schema.version.clone(),
+        sha256: sha256.to_string(),
+        schema_sha256: hex::encode(probed.schema.digest()),
+    })
+}
+
+/// Describes the difference. Returns `None` if there is none.
+fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider) -> Option<String> {
+    let Some(locked) = locked else { return Some("is not in the file".to_owned()) };
+    if locked.sha256 == seen.sha256 && locked.schema_sha256 == seen.schema_sha256 {
+        return None;
+    }
+    let what = if locked.schema_sha256 == seen.schema_sha256 {
+        "is a different program with the same schema"
+    } else {
+        "has a different schema"
+    };
+    Some(format!("{what}: {} {}, expected {} {}", seen.name, seen.version, locked.name, locked.version))
+}
+
+fn read(file: &Path) -> Result<LockFile, String> {
+    let text = match std::fs::read_to_string(file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(LockFile { form: FORM, ..LockFile::default() });
+        }
+        Err(error) => return Err(error.to_string()),
+    };
+    let lock: LockFile = serde_json::from_str(&text).map_err(|error| format!("not a lock file: {error}"))?;
+    if lock.form == FORM { Ok(lock) } else { Err(format!("its format is {}, expected {FORM}", lock.form)) }
+}
+
+fn write(file: &Path, lock: &LockFile) -> io::Result<()> {
+    replace_file(file, format!("{}\n", serde_json::to_string_pretty(lock)?).as_bytes())
+}
+
+/// Replaces a file atomically. Only the current user can read it.
+fn replace_file(file: &Path, content: &[u8]) -> io::Result<()> {
+    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let mut new = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
+    new.write_all(content)?;
+    new.as_file().sync_all()?;
+    new.persist(file)?;
+    Ok(())
 }

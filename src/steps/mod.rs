@@ -1,15 +1,442 @@
 //! `quartermaster steps`: runs the provider steps of a configuration without the fleet (docs/plan-apply-undo.md).
 //!
-//! `command.rs` has one function for each of `plan`, `apply` and `undo`. They check the steps like `quartermaster check` and run
-//! them like a cycle of a server. `session.rs` starts the providers and shows what happens, and `record.rs` is the file that
-//! `undo` needs.
+//! There is one function for each of `plan`, `apply` and `undo`. They check the steps like `quartermaster check` and run them like
+//! a cycle of a server. `session.rs` starts the providers, `output.rs` shows what happens, and `record.rs` is the file that `undo`
+//! needs.
 
-mod command;
-mod plan;
+mod output;
 mod record;
 mod session;
 
 #[cfg(test)]
 mod tests;
 
-pub use command::{StepsCommand, run};
+use std::collections::BTreeSet;
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use quartermaster_actors::host::SiteSteps;
+use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderRequest};
+use quartermaster_actors::steps::{
+    Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, UndoResult, UnresolvedReason,
+    UnresolvedStep, helper_secrets,
+};
+use quartermaster_actors::text::causes;
+use quartermaster_proto::provider::{
+    DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, Segment, ValidationError, Value,
+};
+use tokio_util::sync::CancellationToken;
+use zeroize::Zeroizing;
+
+use self::output::{RunOutput, show_permanent, to_json, to_text};
+use self::record::{
+    OpenedRecord, RecordError, RecordedProvider, RunHeader, RunRecord, RunSecrets, record_key,
+};
+use self::session::{RunProviders, Schemas, StepsSession};
+use crate::app::Signals;
+use crate::app::steps::site;
+use crate::check::steps::{PlannedSteps, complain, plan};
+use crate::check::{Style, render};
+use crate::cli::out::{Out, say};
+use crate::config::{Config, Faults, load_steps};
+use crate::exit::Exit;
+use crate::machine::system_context;
+use crate::provider::{TraceError, TraceFile, explained, json_object};
+
+#[derive(Debug, Subcommand)]
+pub enum StepsCommand {
+    /// Show what the steps would do, without executing anything
+    Plan(PlanArgs),
+    /// Execute the steps, and record them
+    Apply(ApplyArgs),
+    /// Undo a run, using its record
+    Undo(UndoArgs),
+}
+
+/// The steps and the values that they refer to.
+#[derive(Debug, Clone, clap::Args)]
+pub struct InputArgs {
+    /// YAML file with `providers` and `steps`: the configuration of a provisioner, or one with only these keys
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+    /// A sample server, to which the steps refer as `server`: JSON like the input of a helper
+    #[arg(long, value_name = "FILE")]
+    pub server: Option<PathBuf>,
+    /// The helper's reply for this server, to which the steps refer as `helper`
+    #[arg(long, value_name = "FILE")]
+    pub helper: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "Runs each provider's program with the argument `schema`; nothing is configured or executed."
+)]
+pub struct PlanArgs {
+    #[command(flatten)]
+    pub input: InputArgs,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "If a step fails, or after SIGINT or SIGTERM, the finished steps are undone, like when a server is \
+provisioned. A second signal stops the undo; `quartermaster steps undo` continues it."
+)]
+pub struct ApplyArgs {
+    #[command(flatten)]
+    pub input: InputArgs,
+    /// Keep the finished steps if a later one fails or a signal arrives
+    #[arg(long)]
+    pub keep: bool,
+    /// Folder for the record of the run, which `undo` needs
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    pub record_dir: PathBuf,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "Each undone step is recorded at once, so another `undo` continues with the rest. It succeeds if \
+nothing is left to undo."
+)]
+pub struct UndoArgs {
+    /// The record of a run
+    #[arg(value_name = "RECORD")]
+    pub record: PathBuf,
+    /// The YAML file with the providers, if it was moved
+    #[arg(long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// You have checked every step and undo whose outcome is unknown: such steps count as not done, such undos are repeated
+    #[arg(long)]
+    pub decided: bool,
+    /// Continue even if the schema of a provider has changed
+    #[arg(long)]
+    pub accept_changes: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct OutputArgs {
+    /// Print the lines of the record, with secrets masked
+    #[arg(long)]
+    pub json: bool,
+    /// Write all messages to and from providers to this file, with secrets masked
+    #[arg(long, value_name = "FILE")]
+    pub trace_wire: Option<PathBuf>,
+}
+
+/// Why a command can't continue.
+#[derive(Debug, thiserror::Error)]
+enum StepsError {
+    #[error("cannot read {}", .0.display())]
+    Read(PathBuf, #[source] std::io::Error),
+    #[error("{} must contain a JSON object: {why}", file.display())]
+    Json { file: PathBuf, why: String },
+    #[error("cannot listen for signals")]
+    Signals(#[from] std::io::Error),
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    #[error(transparent)]
+    Trace(#[from] TraceError),
+    #[error(transparent)]
+    Steps(#[from] crate::app::steps::StepError),
+    #[error("{0}")]
+    Input(String),
+    /// The errors in the file were printed.
+    #[error("the steps cannot run")]
+    Faults,
+}
+
+pub fn run(command: &StepsCommand, out: &mut Out) -> Exit {
+    let ended = match command {
+        StepsCommand::Plan(args) => show_plan(args, out),
+        StepsCommand::Apply(args) => actix_rt::System::new().block_on(apply(args)),
+        StepsCommand::Undo(args) => actix_rt::System::new().block_on(undo(args)),
+    };
+    ended.unwrap_or_else(|error| {
+        say(&format!("error: {}\n", causes(&error)));
+        Exit::Failure
+    })
+}
+
+fn show_plan(args: &PlanArgs, out: &mut Out) -> Result<Exit, StepsError> {
+    let (sample, secrets) = sample(&args.input)?;
+    let (config, mut faults) = load(&args.input.file)?;
+    let planned = plan(&config, &sample, &mut faults);
+    usable(&faults)?;
+    let text = if args.json { format!("{}\n", to_json(&planned.steps)) } else { to_text(&planned.steps) };
+    out.text(&secrets.mask(&text));
+    Ok(Exit::Success)
+}
+
+async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
+    let [stop, stop_undo] = signals()?;
+    let (sample, secrets) = sample(&args.input)?;
+    let (config, mut faults) = load(&args.input.file)?;
+    let planned = plan(&config, &sample, &mut faults);
+    usable(&faults)?;
+    let SiteSteps { before, after } = site(&config)?;
+    let specs: Vec<StepSpec> = before.iter().chain(after.iter()).cloned().collect();
+    refuse_unknown_values(&specs, &sample)?;
+    let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
+    let names = specs.iter().map(|spec| spec.provider.clone()).collect();
+    let run = run_id();
+    let providers = RunProviders::new(&config, &names, &run, &secrets, trace.as_ref());
+    let applied = async {
+        let schemas = tokio::select! {
+            schemas = providers.start(&config, &secrets) => schemas,
+            () = stop.cancelled() => return Err(StepsError::Input("interrupted before the first step".to_owned())),
+        };
+        if schemas.len() < names.len() {
+            return Err(StepsError::Faults);
+        }
+        validate(&planned, &providers, &schemas, &mut faults).await?;
+        let header = RunHeader::new(run, &config.yaml_file, &schemas);
+        let record = RunRecord::create(&args.record_dir, &header, record_key()?, secrets.clone())?;
+        let output = RunOutput { json: args.output.json, secrets: secrets.clone() };
+        let path = record.path.display().to_string();
+        output.note("record", vec![("path", path.as_str().into())], &format!("record {path}"));
+        let ledger = Ledger::of(&[LedgerRecord::Began { run: header.run, scope: None }]);
+        let session = StepsSession::new(&providers, schemas, record, ledger, output);
+        let ended = session.unless_broken(session.context(&stop).run(&specs, sample).await)?;
+        let (status, why) = match ended {
+            StepsOutcome::AllDone => ("succeeded", None),
+            StepsOutcome::Failed { step, error, .. } if !stop.is_cancelled() => {
+                ("failed", Some(format!("step {step}: {error}")))
+            }
+            StepsOutcome::Failed { .. } | StepsOutcome::Stopped => {
+                ("interrupted", Some("a signal stopped the run".to_owned()))
+            }
+        };
+        if let Some(why) = why.as_deref().filter(|_| !args.keep) {
+            session.undo(why, &stop_undo).await?;
+        }
+        session.end(status, why.as_deref())?;
+        Ok(if why.is_none() { Exit::Success } else { Exit::Failure })
+    };
+    let exit = applied.await;
+    providers.close().await;
+    exit
+}
+
+async fn undo(args: &UndoArgs) -> Result<Exit, StepsError> {
+    let [stop, _] = signals()?;
+    let secrets = RunSecrets::default();
+    let output = RunOutput { json: args.output.json, secrets: secrets.clone() };
+    let Some(opened) = RunRecord::open(&args.record, record_key()?, secrets.clone())? else {
+        output.note("end", vec![("status", "nothing to undo".into())], "no step has run: nothing to undo");
+        return Ok(Exit::Success);
+    };
+    let OpenedRecord { record, header, mut ledger, unreadable } = opened;
+    for line in unreadable {
+        say(&format!(
+            "line {line} of the record cannot be read, probably because a newer version wrote it: its outcome is treated as unknown\n"
+        ));
+    }
+    if args.decided {
+        record.write(&LedgerRecord::Decided)?;
+        ledger.apply(&LedgerRecord::Decided);
+    }
+    let left = ledger.left();
+    if left.is_empty() {
+        show_permanent(&ledger, &output);
+        output.note("end", vec![("status", "nothing to undo".into())], "nothing left to undo");
+        return Ok(Exit::Success);
+    }
+    let needed = left.into_iter().filter(|left| left.why != UnresolvedReason::Lost).map(|left| left.provider);
+    let needed: BTreeSet<String> = needed.collect();
+    let file = args.file.as_deref().unwrap_or_else(|| Path::new(&header.file));
+    let (config, faults) = load(file)?;
+    if let Some(name) = needed.iter().find(|name| !config.providers.contains_key(*name)) {
+        print(&faults);
+        let why =
+            format!("{} has no usable provider `{name}`, which is needed to undo a step", file.display());
+        return Err(StepsError::Input(why));
+    }
+    let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
+    let providers = RunProviders::new(&config, &needed, &header.run, &secrets, trace.as_ref());
+    let undone = async {
+        // The steps of a provider that can't be started are shown as not undone.
+        let schemas = providers.start(&config, &secrets).await;
+        refuse_changes(&header, &schemas, args.accept_changes)?;
+        let session = StepsSession::new(&providers, schemas, record, ledger, output);
+        let UndoResult { left, stopped, .. } = session.undo("requested", &stop).await?;
+        let asks = left.iter().any(UnresolvedStep::asks_operator);
+        let (status, why) = match (left.is_empty(), stopped) {
+            (true, _) => ("undone", None),
+            (false, true) => ("interrupted", None),
+            (false, false) if asks => {
+                ("not everything was undone", Some("check the steps that are left, then use --decided"))
+            }
+            (false, false) => ("not everything was undone", None),
+        };
+        session.end(status, why)?;
+        Ok(if left.is_empty() { Exit::Success } else { Exit::Failure })
+    };
+    let exit = undone.await;
+    providers.close().await;
+    exit
+}
+
+/// The first signal cancels the first token, and the next one the second.
+fn signals() -> std::io::Result<[CancellationToken; 2]> {
+    let mut signals = Signals::listen()?;
+    let tokens = [CancellationToken::new(), CancellationToken::new()];
+    let each = tokens.clone();
+    actix_rt::spawn(async move {
+        for token in each {
+            signals.next().await;
+            token.cancel();
+        }
+    });
+    Ok(tokens)
+}
+
+/// Loads the file. Its errors are reported together with those of the steps.
+fn load(file: &Path) -> Result<(Config, Faults), StepsError> {
+    let loaded = load_steps(file, &system_context());
+    let Some(config) = loaded.config else {
+        print(&loaded.faults);
+        return Err(StepsError::Faults);
+    };
+    let mut faults = loaded.faults;
+    if config.steps.is_empty() && faults.may_start() {
+        faults.error(
+            "steps",
+            "there are no steps",
+            "add `steps:` with `before:` and a list, see docs/steps.md",
+        );
+    }
+    Ok((config, faults))
+}
+
+fn print(faults: &Faults) {
+    let style = Style::of_terminal(std::io::stderr().is_terminal(), system_context().env);
+    say(&render(faults, style));
+}
+
+/// Prints all errors and warnings. Fails if there are errors.
+fn usable(faults: &Faults) -> Result<(), StepsError> {
+    print(faults);
+    if faults.may_start() { Ok(()) } else { Err(StepsError::Faults) }
+}
+
+/// Reads the values of `server` and `helper`, as far as they are given, and the secrets among them.
+fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
+    let mut sample = Members::new();
+    if let Some(file) = &args.server {
+        sample.insert("server".to_owned(), server(read(file)?, file)?);
+    }
+    if let Some(file) = &args.helper {
+        sample.insert("helper".to_owned(), read(file)?.into());
+    }
+    let secrets = RunSecrets::default();
+    secrets.add(helper_secrets(&sample));
+    Ok((sample, secrets))
+}
+
+fn read(file: &Path) -> Result<Members, StepsError> {
+    let text = std::fs::read_to_string(file).map_err(|source| StepsError::Read(file.to_owned(), source))?;
+    object(&Zeroizing::new(text), file)
+}
+
+fn object(text: &str, file: &Path) -> Result<Members, StepsError> {
+    json_object(text).map_err(|why| StepsError::Json { file: file.to_owned(), why })
+}
+
+/// Converts the input of a helper to the values of `server`. The inventory is JSON in a string there; `facts` and `version` are
+/// parts of it, but can also be given directly.
+fn server(mut input: Members, file: &Path) -> Result<Value, StepsError> {
+    if let Some(Value::String(text)) = input.get("inventory") {
+        let inventory = object(text, file)?;
+        for name in ["facts", "version"] {
+            let value = inventory.get(name).cloned().unwrap_or_default();
+            input.entry(name.to_owned()).or_insert(value);
+        }
+        input.insert("inventory".to_owned(), inventory.into());
+    }
+    Ok(input.into())
+}
+
+/// All values must be known before the first step runs.
+fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Result<(), StepsError> {
+    let templates = specs.iter().flat_map(|spec| std::iter::once(&spec.attrs).chain(&spec.when));
+    for reference in templates.flat_map(StepTemplate::references) {
+        if let Some(Segment::Key(root)) = reference.path.first()
+            && root != "steps"
+            && !sample.contains_key(root)
+        {
+            return Err(StepsError::Input(format!("the steps refer to `{reference}`: add --{root} FILE")));
+        }
+    }
+    Ok(())
+}
+
+/// Asks the providers that support it to check their steps, before anything is executed.
+async fn validate(
+    planned: &PlannedSteps<'_>,
+    providers: &RunProviders,
+    schemas: &Schemas,
+    faults: &mut Faults,
+) -> Result<(), StepsError> {
+    let reported = faults.list().len();
+    for step in planned.steps.iter().filter(|step| step.runs != Some(false)) {
+        let provider = &step.config.provider;
+        let extensions = schemas.get(provider).and_then(|schema| schema.extensions.as_ref());
+        let Some(handle) = providers.get(provider) else { continue };
+        if !extensions.is_some_and(|extensions| extensions.has(Extension::Validate)) {
+            continue;
+        }
+        let known = |value: &PartialValue| value.known().cloned().unwrap_or_default();
+        let attrs = step.attrs.iter().map(|(name, value)| (name.clone(), known(value))).collect();
+        let unknown = step.attrs.iter().filter(|(_, value)| value.known().is_none());
+        let unknown = unknown.map(|(name, _)| ValuePath::of(name)).collect();
+        let action = Execute { action: step.config.action.clone(), attrs, ..Execute::default() };
+        let call = ProviderCall::new(ProviderRequest::Validate(action, unknown));
+        let diagnostics = match handle.call(call, None).await {
+            Ok(ProviderReply::Diagnosed(diagnostics)) => diagnostics,
+            Ok(_) => continue,
+            Err(error) => return Err(StepsError::Input(explained(&error))),
+        };
+        for diagnostic in diagnostics {
+            let message = format!("{} (says the provider `{provider}`)", diagnostic.message);
+            if diagnostic.severity == DiagnosticSeverity::Error {
+                let complaint = ValidationError { path: diagnostic.path, message };
+                complain(step.config, "attrs", vec![complaint], faults);
+            } else {
+                faults.warning(&format!("{}.attrs", step.config.path), message, "");
+            }
+        }
+    }
+    if faults.list().len() > reported { usable(faults) } else { Ok(()) }
+}
+
+/// Checks that the providers still have the recorded schemas. Otherwise, an undo could do something else.
+fn refuse_changes(header: &RunHeader, schemas: &Schemas, accepted: bool) -> Result<(), StepsError> {
+    for (name, schema) in schemas {
+        if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
+            && *schema_sha256 != hex::encode(schema.digest())
+            && !accepted
+        {
+            return Err(StepsError::Input(format!(
+                "the schema of the provider `{name}` has changed (version {}, then {version}): check the changes, then use \
+                 --accept-changes",
+                schema.version
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The start time and a random number, so that run ids sort by time.
+fn run_id() -> String {
+    let now = time::OffsetDateTime::from_unix_timestamp(crate::clock::now().seconds());
+    let format = time::macros::format_description!("[year][month][day]T[hour][minute][second]Z");
+    let now = now.ok().and_then(|now| now.format(&format).ok()).unwrap_or_default();
+    format!("{now}_{:08x}", rand::random::<u32>())
+}

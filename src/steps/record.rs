@@ -33,7 +33,6 @@ pub enum RecordError {
         path: PathBuf,
         /// The failed operation, as a past participle.
         what: &'static str,
-        #[source]
         source: io::Error,
     },
     #[error("the record {} is in use by another `apply` or `undo`", .0.display())]
@@ -41,11 +40,7 @@ pub enum RecordError {
     #[error("{} is not the record of a run", .0.display())]
     Invalid(PathBuf),
     #[error("the key {} cannot be used", path.display())]
-    Key {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Key { path: PathBuf, source: io::Error },
 }
 
 /// The secrets of a run, which are masked in everything that is shown. Clones share them.
@@ -233,9 +228,7 @@ impl RunRecord {
 
     fn uncover(&self, value: &Value) -> Option<Value> {
         match value {
-            Value::List(items) => {
-                items.iter().map(|item| self.uncover(item)).collect::<Option<Vec<_>>>().map(Value::List)
-            }
+            Value::List(items) => items.iter().map(|item| self.uncover(item)).collect(),
             Value::Object(members) => {
                 if let (1, Some(sealed)) = (members.len(), members.get(SEALED)) {
                     let bytes = STANDARD.decode(sealed.as_str()?).ok()?;

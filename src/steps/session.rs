@@ -6,20 +6,19 @@ use std::time::Duration;
 
 use actix_rt::Arbiter;
 use futures::future::join_all;
-use quartermaster_actors::child::{Orphans, printable};
+use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{CallError, ProviderEvent, ProviderHandle, ProviderParts};
 use quartermaster_actors::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
-use quartermaster_proto::provider::{
-    Declared as _, Executed, Invocation, LookupResult, Members, Progress, Schema, Value,
-};
+use quartermaster_proto::provider::{Declared as _, Executed, Invocation, LookupResult, Members, Schema};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use super::output::{RunOutput, describe, show_permanent};
 use super::record::{RecordError, RunRecord, RunSecrets};
 use crate::app::providers;
-use crate::cli::out::{Out, say};
+use crate::cli::out::say;
 use crate::config::Config;
 use crate::provider::{TraceFile, explained};
 
@@ -106,51 +105,6 @@ pub struct StepsSession {
     /// Why the record can't be written any more.
     broken: Arc<Mutex<Option<RecordError>>>,
     pub output: RunOutput,
-}
-
-/// Shows what happens, as text or as JSON lines.
-#[derive(Debug, Clone)]
-pub struct RunOutput {
-    pub json: bool,
-    pub secrets: RunSecrets,
-}
-
-impl RunOutput {
-    /// Shows a line. With `--json`, shows `json` instead.
-    pub fn line(&self, text: &str, json: &str) {
-        let line = if self.json {
-            json.to_owned()
-        } else {
-            let masked = self.secrets.mask(text);
-            masked.lines().map(|line| printable(line.as_bytes())).collect::<Vec<_>>().join("\n")
-        };
-        // A writer can't be shared between threads, so each line gets a new one.
-        Out::stdout().text(&format!("{line}\n"));
-    }
-
-    /// Shows a line that isn't part of the record.
-    pub fn note(&self, kind: &str, members: Vec<(&str, Value)>, text: &str) {
-        let json: Value = [("t", kind.into())].into_iter().chain(members).collect();
-        self.line(text, &self.secrets.mask_value(&json).to_json());
-    }
-
-    fn progress(&self, step: &str, progress: Progress) {
-        let (done, total) = (progress.done.map(Value::from), progress.total.map(Value::from));
-        let message = progress.message.unwrap_or_default();
-        let count = match (&done, &total) {
-            (Some(done), Some(total)) => format!(" {} of {}", done.to_json(), total.to_json()),
-            (Some(done), None) => format!(" {}", done.to_json()),
-            _ => String::new(),
-        };
-        let text = format!("progress {step}:{count} {message}");
-        let members = vec![
-            ("step", step.into()),
-            ("done", done.unwrap_or_default()),
-            ("total", total.unwrap_or_default()),
-            ("message", message.into()),
-        ];
-        self.note("progress", members, &text);
-    }
 }
 
 impl StepsSession {
@@ -255,35 +209,6 @@ impl StepsSession {
         self.output.line(&text, &json);
         Ok(())
     }
-}
-
-/// Shows the steps that can't be undone, because their providers returned no undo.
-pub fn show_permanent(ledger: &Ledger, output: &RunOutput) {
-    for entry in ledger.permanent() {
-        let members =
-            vec![("step", entry.step.as_str().into()), ("provider", entry.provider.as_str().into())];
-        let text =
-            format!("cannot be undone: {} (the provider `{}` returned no undo)", entry.step, entry.provider);
-        output.note("permanent", members, &text);
-    }
-}
-
-/// A record as text for people.
-fn describe(record: &LedgerRecord) -> Option<String> {
-    Some(match record {
-        LedgerRecord::Sent { step, attempt: 1, .. } => format!("run {step}"),
-        LedgerRecord::Sent { step, attempt, .. } => format!("run {step}, attempt {attempt}"),
-        LedgerRecord::Ok { step, ms, .. } => format!("ok {step} ({ms} ms)"),
-        LedgerRecord::Failed { step, error, .. } => format!("failed {step}: {error}"),
-        LedgerRecord::Skipped { step, why: None } => format!("skipped {step}"),
-        LedgerRecord::Skipped { step, why: Some(why) } => format!("skipped {step}: {why}"),
-        LedgerRecord::NotSent { step, .. } => format!("not sent {step}"),
-        LedgerRecord::Undoing { why } => format!("undoing: {why}"),
-        LedgerRecord::UndoSent { step, .. } => format!("undo {step}"),
-        LedgerRecord::Undone { step, .. } => format!("undone {step}"),
-        LedgerRecord::UndoFailed { step, error, .. } => format!("not undone {step}: {error}"),
-        LedgerRecord::Began { .. } | LedgerRecord::Decided => return None,
-    })
 }
 
 /// Calls the providers, and cancels the running call when the run is stopped.

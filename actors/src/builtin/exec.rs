@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
 use quartermaster_proto::provider::{
     DoneState, ErrorCode, Execute, Executed, Invocation, Members, ProviderError, Value,
 };
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::list::Surroundings;
-use super::serve::AsyncProvider;
+use super::{AsyncProvider, Surroundings};
 use crate::child::{Execution, Launch, RunEnding, RunError, RunLimits, execute};
 
 pub const SCHEMA: &str = r#"{"name":"exec","version":"1.0.0","protocol":"1","config":{},"actions":{
@@ -30,37 +28,21 @@ const PIPE_GRACE: Duration = Duration::from_millis(200);
 const MAX_STDOUT: usize = 1024 * 1024;
 
 pub struct Exec {
-    surroundings: Surroundings,
+    pub surroundings: Surroundings,
     /// Receives the lines that programs write to standard error.
-    log: mpsc::Sender<String>,
-}
-
-impl Exec {
-    pub const fn new(surroundings: Surroundings, log: mpsc::Sender<String>) -> Self {
-        Self { surroundings, log }
-    }
+    pub log: mpsc::Sender<String>,
 }
 
 impl AsyncProvider for Exec {
-    fn configure(&mut self, _: &Members) -> Result<(), ProviderError> {
-        Ok(())
-    }
-
-    fn execute(
-        &self,
-        call: Execute,
-        stop: CancellationToken,
-    ) -> LocalBoxFuture<'static, Result<Executed, ProviderError>> {
-        let (surroundings, log) = (self.surroundings.clone(), self.log.clone());
-        Box::pin(async move {
-            tokio::select! {
-                result = run(&call.attrs, surroundings, &log) => result,
-                // Dropping the future that runs the program kills it.
-                () = stop.cancelled() => {
-                    Err(ProviderError::new(ErrorCode::Cancelled, "the program was cancelled").with_state(DoneState::Partial))
-                }
+    async fn execute(&self, call: Execute, stop: CancellationToken) -> Result<Executed, ProviderError> {
+        tokio::select! {
+            result = run(&call.attrs, self.surroundings.clone(), &self.log) => result,
+            // Dropping the other future kills the program.
+            () = stop.cancelled() => {
+                let error = ProviderError::new(ErrorCode::Cancelled, "the program was cancelled");
+                Err(error.with_state(DoneState::Partial))
             }
-        })
+        }
     }
 }
 

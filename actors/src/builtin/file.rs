@@ -1,16 +1,20 @@
-//! `builtin/file`: writes files, or lines of files, below one folder. For inventories and similar files.
+//! `builtin/file`: writes files, or lines of files, below one folder, without following symbolic links. For inventories and
+//! similar files.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use futures::future::LocalBoxFuture;
 use quartermaster_proto::provider::{
     ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
 };
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, fstat, fsync, mkdirat, open, openat, renameat, unlinkat};
+use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
-use super::folder::{FileLocation, Folder, Found, refused};
-use super::serve::AsyncProvider;
+use super::AsyncProvider;
 
 pub const SCHEMA: &str = r#"{"name":"file","version":"1.0.0","protocol":"1",
 "config":{"root":{"type":"string","required":true,"description":"the folder for all files; it must exist"}},
@@ -40,7 +44,7 @@ pub struct Files {
 }
 
 impl AsyncProvider for Files {
-    fn configure(&mut self, config: &Members) -> Result<(), ProviderError> {
+    fn configure(&self, config: &Members) -> Result<(), ProviderError> {
         let root = PathBuf::from(text(config, "root"));
         if !root.is_absolute() || !root.is_dir() {
             let message = format!("`root`: {} is not the absolute path of a folder", root.display());
@@ -50,20 +54,11 @@ impl AsyncProvider for Files {
         Ok(())
     }
 
-    fn execute(
-        &self,
-        call: Execute,
-        _: CancellationToken,
-    ) -> LocalBoxFuture<'static, Result<Executed, ProviderError>> {
+    async fn execute(&self, call: Execute, _: CancellationToken) -> Result<Executed, ProviderError> {
         let root = Arc::clone(&self.root);
-        Box::pin(async move {
-            let act = move || {
-                let root = root.lock().unwrap_or_else(PoisonError::into_inner);
-                act(&Folder::new(&root), &call)
-            };
-            let done = tokio::task::spawn_blocking(act).await;
-            done.unwrap_or_else(|error| Err(ProviderError::new(ErrorCode::InternalError, error.to_string())))
-        })
+        let act = move || act(&root.lock().unwrap_or_else(PoisonError::into_inner), &call);
+        let done = tokio::task::spawn_blocking(act).await;
+        done.unwrap_or_else(|error| Err(ProviderError::new(ErrorCode::InternalError, error.to_string())))
     }
 }
 
@@ -76,7 +71,7 @@ fn members<const N: usize>(each: [(&str, Value); N]) -> Members {
     each.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn act(folder: &Folder<'_>, call: &Execute) -> Result<Executed, ProviderError> {
+fn act(root: &Path, call: &Execute) -> Result<Executed, ProviderError> {
     let path = text(&call.attrs, "path");
     let line = || {
         let line = text(&call.attrs, "line");
@@ -86,13 +81,13 @@ fn act(folder: &Folder<'_>, call: &Execute) -> Result<Executed, ProviderError> {
         Ok(line)
     };
     match call.action.as_str() {
-        "write" => write(folder, path, text(&call.attrs, "content"), mode(&call.attrs)?),
-        "remove" => remove(folder, path),
+        "write" => write(root, path, text(&call.attrs, "content"), mode(&call.attrs)?),
+        "remove" => remove(root, path),
         "line_add" => {
             let is_repeated = call.context.as_ref().is_some_and(|context| context.attempt > 1);
-            line_add(folder, path, line()?, copies(&call.attrs, "count")?, is_repeated)
+            line_add(root, path, line()?, copies(&call.attrs, "count")?, is_repeated)
         }
-        _ => line_remove(folder, path, line()?, copies(&call.attrs, "keep")?),
+        _ => line_remove(root, path, line()?, copies(&call.attrs, "keep")?),
     }
 }
 
@@ -108,25 +103,25 @@ fn copies(attrs: &Members, name: &str) -> Result<u64, ProviderError> {
     given.filter(|copies| *copies <= MOST_COPIES).ok_or_else(error)
 }
 
-fn write(folder: &Folder<'_>, path: &str, content: &str, mode: u32) -> Result<Executed, ProviderError> {
-    let place = folder.place(path, true)?;
+fn write(root: &Path, path: &str, content: &str, mode: u32) -> Result<Executed, ProviderError> {
+    let place = FileLocation::open(root, path, true)?;
     let before = place.read()?;
     let changed = before.as_ref().is_none_or(|found| found.content != content || found.mode != mode);
     if changed {
         place.write(content, mode)?;
     }
     let undo = match before {
-        Some(found) => put_back(path, &found),
+        Some(found) => restore(path, &found),
         None => call("remove", [("path", path.into())]),
     };
     Ok(done(&place, changed, undo))
 }
 
-fn remove(folder: &Folder<'_>, path: &str) -> Result<Executed, ProviderError> {
-    let place = folder.place(path, false)?;
+fn remove(root: &Path, path: &str) -> Result<Executed, ProviderError> {
+    let place = FileLocation::open(root, path, false)?;
     let found = place.read()?.ok_or_else(|| absent(path))?;
     place.remove()?;
-    Ok(Executed { outputs: Members::new(), undo: Some(put_back(path, &found)) })
+    Ok(Executed { outputs: Members::new(), undo: Some(restore(path, &found)) })
 }
 
 /// Whether this line of a file, with its line break, has this text.
@@ -135,14 +130,14 @@ fn is_line(known: &str, line: &str) -> bool {
 }
 
 fn line_add(
-    folder: &Folder<'_>,
+    root: &Path,
     path: &str,
     line: &str,
     count: u64,
     is_repeated: bool,
 ) -> Result<Executed, ProviderError> {
-    let place = folder.place(path, true)?;
-    let found = place.read()?.unwrap_or(Found { content: String::new(), mode: MODE });
+    let place = FileLocation::open(root, path, true)?;
+    let found = place.read()?.unwrap_or(ExistingFile { content: String::new(), mode: MODE });
     let before = found.content.split_inclusive('\n').filter(|known| is_line(known, line)).count() as u64;
     if before < count {
         let gap = if found.content.is_empty() || found.content.ends_with('\n') { "" } else { "\n" };
@@ -155,8 +150,8 @@ fn line_add(
     Ok(done(&place, before < count, call("line_remove", undo)))
 }
 
-fn line_remove(folder: &Folder<'_>, path: &str, line: &str, keep: u64) -> Result<Executed, ProviderError> {
-    let place = folder.place(path, false)?;
+fn line_remove(root: &Path, path: &str, line: &str, keep: u64) -> Result<Executed, ProviderError> {
+    let place = FileLocation::open(root, path, false)?;
     let found = place.read()?.ok_or_else(|| absent(path))?;
     let mut before = 0;
     let stays = |known: &&str| {
@@ -175,12 +170,12 @@ fn line_remove(folder: &Folder<'_>, path: &str, line: &str, keep: u64) -> Result
 }
 
 fn done(place: &FileLocation, changed: bool, undo: Invocation) -> Executed {
-    let path = place.path().display().to_string();
+    let path = place.path.display().to_string();
     let outputs = members([("changed", changed.into()), ("path", path.as_str().into())]);
     Executed { outputs, undo: Some(undo) }
 }
 
-fn put_back(path: &str, found: &Found) -> Invocation {
+fn restore(path: &str, found: &ExistingFile) -> Invocation {
     let mode = format!("{:04o}", found.mode);
     let content = found.content.as_str().into();
     call("write", [("path", path.into()), ("content", content), ("mode", mode.as_str().into())])
@@ -192,4 +187,124 @@ fn call<const N: usize>(action: &str, attrs: [(&str, Value); N]) -> Invocation {
 
 fn absent(path: &str) -> ProviderError {
     ProviderError::new(ErrorCode::NotFound, format!("{path} does not exist"))
+}
+
+/// The largest accepted file, in bytes. The limit exists because the old content becomes part of the undo.
+const MAX_SIZE: u64 = 1024 * 1024;
+const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+
+/// The location of a file that may not exist: its opened folder and its name.
+struct FileLocation {
+    folder: OwnedFd,
+    name: String,
+    path: PathBuf,
+}
+
+/// An existing file.
+struct ExistingFile {
+    content: String,
+    /// The permission bits, at most 0o777.
+    mode: u32,
+}
+
+impl FileLocation {
+    /// Opens the folder of this path. Missing folders are created if `make` is true, otherwise they are an error.
+    fn open(root: &Path, path: &str, make: bool) -> Result<FileLocation, ProviderError> {
+        let mut names = Vec::new();
+        for component in Path::new(path).components() {
+            match component.as_os_str().to_str().filter(|_| matches!(component, Component::Normal(_))) {
+                Some(name) => names.push(name),
+                None => return Err(refused(format!("`path`: {path:?} is not a path below the root"))),
+            }
+        }
+        let Some(name) = names.pop() else { return Err(refused("`path` has no file name")) };
+        let mut folder = open(root, FOLDER.difference(OFlags::NOFOLLOW), Mode::empty())
+            .map_err(|error| failed(path, error))?;
+        for name in names {
+            if make {
+                match mkdirat(&folder, name, Mode::from_raw_mode(0o755)) {
+                    Ok(()) | Err(Errno::EXIST) => {}
+                    Err(error) => return Err(failed(path, error)),
+                }
+            }
+            folder = openat(&folder, name, FOLDER, Mode::empty()).map_err(|error| failed(path, error))?;
+        }
+        Ok(FileLocation { folder, name: name.to_owned(), path: root.join(path) })
+    }
+
+    /// Reads the file. Returns `None` if it doesn't exist, and an error if it isn't a regular text file.
+    fn read(&self) -> Result<Option<ExistingFile>, ProviderError> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = match openat(&self.folder, self.name.as_str(), flags, Mode::empty()) {
+            Ok(file) => file,
+            Err(Errno::NOENT) => return Ok(None),
+            Err(error) => return Err(self.failed(error)),
+        };
+        let found = fstat(&file).map_err(|error| self.failed(error))?;
+        let conflict = |what: &str| {
+            let message = format!("{} {what}; it was not changed", self.path.display());
+            ProviderError::new(ErrorCode::Conflict, message)
+        };
+        if FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
+            return Err(conflict("is not a regular file"));
+        }
+        let mut content = String::new();
+        let read = File::from(file).take(MAX_SIZE + 1).read_to_string(&mut content);
+        read.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => conflict("is not a text file"),
+            _ => self.broken(&error),
+        })?;
+        if content.len() as u64 > MAX_SIZE {
+            return Err(conflict("is too large to be restored by an undo"));
+        }
+        Ok(Some(ExistingFile { content, mode: found.st_mode & 0o777 }))
+    }
+
+    /// Replaces the file atomically.
+    fn write(&self, content: &str, mode: u32) -> Result<(), ProviderError> {
+        let temporary =
+            format!(".{}.{}", self.name.chars().take(100).collect::<String>(), uuid::Uuid::new_v4().simple());
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let opened = openat(&self.folder, temporary.as_str(), flags, Mode::from_raw_mode(0o600));
+        let mut file = File::from(opened.map_err(|error| self.failed(error))?);
+        let written = file
+            .write_all(content.as_bytes())
+            .and_then(|()| Ok(rustix::fs::fchmod(&file, Mode::from_raw_mode(mode))?))
+            .and_then(|()| file.sync_all())
+            .and_then(|()| Ok(renameat(&self.folder, temporary.as_str(), &self.folder, self.name.as_str())?));
+        if let Err(error) = written {
+            // If this fails too, the temporary file is left behind.
+            let _ = unlinkat(&self.folder, temporary.as_str(), AtFlags::empty());
+            return Err(self.broken(&error));
+        }
+        fsync(&self.folder).map_err(|error| self.failed(error))
+    }
+
+    fn remove(&self) -> Result<(), ProviderError> {
+        unlinkat(&self.folder, self.name.as_str(), AtFlags::empty()).map_err(|error| self.failed(error))?;
+        fsync(&self.folder).map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: Errno) -> ProviderError {
+        failed(&self.path.display().to_string(), error)
+    }
+
+    fn broken(&self, error: &io::Error) -> ProviderError {
+        ProviderError::new(ErrorCode::ExecuteFailed, format!("{}: {error}", self.path.display()))
+    }
+}
+
+/// An invalid request. Nothing was done.
+fn refused(message: impl Into<String>) -> ProviderError {
+    ProviderError::new(ErrorCode::ValidationFailed, message)
+}
+
+fn failed(path: &str, error: Errno) -> ProviderError {
+    let code = match error {
+        Errno::ACCESS | Errno::PERM | Errno::ROFS => ErrorCode::Denied,
+        Errno::NOENT => ErrorCode::NotFound,
+        Errno::LOOP | Errno::NOTDIR | Errno::ISDIR => ErrorCode::Conflict,
+        _ => ErrorCode::ExecuteFailed,
+    };
+    ProviderError::new(code, format!("{path}: {error}"))
 }

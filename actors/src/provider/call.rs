@@ -1,18 +1,17 @@
-//! Calls to a provider. For each method: its request, how the request is encoded, and how the reply is read.
+//! Calls to a provider and their errors. For each method: its request, how the request is encoded, and how the reply is read.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    self as wire, Body, CallContext, CallId, Decoded, Diagnostic, ErrorCode, Execute, Executed, Extension,
-    HostCode, LookupResult, Members, Path, Progress, ProviderError, Request, Schema, Validate,
+    Body, Call, CallContext, CallId, Decoded, Diagnostic, EncodedFrame, ErrorCode, Execute, Executed,
+    Extension, HostCode, LookupResult, Members, Path, Progress, ProviderError, Request, Schema, Validate,
 };
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::error::{CallError, CallOutcome};
-use super::session::{Frame, JsonActionFrame, ProviderSession};
+use super::session::ProviderSession;
 
 /// A call to a provider.
 #[derive(Debug, Clone)]
@@ -124,11 +123,11 @@ impl ProviderCall {
 
     /// The timeout of the call. `None` means no timeout.
     pub(super) fn limit(&self, session: &ProviderSession) -> Option<Duration> {
-        let timeouts = &session.settings().timeouts;
+        let timeouts = &session.settings.timeouts;
         let declared = match &self.request {
             ProviderRequest::Execute(Execute { action, .. })
             | ProviderRequest::ExecuteJson(JsonAction { action, .. }) => {
-                session.schema().actions.get(action).and_then(|action| action.timeout).or(timeouts.execute)
+                session.schema.actions.get(action).and_then(|action| action.timeout).or(timeouts.execute)
             }
             ProviderRequest::Lookup(_) | ProviderRequest::Validate(..) => Some(timeouts.configure),
         };
@@ -136,26 +135,23 @@ impl ProviderCall {
     }
 
     /// Encodes the request. Checks attributes against the schema and registers secrets for masking.
-    pub(super) fn encode(&self, id: CallId, session: &ProviderSession) -> Result<Frame, CallError> {
+    pub(super) fn encode(&self, id: CallId, session: &ProviderSession) -> Result<EncodedFrame, CallError> {
         if let Some(extension) = self.extension()
             && !session.has(extension)
         {
             let message =
-                format!("provider `{}` does not support `{}`", session.settings().name, self.method());
+                format!("provider `{}` does not support `{}`", session.settings.name, self.method());
             return Err(CallError::refused(ErrorCode::UnknownMethod, message));
         }
         let limit = self.limit(session);
         let call = match &self.request {
-            ProviderRequest::Execute(execute) => wire::Call::Execute(session.checked(execute, limit)?),
-            ProviderRequest::ExecuteJson(action) => match session.json_action(id, action, limit)? {
-                JsonActionFrame::Unchanged(frame) => return Ok(frame),
-                JsonActionFrame::Parsed(execute) => wire::Call::Execute(session.checked(&execute, limit)?),
-            },
-            ProviderRequest::Lookup(key) => wire::Call::Lookup { key: key.clone() },
+            ProviderRequest::Execute(execute) => Call::Execute(session.checked(execute, limit)?),
+            ProviderRequest::ExecuteJson(action) => return session.encode_json_action(id, action, limit),
+            ProviderRequest::Lookup(key) => Call::Lookup { key: key.clone() },
             ProviderRequest::Validate(Execute { action, attrs, .. }, unknown) => {
                 session.mask_attrs(action, attrs);
                 let (action, attrs, unknown) = (action.clone(), attrs.clone(), unknown.clone());
-                wire::Call::Validate(Validate { action, attrs, unknown })
+                Call::Validate(Validate { action, attrs, unknown })
             }
         };
         session.encode(&Request { id, call }, self.name())
@@ -170,33 +166,24 @@ impl ProviderCall {
         warnings: &mut Vec<String>,
     ) -> Result<ProviderReply, CallError> {
         let failed = |error: ProviderError| {
-            let is_misfit = error.host_code() == Some(HostCode::BadFrame);
-            CallError::answered(error).with_outcome(if is_misfit {
-                CallOutcome::Unknown
-            } else {
-                CallOutcome::Failed
-            })
+            let is_bad_frame = error.host_code() == Some(HostCode::BadFrame);
+            CallError::new(if is_bad_frame { CallOutcome::Unknown } else { CallOutcome::Failed }, error)
         };
-        let Decoded { value: mut answer, warnings: found } = match &self.request {
+        let decoded = match &self.request {
             ProviderRequest::Execute(_) | ProviderRequest::ExecuteJson(_) => match body.execute() {
-                Ok(Decoded { value, warnings }) => {
-                    Decoded { value: ProviderReply::Executed(value), warnings }
-                }
+                Ok(done) => done.map(ProviderReply::Executed),
                 Err(mut error) => {
                     warnings.extend(session.read_undo(error.more.undo.as_mut()));
                     return Err(failed(error));
                 }
             },
-            ProviderRequest::Lookup(_) => {
-                let Decoded { value, warnings } = body.lookup().map_err(failed)?;
-                Decoded { value: ProviderReply::Found(value), warnings }
-            }
+            ProviderRequest::Lookup(_) => body.lookup().map_err(failed)?.map(ProviderReply::Found),
             ProviderRequest::Validate(..) => {
-                let diagnostics = body.validate().map_err(failed)?;
-                Decoded { value: ProviderReply::Diagnosed(diagnostics), warnings: Vec::new() }
+                Decoded::new(ProviderReply::Diagnosed(body.validate().map_err(failed)?))
             }
         };
-        warnings.extend(found.iter().map(ToString::to_string));
+        warnings.extend(decoded.warnings.iter().map(ToString::to_string));
+        let mut answer = decoded.value;
         let undo = match &mut answer {
             ProviderReply::Executed(done) | ProviderReply::Found(LookupResult::Done(done)) => {
                 done.undo.as_mut()
@@ -212,3 +199,96 @@ impl ProviderCall {
         Ok(answer)
     }
 }
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallOutcome {
+    /// The provider never received the call. It is safe to retry.
+    NotSent,
+    /// The provider reported a failure; its code and state say how much was done.
+    Failed,
+    /// The call was sent but not answered. Never retry or undo it automatically, and don't assume that it failed.
+    Unknown,
+}
+
+/// A failed call. All texts are masked and contain no secrets of the provider.
+#[derive(Debug, Clone)]
+pub struct CallError {
+    pub outcome: CallOutcome,
+    pub error: Box<ProviderError>,
+    /// The last lines that its process wrote to standard error, oldest first, if they may explain the error.
+    pub stderr: Vec<String>,
+}
+
+impl CallError {
+    pub fn new(outcome: CallOutcome, error: ProviderError) -> Self {
+        Self { outcome, error: Box::new(error), stderr: Vec::new() }
+    }
+
+    pub fn host(outcome: CallOutcome, code: HostCode, message: impl Into<String>) -> Self {
+        Self::new(outcome, ProviderError::new(code, message))
+    }
+
+    /// An error found before the call was sent, with a code that providers use too.
+    pub fn refused(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self::new(CallOutcome::NotSent, ProviderError::new(code, message))
+    }
+
+    /// The caller has cancelled the call in time.
+    pub(super) fn cancelled() -> Self {
+        Self::refused(ErrorCode::Cancelled, "cancelled before it was sent")
+    }
+
+    pub fn answered(error: ProviderError) -> Self {
+        Self::new(CallOutcome::Failed, error)
+    }
+
+    #[must_use]
+    pub const fn with_outcome(mut self, outcome: CallOutcome) -> Self {
+        self.outcome = outcome;
+        self
+    }
+
+    #[must_use]
+    pub fn with_texts(mut self, change: impl Fn(&str) -> String) -> Self {
+        self.error.message = change(&self.error.message);
+        self.error.detail = self.error.detail.as_deref().map(change);
+        self
+    }
+
+    pub const fn code(&self) -> &ErrorCode {
+        &self.error.code
+    }
+
+    pub fn message(&self) -> &str {
+        &self.error.message
+    }
+
+    pub const fn host_code(&self) -> Option<HostCode> {
+        self.error.host_code()
+    }
+
+    /// Whether a restart would fail in the same way until somebody changes the provider or its configuration.
+    pub(super) const fn is_permanent(&self) -> bool {
+        matches!(
+            self.error.code,
+            ErrorCode::Host(
+                HostCode::BadSchema
+                    | HostCode::UnsupportedProtocol
+                    | HostCode::ChecksumMismatch
+                    | HostCode::SchemaChanged
+            ) | ErrorCode::ValidationFailed
+        )
+    }
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.error.fmt(f)?;
+        match self.outcome {
+            CallOutcome::Unknown => f.write_str(" (outcome unknown)"),
+            CallOutcome::NotSent | CallOutcome::Failed => Ok(()),
+        }
+    }
+}
+
+impl std::error::Error for CallError {}

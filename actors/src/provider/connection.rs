@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    Body, CallId, CallIds, Extension, Frame as Received, FrameError, HostCode, Lines, Overlong, Progress,
-    Reply, Warning, decode,
+    Body, Call, CallId, EncodedFrame, Extension, Frame, FrameError, HostCode, Limits, Lines, Overlong,
+    Progress, Reply, Request, Warning, decode, encode,
 };
 use quartermaster_proto::time::rounded;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -16,18 +16,19 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{ProgressSink, ProviderCall, ProviderReply};
-use super::error::{CallError, CallOutcome};
-use super::events::{ProcessId, ProviderEvent};
+use super::ProviderParts;
+use super::call::{CallError, CallOutcome, ProgressSink, ProviderCall, ProviderReply};
+use super::events::{LogLine, ProcessId, ProviderEvent, Stderr, read_log};
 use super::process::Deadline;
-use super::runner::ProviderParts;
-use super::session::{Frame, ProviderSession};
-use super::stderr::{LogLine, Stderr, read_log};
+use super::session::ProviderSession;
 
 /// Maximum number of bytes read from a pipe at once.
 const CHUNK: usize = 64 * 1024;
 /// Maximum number of distinct warnings logged per process. Each is logged once.
 const MAX_WARNINGS: usize = 32;
+
+/// For frames without values from users, which are always sent.
+pub const ANY_SIZE: Limits = Limits { max_bytes: usize::MAX, ..Limits::PROVIDER };
 
 /// What is known about a process. [`Connection::until`] waits for a change.
 #[derive(Debug, Default)]
@@ -92,14 +93,16 @@ pub struct Connection {
     pub parts: Arc<ProviderParts>,
     status: watch::Sender<ConnectionStatus>,
     /// Set after `describe`.
-    session: OnceCell<ProviderSession>,
-    ids: RefCell<CallIds>,
+    pub session: OnceCell<ProviderSession>,
+    /// The id of the last request. Ids count from 1.
+    last_id: Cell<i64>,
     /// Whoever holds the lock may write one frame.
     pub input: Mutex<Input>,
     closing_input: CancellationToken,
     /// `None` once all calls were failed. Later output is ignored.
     pending: RefCell<Option<BTreeMap<CallId, PendingReply>>>,
-    last_frame: Cell<Instant>,
+    /// When it last sent a valid frame.
+    pub last_frame: Cell<Instant>,
     warnings: RefCell<BTreeSet<String>>,
     stderr: RefCell<Stderr>,
     /// The subject of the open call, for lines on standard error.
@@ -114,7 +117,7 @@ impl Connection {
             parts,
             status: watch::Sender::default(),
             session: OnceCell::new(),
-            ids: RefCell::default(),
+            last_id: Cell::new(0),
             input: Mutex::new(None),
             closing_input: CancellationToken::new(),
             pending: RefCell::new(Some(BTreeMap::new())),
@@ -139,28 +142,15 @@ impl Connection {
         let _ = self.status.subscribe().wait_for(condition).await;
     }
 
-    pub fn session(&self) -> Option<&ProviderSession> {
-        self.session.get()
-    }
-
-    pub fn begin_session(&self, session: ProviderSession) -> &ProviderSession {
-        self.session.get_or_init(|| session)
-    }
-
     pub fn has(&self, extension: Extension) -> bool {
-        self.session().is_some_and(|session| session.has(extension))
+        self.session.get().is_some_and(|session| session.has(extension))
     }
 
     /// Whether another call may be sent.
     pub fn has_room(&self) -> bool {
         let status = self.status();
-        let most = self.session().map_or(0, ProviderSession::max_in_flight);
+        let most = self.session.get().map_or(0, ProviderSession::max_in_flight);
         status.phase == Phase::Ready && status.open + usize::from(status.is_pinged) < most
-    }
-
-    /// When it last sent a valid frame.
-    pub const fn last_frame(&self) -> &Cell<Instant> {
-        &self.last_frame
     }
 
     /// An error of this provider.
@@ -208,10 +198,10 @@ impl Connection {
         &self,
         method: &str,
         limit: Duration,
-        frame: impl FnOnce(CallId) -> Result<Frame, CallError>,
+        frame: impl FnOnce(CallId) -> Result<EncodedFrame, CallError>,
     ) -> Result<Body, CallError> {
         let mut input = self.input.lock().await;
-        let id = self.next_id()?;
+        let id = self.next_id();
         let frame = frame(id)?;
         let (reply, replied) = oneshot::channel();
         self.expect_reply(id, PendingReply::Request(reply));
@@ -225,13 +215,16 @@ impl Connection {
         reply.ok_or_else(|| timed_out(&format!("did not answer `{method}` within {}", rounded(limit))))
     }
 
+    /// Like [`Self::request`], for methods without parameters.
+    pub async fn ask(&self, call: Call, limit: Duration) -> Result<Body, CallError> {
+        let method = call.method();
+        self.request(method, limit, |id| Ok(encode(&Request { id, call }, &ANY_SIZE).unwrap_or_default()))
+            .await
+    }
+
     /// Gives the process no new calls, so that it can be replaced.
     pub fn retire(&self, why: &str) {
-        self.change(|status| {
-            if status.phase == Phase::Ready {
-                status.phase = Phase::Retired(why.to_owned());
-            }
-        });
+        self.leave_ready(Phase::Retired(why.to_owned()));
     }
 
     /// Why it has to be replaced, if it does.
@@ -244,9 +237,13 @@ impl Connection {
 
     /// Gives the process no new calls, because it ends.
     pub fn stop_calls(&self) {
+        self.leave_ready(Phase::Ending);
+    }
+
+    fn leave_ready(&self, next: Phase) {
         self.change(|status| {
             if status.phase == Phase::Ready {
-                status.phase = Phase::Ending;
+                status.phase = next;
             }
         });
     }
@@ -261,9 +258,9 @@ impl Connection {
         }
     }
 
-    pub fn next_id(&self) -> Result<CallId, CallError> {
-        let id = self.ids.borrow_mut().issue();
-        id.ok_or_else(|| self.error(CallOutcome::NotSent, HostCode::Closed, "there are no more call ids"))
+    pub fn next_id(&self) -> CallId {
+        self.last_id.set(self.last_id.get() + 1);
+        CallId(self.last_id.get())
     }
 
     /// Remembers a request. Call this before writing it.
@@ -284,10 +281,6 @@ impl Connection {
         format!("did not read its input for {}", rounded(self.parts.settings.timeouts.write))
     }
 
-    pub async fn open_input(&self, input: Box<dyn AsyncWrite + Unpin>) {
-        *self.input.lock().await = Some(input);
-    }
-
     /// Closes the standard input, even in the middle of a frame.
     pub async fn close_input(&self) {
         self.closing_input.cancel();
@@ -295,7 +288,7 @@ impl Connection {
     }
 
     /// Writes a frame. If that fails, closes the input, since no other frame can follow.
-    pub async fn write(&self, input: &mut Input, frame: Frame) -> FrameWritten {
+    pub async fn write(&self, input: &mut Input, frame: EncodedFrame) -> FrameWritten {
         let Some(pipe) = input else { return FrameWritten::Nothing };
         self.attribute_log();
         self.parts.trace(self.number, true, &frame);
@@ -343,11 +336,7 @@ impl Connection {
     pub async fn read(&self, mut stdout: impl AsyncRead + Unpin) {
         let mut lines = Lines::new(self.parts.settings.max_frame, Overlong::Refuse);
         let mut chunk = vec![0; CHUNK];
-        loop {
-            let read = stdout.read(&mut chunk).await.unwrap_or(0);
-            if read == 0 {
-                break;
-            }
+        while let Ok(read @ 1..) = stdout.read(&mut chunk).await {
             lines.push(chunk.get(..read).unwrap_or_default());
             // Let standard error be read first, so that lines written before a reply are attributed to its call.
             tokio::task::yield_now().await;
@@ -386,42 +375,37 @@ impl Connection {
 
     fn frame(&self, line: &[u8]) -> Result<(), CallError> {
         let settings = &self.parts.settings;
+        let logs_stray = settings.compat.log_stray_stdout && self.status().phase != Phase::Starting;
         let decoded = match decode(line, &settings.limits()) {
             Ok(decoded) => decoded,
-            Err(error)
-                if error.is_stray()
-                    && settings.compat.log_stray_stdout
-                    && self.status().phase != Phase::Starting =>
-            {
-                let shown = self.parts.masks.excerpt(line);
+            Err(error) if error.is_stray() && logs_stray => {
+                let what = format!("wrote a line that is not a frame: {}", self.parts.masks.excerpt(line));
                 self.parts.report(ProviderEvent::BadFrame(self.number));
-                self.parts.report(ProviderEvent::Warning(
-                    self.number,
-                    format!("wrote a line that is not a frame: {shown}"),
-                ));
+                self.parts.report(ProviderEvent::Warning(self.number, what));
                 return Ok(());
             }
             Err(error) => return Err(self.bad_frame(&error, line)),
         };
         self.warn(&decoded.warnings);
         match decoded.value {
-            Received::Blank => return Ok(()),
-            Received::Reply(reply) => self.reply(reply, line)?,
-            Received::Progress(progress) => self.progress(progress),
-            Received::Dropped => {}
+            Frame::Blank => return Ok(()),
+            Frame::Reply(reply) => self.reply(reply, line)?,
+            Frame::Progress(progress) => self.progress(progress),
+            Frame::Dropped => {}
         }
         self.last_frame.set(Instant::now());
         Ok(())
     }
 
     fn bad_frame(&self, error: &FrameError, line: &[u8]) -> CallError {
-        let excerpt = self.parts.masks.excerpt(line);
-        self.error(CallOutcome::Unknown, error.code(), &error.to_string()).with_detail(excerpt)
+        let mut fault = self.error(CallOutcome::Unknown, error.code(), &error.to_string());
+        fault.error.detail = Some(self.parts.masks.excerpt(line));
+        fault
     }
 
     fn reply(&self, Reply { id, body }: Reply, line: &[u8]) -> Result<(), CallError> {
         let pending = self.pending.borrow_mut().as_mut().and_then(|pending| pending.remove(&id));
-        match (pending, self.session()) {
+        match (pending, self.session.get()) {
             (Some(PendingReply::Request(reply)), _) => {
                 if reply.send(body).is_err() {
                     self.parts.report(ProviderEvent::LateAnswer(self.number));
@@ -434,24 +418,19 @@ impl Connection {
                 let mut warnings = Vec::new();
                 let result = open.call.read(body, session, &mut warnings);
                 self.warn(warnings);
-                match result {
-                    Err(error) if error.outcome == CallOutcome::Unknown => {
-                        let name = open.call.name();
-                        let what = format!("sent the wrong kind of reply to `{name}`: {}", error.message());
-                        // This call fails together with all others.
-                        self.expect_reply(id, PendingReply::Call(open));
-                        let excerpt = self.parts.masks.excerpt(line);
-                        return Err(self
-                            .error(CallOutcome::Unknown, HostCode::BadFrame, &what)
-                            .with_detail(excerpt));
-                    }
-                    result => {
-                        // The caller may have left just now.
-                        let _ = open.reply.send(result);
-                    }
+                if let Err(error) = &result
+                    && error.outcome == CallOutcome::Unknown
+                {
+                    let name = open.call.name();
+                    let what = format!("sent the wrong kind of reply to `{name}`: {}", error.message());
+                    // This call fails together with all others.
+                    self.expect_reply(id, PendingReply::Call(open));
+                    return Err(self.bad_frame(&FrameError::BadResult(what), line));
                 }
+                // The caller may have left just now.
+                let _ = open.reply.send(result);
             }
-            _ if self.ids.borrow().issued(id) => {
+            _ if (1..=self.last_id.get()).contains(&id.0) => {
                 self.warn([format!("answered call {id} twice; the second reply was ignored")]);
             }
             _ => return Err(self.bad_frame(&FrameError::NotIssued { id }, line)),

@@ -1,13 +1,18 @@
-//! What a provider reports: events for the log and the metrics, its current state, and a trace of its frames.
+//! What a provider reports: events for the log and the metrics, its state, a trace of its frames, and the lines on its standard
+//! error, which are masked and limited in length and rate.
 
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quartermaster_proto::provider::Level;
+use quartermaster_proto::provider::{Level, Lines, LogReader, Overlong, Value};
 use quartermaster_proto::time::rounded;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use super::error::CallError;
-use super::stderr::LogLine;
+use super::call::CallError;
+use super::session::Masks;
+use crate::child::printable;
 
 /// The number of a process, counted from 1 for each runner.
 pub type ProcessId = u64;
@@ -145,3 +150,157 @@ pub struct TraceLine {
 
 /// Receives the frames. Called on the runner's thread; must not block for long.
 pub type TraceSink = Arc<dyn Fn(TraceLine) + Send + Sync>;
+
+/// Maximum number of bytes read at once.
+const CHUNK: usize = 64 * 1024;
+/// The longest line, in bytes; longer ones are split.
+const MAX_LINE: usize = 64 * 1024;
+/// Maximum number of lines logged per second.
+const MAX_RATE: u32 = 1_000;
+const SECOND: Duration = Duration::from_secs(1);
+/// Number of recent lines kept for errors.
+const TAIL: usize = 40;
+/// The longest kept line, in characters.
+const TAIL_LINE: usize = 512;
+
+/// If a line is a JSON object, this member names the host it is about.
+const HOST: &str = "host";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogLine {
+    pub level: Level,
+    /// The text, with secrets masked and control characters removed.
+    pub text: String,
+    /// The host or other subject, if the line names one or exactly one call was open on the process.
+    pub about: Option<Arc<str>>,
+    pub dropped: u64,
+}
+
+/// Reads standard error until it ends, and calls `say` with each line to log.
+pub async fn read_log(
+    mut pipe: impl AsyncRead + Unpin,
+    stderr: &RefCell<Stderr>,
+    mut say: impl FnMut(LogLine),
+) {
+    let now = || tokio::time::Instant::now().into_std();
+    let mut chunk = vec![0; CHUNK];
+    loop {
+        let due = stderr.borrow().due();
+        // If lines were dropped and nothing follows, the number of dropped lines must still be logged.
+        let read = match due {
+            Some(due) => tokio::time::timeout_at(due.into(), pipe.read(&mut chunk)).await,
+            None => Ok(pipe.read(&mut chunk).await),
+        };
+        let Ok(read) = read else {
+            stderr.borrow_mut().tick(now(), &mut say);
+            continue;
+        };
+        let bytes = chunk.get(..read.unwrap_or(0)).unwrap_or_default();
+        if bytes.is_empty() {
+            return stderr.borrow_mut().finish(now(), &mut say);
+        }
+        stderr.borrow_mut().push(bytes, now(), &mut say);
+        // Heavy output must not keep other futures from running.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Turns the bytes of one process's standard error into lines. Does no I/O.
+#[derive(Debug)]
+pub struct Stderr {
+    lines: Lines,
+    reader: LogReader,
+    masks: Masks,
+    prefix: String,
+    tail: VecDeque<String>,
+    second: Option<Instant>,
+    in_second: u32,
+    dropped: u64,
+}
+
+impl Stderr {
+    pub fn new(provider: &str, masks: Masks) -> Self {
+        Self {
+            lines: Lines::new(MAX_LINE, Overlong::Split),
+            reader: LogReader::default(),
+            masks,
+            prefix: format!("[{provider}] "),
+            tail: VecDeque::new(),
+            second: None,
+            in_second: 0,
+            dropped: 0,
+        }
+    }
+
+    /// Handles the next bytes; calls `say` with each line to log.
+    fn push(&mut self, bytes: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
+        self.lines.push(bytes);
+        while let Some(Ok(line)) = self.lines.next_line() {
+            self.line(&line, now, say);
+        }
+    }
+
+    /// When to report dropped lines, even if no more output follows.
+    fn due(&self) -> Option<Instant> {
+        self.second.filter(|_| self.dropped > 0).and_then(|second| second.checked_add(SECOND))
+    }
+
+    /// Reports dropped lines once their second is over.
+    fn tick(&mut self, now: Instant, say: &mut impl FnMut(LogLine)) {
+        if self.due().is_some_and(|due| now >= due) {
+            self.report_dropped(say);
+        }
+    }
+
+    /// Handles the end of the stream.
+    fn finish(&mut self, now: Instant, say: &mut impl FnMut(LogLine)) {
+        while let Some(Ok(line)) = self.lines.finish() {
+            self.line(&line, now, say);
+        }
+        self.report_dropped(say);
+    }
+
+    pub fn tail(&self) -> Vec<String> {
+        self.tail.iter().cloned().collect()
+    }
+
+    fn line(&mut self, line: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
+        let event = self.reader.read(line);
+        let mut text = event.message;
+        let about = event.fields.get(HOST).and_then(Value::as_str);
+        let about = about.map(|about| Arc::from(printable(self.masks.text(about).as_bytes())));
+        for (name, value) in event.fields.iter().filter(|(name, _)| *name != HOST || about.is_none()) {
+            let value = value.as_str().map_or_else(|| Value::to_json(value), str::to_owned);
+            text = format!("{text} {name}={value}");
+        }
+        let text = printable(self.masks.text(&text).as_bytes());
+        if text.is_empty() {
+            return;
+        }
+        let text = format!("{}{text}", self.prefix);
+        if self.tail.len() == TAIL {
+            self.tail.pop_front();
+        }
+        self.tail.push_back(text.chars().take(TAIL_LINE).collect());
+        let fresh = self.second.is_none_or(|second| now.saturating_duration_since(second) >= SECOND);
+        if fresh {
+            self.second = Some(now);
+            self.in_second = 0;
+            self.report_dropped(say);
+        }
+        self.in_second += 1;
+        if self.in_second > MAX_RATE {
+            self.dropped += 1;
+        } else {
+            say(LogLine { level: event.level, text, about, dropped: 0 });
+        }
+    }
+
+    fn report_dropped(&mut self, say: &mut impl FnMut(LogLine)) {
+        if self.dropped > 0 {
+            let dropped = std::mem::take(&mut self.dropped);
+            let text = format!("{}… {dropped} more lines not logged", self.prefix);
+            say(LogLine { level: Level::Warn, text, about: None, dropped });
+        }
+    }
+}

@@ -2,39 +2,327 @@
 //!
 //! `process.rs` is what happens to one process and to one call. `pool.rs` manages the queue and the processes of a provider, `call.rs`
 //! defines the methods. [`probe()`] gets the schema of a program. The frames are defined in [`quartermaster_proto::provider`].
+
 mod call;
 mod connection;
-mod error;
 mod events;
-mod handle;
-mod masks;
-mod pin;
 mod pool;
 mod probe;
 mod process;
 mod program;
-mod restarts;
-mod runner;
 mod session;
 mod settings;
-mod stderr;
 
 #[cfg(test)]
 mod tests;
 
-pub use call::{JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest};
-pub use error::{CallError, CallOutcome};
-pub use events::{
-    CallEnded, Load, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
+pub use call::{
+    CallError, CallOutcome, JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest,
 };
-pub use handle::ProviderHandle;
-pub use pin::{Policy, ProgramDigest, Trust, TrustError, digest};
+pub use events::{
+    CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
+};
 pub use probe::{Probed, probe, probe_by_describe};
-pub use program::command;
-pub use runner::{ProviderParts, ProviderRunner};
+pub use program::{ProgramDigest, Trust, command, digest};
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
-    CLEAN, Compat, DEFAULT_IN_FLIGHT, DEFAULT_MAX_FRAME, DEFAULT_QUEUE, EnvironmentRules, Inherit,
-    ProviderSettings, Restart, Timeouts, environment,
+    Compat, DEFAULT_MAX_FRAME, EnvironmentRules, Inherit, ProviderSettings, Restart, Timeouts, environment,
 };
-pub use stderr::LogLine;
+
+use std::fmt;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use actix::fut::wrap_future;
+use actix::{Actor, AsyncContext as _, Context, Handler, Message};
+use futures::future::LocalBoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use quartermaster_proto::provider::{Executed, HostCode, Members, Schema};
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use self::pool::{Pool, QueuedCall};
+use self::session::Masks;
+use crate::child::Orphans;
+use crate::supervise::{ChildSpec, ExitNotice, RestartPolicy, Slot};
+
+/// A handle to a provider. Cheap to clone; stays valid when the runner is restarted.
+#[derive(Debug, Clone)]
+pub struct ProviderHandle {
+    slot: Slot<ProviderRunner>,
+    parts: Arc<ProviderParts>,
+}
+
+/// Tells the runner when the caller stops waiting.
+struct CancelOnDrop<'a> {
+    runner: &'a actix::Addr<ProviderRunner>,
+    cancel: CancellationToken,
+    is_over: bool,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if !self.is_over {
+            self.cancel.cancel();
+            self.runner.do_send(RunnerCommand::CallCancelled);
+        }
+    }
+}
+
+impl ProviderHandle {
+    /// Creates a handle. `position` is the runner's name in the supervision tree. The owner has to supervise
+    /// [`ProviderHandle::child`].
+    pub fn new(position: &'static str, parts: ProviderParts) -> Self {
+        // Only tests use the slot's requests.
+        Self { slot: Slot::new(position, 16), parts: Arc::new(parts) }
+    }
+
+    /// Starts a provider without a supervisor on the current arbiter.
+    pub fn start_alone(parts: ProviderParts) -> Self {
+        let handle = Self::new("provider", parts);
+        handle.slot.set(handle.runner().start());
+        handle
+    }
+
+    pub const fn slot(&self) -> &Slot<ProviderRunner> {
+        &self.slot
+    }
+
+    /// Creates a runner without a supervisor. It has to be put into the slot.
+    pub fn runner(&self) -> ProviderRunner {
+        ProviderRunner::new(Arc::clone(&self.parts), None)
+    }
+
+    /// The actor that runs the provider.
+    pub fn child(&self, policy: RestartPolicy) -> ChildSpec<ProviderRunner> {
+        let parts = Arc::clone(&self.parts);
+        ChildSpec::new(self.slot.clone(), policy, move |notice| {
+            ProviderRunner::new(Arc::clone(&parts), Some(notice))
+        })
+    }
+
+    pub fn name(&self) -> &str {
+        &self.parts.settings.name
+    }
+
+    /// The run id that is passed to its processes.
+    pub fn run_id(&self) -> &str {
+        &self.parts.settings.run
+    }
+
+    /// The folder for relative paths in steps.
+    pub fn folder(&self) -> &Path {
+        &self.parts.settings.folder
+    }
+
+    /// Starts a process, completes the handshake and returns the schema.
+    pub async fn start(&self) -> Result<Arc<Schema>, CallError> {
+        let runner = self.slot.addr().ok_or_else(|| self.not_running())?;
+        let (sender, receiver) = oneshot::channel();
+        runner.do_send(RunnerCommand::Start(sender));
+        let schema = self.slot.answer_of(&runner, receiver).await;
+        schema.unwrap_or_else(|| Err(self.lost(CallOutcome::NotSent)))
+    }
+
+    /// Makes a call and waits for its result. Dropping the future cancels the call.
+    pub async fn call(
+        &self,
+        call: ProviderCall,
+        progress: Option<ProgressSink>,
+    ) -> Result<ProviderReply, CallError> {
+        self.call_until(call, progress, std::future::pending()).await
+    }
+
+    /// Makes a call and waits for its result. If `cancelled` completes first, cancels the call and still waits for its result,
+    /// since only that says what was done. This wait is limited by the `cancel` timeout if the provider supports cancelling,
+    /// otherwise by `abandon`.
+    pub async fn call_until(
+        &self,
+        call: ProviderCall,
+        progress: Option<ProgressSink>,
+        cancelled: impl Future<Output = ()>,
+    ) -> Result<ProviderReply, CallError> {
+        let runner = self.slot.addr().ok_or_else(|| self.not_running())?;
+        let cancel = CancellationToken::new();
+        let (answer, answered) = oneshot::channel();
+        runner.do_send(RunnerCommand::Call(QueuedCall::new(call, progress, answer, cancel.clone())));
+        let mut guard = CancelOnDrop { runner: &runner, cancel: cancel.clone(), is_over: false };
+        let mut answered = std::pin::pin!(self.slot.answer_of(&runner, answered));
+        let result = tokio::select! {
+            result = &mut answered => result,
+            () = cancelled => {
+                cancel.cancel();
+                runner.do_send(RunnerCommand::CallCancelled);
+                answered.await
+            }
+        };
+        guard.is_over = true;
+        result.unwrap_or_else(|| Err(self.lost(CallOutcome::Unknown)))
+    }
+
+    pub async fn execute(&self, action: &str, attrs: Members) -> Result<Executed, CallError> {
+        let answer = self.call(ProviderCall::execute(action, attrs), None).await?;
+        answer.executed().ok_or_else(|| self.lost(CallOutcome::Unknown))
+    }
+
+    /// Ends all processes for good. Rejects queued calls at once; open calls have `drain` to finish.
+    pub async fn close(&self, drain: Duration) {
+        let Some(runner) = self.slot.addr() else { return };
+        let (done, closed) = oneshot::channel();
+        runner.do_send(RunnerCommand::Close { drain, done });
+        // If the runner is gone, its processes are gone too.
+        let _ = closed.await;
+    }
+
+    /// The current state of the runner. Doesn't ask the actor and never waits for it.
+    pub fn snapshot(&self) -> ProviderSnapshot {
+        self.parts.snapshot().clone()
+    }
+
+    fn not_running(&self) -> CallError {
+        let message = format!("the runner of provider `{}` is not available at the moment", self.name());
+        CallError::host(CallOutcome::NotSent, HostCode::Closed, message)
+    }
+
+    fn lost(&self, outcome: CallOutcome) -> CallError {
+        let message = format!("provider `{}`: its runner failed during the call", self.name());
+        CallError::host(outcome, HostCode::Exited, message)
+    }
+}
+
+/// What survives a restart of the runner.
+pub struct ProviderParts {
+    settings: Arc<ProviderSettings>,
+    orphans: Orphans,
+    masks: Masks,
+    record: ProviderSink,
+    trace: Option<TraceSink>,
+    created: Instant,
+    snapshot: Mutex<ProviderSnapshot>,
+}
+
+impl fmt::Debug for ProviderParts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProviderParts").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+impl ProviderParts {
+    pub fn new(settings: ProviderSettings, record: ProviderSink, orphans: Orphans) -> Self {
+        Self {
+            settings: Arc::new(settings),
+            orphans,
+            masks: Masks::default(),
+            record,
+            trace: None,
+            created: Instant::now(),
+            snapshot: Mutex::default(),
+        }
+    }
+
+    /// Adds a sink that receives every frame.
+    #[must_use]
+    pub fn traced(mut self, trace: TraceSink) -> Self {
+        self.trace = Some(trace);
+        self
+    }
+
+    fn snapshot(&self) -> MutexGuard<'_, ProviderSnapshot> {
+        // The state is valid after each change, so a poisoned lock can be used.
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn report(&self, event: ProviderEvent) {
+        (self.record)(event);
+    }
+
+    fn trace(&self, process: ProcessId, ours: bool, frame: &[u8]) {
+        if let Some(trace) = &self.trace {
+            let frame = self.masks.text(String::from_utf8_lossy(frame).trim_end());
+            trace(TraceLine { at: self.created.elapsed(), process, ours, frame });
+        }
+    }
+}
+
+/// The runner of one provider. Dropping it kills its processes, and waiting callers get an error.
+pub struct ProviderRunner {
+    pool: Rc<Pool>,
+    parts: Arc<ProviderParts>,
+    tasks: Option<mpsc::UnboundedReceiver<LocalBoxFuture<'static, ()>>>,
+    _notice: Option<ExitNotice>,
+}
+
+impl ProviderRunner {
+    /// Creates a runner. `notice` tells its owner when it ends.
+    fn new(parts: Arc<ProviderParts>, notice: Option<ExitNotice>) -> Self {
+        let (sender, tasks) = mpsc::unbounded_channel();
+        let pool = Rc::new(Pool::new(Arc::clone(&parts), sender));
+        Self { pool, parts, tasks: Some(tasks), _notice: notice }
+    }
+}
+
+impl Actor for ProviderRunner {
+    type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Self::Context) {
+        if let Some(tasks) = self.tasks.take() {
+            // The futures belong to the actor: they are dropped with it, and a panic in one of them ends it.
+            ctx.spawn(wrap_future(run_all(tasks)));
+        }
+        // Starts processes if they don't wait for the first call.
+        self.pool.update();
+    }
+}
+
+async fn run_all(mut tasks: mpsc::UnboundedReceiver<LocalBoxFuture<'static, ()>>) {
+    let mut running = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            Some(task) = tasks.recv() => running.push(task),
+            Some(()) = running.next() => {}
+            else => return,
+        }
+    }
+}
+
+crate::supervised!(ProviderRunner);
+
+/// What a handle asks of the runner. `do_send` ignores the mailbox capacity; the queue of the pool limits the calls.
+#[derive(Message)]
+#[rtype(result = "()")]
+enum RunnerCommand {
+    Call(QueuedCall),
+    /// A caller has cancelled its call or doesn't wait for it any more.
+    CallCancelled,
+    /// Make sure that a process is ready, and return its schema.
+    Start(oneshot::Sender<Result<Arc<Schema>, CallError>>),
+    /// End all processes. Open calls have `drain` to finish.
+    Close {
+        drain: Duration,
+        done: oneshot::Sender<()>,
+    },
+}
+
+impl Handler<RunnerCommand> for ProviderRunner {
+    type Result = ();
+
+    fn handle(&mut self, command: RunnerCommand, _: &mut Self::Context) {
+        match command {
+            RunnerCommand::Call(call) => self.pool.enqueue(call),
+            RunnerCommand::CallCancelled => self.pool.remove_cancelled(),
+            RunnerCommand::Start(answer) => self.pool.start(answer),
+            RunnerCommand::Close { drain, done } => self.pool.close(drain, done),
+        }
+    }
+}
+
+impl Drop for ProviderRunner {
+    fn drop(&mut self) {
+        let mut snapshot = self.parts.snapshot();
+        (snapshot.ready, snapshot.queued, snapshot.open) = (0, 0, 0);
+        drop(snapshot);
+        self.parts.report(ProviderEvent::Load(Load::default()));
+    }
+}

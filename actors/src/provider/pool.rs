@@ -13,13 +13,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{ProgressSink, ProviderCall, ProviderReply};
+use super::call::{CallError, CallOutcome, ProgressSink, ProviderCall, ProviderReply};
 use super::connection::{Connection, Phase};
-use super::error::{CallError, CallOutcome};
 use super::events::{CallEnded, Load, ProcessId, ProviderEvent};
-use super::process::{self, ProcessEnding};
-use super::restarts::Crashes;
-use super::runner::ProviderParts;
+use super::process::ProcessEnding;
+use super::settings::Crashes;
+use super::{ProviderParts, process};
 
 /// A call whose caller waits for the answer.
 pub struct QueuedCall {
@@ -126,7 +125,7 @@ impl Pool {
     fn enable(&self) {
         let disabled = &mut self.state.borrow_mut().disabled;
         if disabled.take_if(|(until, _)| *until <= Instant::now()).is_some() {
-            self.parts.change_snapshot(|snapshot| snapshot.failure = None);
+            self.parts.snapshot().failure = None;
         }
     }
 
@@ -189,11 +188,9 @@ impl Pool {
 
     /// Ends all processes for good. Open calls may take as long as `drain`.
     pub fn close(self: &Rc<Self>, drain: Duration, done: oneshot::Sender<()>) {
-        self.closing.send_if_modified(|closing| {
-            let is_first = closing.is_none();
-            closing.get_or_insert(Instant::now() + drain);
-            is_first
-        });
+        if self.closing.borrow().is_none() {
+            self.closing.send_replace(Some(Instant::now() + drain));
+        }
         self.state.borrow_mut().closing.push(done);
         self.refuse_waiting(&self.error(HostCode::Closed, "is being shut down"));
         self.update();
@@ -302,8 +299,8 @@ impl Pool {
 
     /// The handshake of this process is complete.
     pub fn ready(self: &Rc<Self>, process: &Connection) {
-        let Some(session) = process.session() else { return };
-        let schema = session.schema();
+        let Some(session) = process.session.get() else { return };
+        let schema = &session.schema;
         process.change(|status| status.phase = Phase::Ready);
         let mut state = self.state.borrow_mut();
         if state.schema.is_none() {
@@ -324,7 +321,7 @@ impl Pool {
 
     /// Handles the end of a process. Returns how long to wait before another one may take its place.
     fn ended(&self, process: ProcessId, ending: ProcessEnding) -> Duration {
-        let error = match ending {
+        let mut error = match ending {
             ProcessEnding::Replaced(why) => {
                 self.parts.report(ProviderEvent::Replaced(process, self.parts.masks.text(&why)));
                 return Duration::ZERO;
@@ -335,20 +332,13 @@ impl Pool {
                 return Duration::ZERO;
             }
         };
+        if error.is_permanent() {
+            return self.disable(error);
+        }
         let restart = &self.parts.settings.restart;
-        let delay = if error.is_permanent() {
-            Err(error)
-        } else {
-            let delay = self.state.borrow_mut().crashes.add(restart, Instant::now(), rand::random());
-            delay.map(|delay| (delay, error.clone())).map_err(|crashes| {
-                let crashes = if crashes == 1 { "1 crash".to_owned() } else { format!("{crashes} crashes") };
-                let window = rounded(restart.window);
-                let message = format!("{} (disabled after {crashes} within {window})", error.message());
-                error.with_message(message)
-            })
-        };
+        let delay = self.state.borrow_mut().crashes.add(restart, Instant::now(), rand::random());
         match delay {
-            Ok((delay, error)) => {
+            Ok(delay) => {
                 self.parts.report(ProviderEvent::Crashed(process, error.clone(), delay));
                 // It never became ready. Don't make callers wait for the next one to fail in the same way.
                 if error.outcome == CallOutcome::NotSent && self.count(|phase| *phase == Phase::Ready) == 0 {
@@ -356,14 +346,21 @@ impl Pool {
                 }
                 delay
             }
-            Err(error) => self.disable(error.with_outcome(CallOutcome::NotSent)),
+            Err(crashes) => {
+                let crashes = if crashes == 1 { "1 crash".to_owned() } else { format!("{crashes} crashes") };
+                let window = rounded(restart.window);
+                error.error.message =
+                    format!("{} (disabled after {crashes} within {window})", error.message());
+                self.disable(error)
+            }
         }
     }
 
     /// Refuses all calls for a while. Returns how long to wait before a process may start.
     fn disable(&self, error: CallError) -> Duration {
+        let error = error.with_outcome(CallOutcome::NotSent);
         self.parts.report(ProviderEvent::Failed(error.clone()));
-        self.parts.change_snapshot(|snapshot| snapshot.failure = Some(error.error.to_string()));
+        self.parts.snapshot().failure = Some(error.error.to_string());
         self.refuse_waiting(&error);
         let window = self.parts.settings.restart.window;
         let mut state = self.state.borrow_mut();
@@ -397,10 +394,10 @@ impl Pool {
         };
         let is_new = load != state.load;
         state.load = load;
-        self.parts.change_snapshot(|snapshot| {
-            (snapshot.ready, snapshot.queued, snapshot.open) = (load.ready, load.queued, load.open);
-            snapshot.started = state.started;
-        });
+        let mut snapshot = self.parts.snapshot();
+        (snapshot.ready, snapshot.queued, snapshot.open) = (load.ready, load.queued, load.open);
+        snapshot.started = state.started;
+        drop(snapshot);
         let is_closed = self.closing.borrow().is_some() && state.processes.is_empty();
         let closed = if is_closed { std::mem::take(&mut state.closing) } else { Vec::new() };
         drop(state);

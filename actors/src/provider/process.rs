@@ -6,19 +6,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{self as wire, Extension, HostCode, ProviderError, Schema};
-use quartermaster_proto::time::rounded;
+use quartermaster_proto::provider::{
+    Call, Cancel, Extension, HostCode, ProviderError, Schema, encode_cancel,
+};
+use quartermaster_proto::time::{rounded, whole_ms};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::call::ProviderReply;
-use super::connection::{Connection, FrameWritten, OpenCall, PendingReply, Phase};
-use super::error::{CallError, CallOutcome};
+use super::call::{CallError, CallOutcome, ProviderReply};
+use super::connection::{ANY_SIZE, Connection, FrameWritten, OpenCall, PendingReply, Phase};
 use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
 use super::program;
-use super::session::{self, ProviderSession};
+use super::session::ProviderSession;
 
 /// After a process has ended or closed its output, how long to wait for the rest of its output and its exit status.
 const LINGER: Duration = Duration::from_millis(500);
@@ -48,7 +49,7 @@ pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
         Ok(started) => started,
         Err(error) => return ProcessEnding::Failed(process.explained(error)),
     };
-    process.open_input(stdin).await;
+    *process.input.lock().await = Some(stdin);
     let streams = async {
         let exited = async {
             let how = exited.await;
@@ -116,10 +117,9 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     let settings = &process.parts.settings;
     let refused = |method: &str, mut error: ProviderError| {
         error.message = format!("provider `{}`, {method}: {}", settings.name, error.message);
-        CallError::answered(error).with_outcome(CallOutcome::NotSent)
+        CallError::new(CallOutcome::NotSent, error)
     };
-    let describe = |id| Ok(session::plain(id, wire::Call::Describe));
-    let reply = process.request("describe", settings.timeouts.describe, describe).await?;
+    let reply = process.ask(Call::Describe, settings.timeouts.describe).await?;
     let read = reply.describe().map_err(|error| refused("describe", error))?;
     process.warn(&read.warnings);
     let schema = Arc::new(read.value);
@@ -136,7 +136,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
         }));
     }
     let session = ProviderSession::negotiate(schema, Arc::clone(settings), process.parts.masks.clone())?;
-    let session = process.begin_session(session);
+    let session = process.session.get_or_init(|| session);
     let configure = |id| session.configure(id);
     let reply = process.request("configure", settings.timeouts.configure, configure).await?;
     reply.configure().map_err(|error| refused("configure", error))
@@ -151,7 +151,7 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
         process.until(|status| status.open == 0).await;
         let stop = settings.idle_stop.map(|idle| Instant::now() + idle);
         loop {
-            let ping = sends_pings.then(|| process.last_frame().get() + settings.timeouts.ping_every);
+            let ping = sends_pings.then(|| process.last_frame.get() + settings.timeouts.ping_every);
             let next = async {
                 match stop.into_iter().chain(ping).min() {
                     Some(next) => sleep_until(next).await,
@@ -170,14 +170,13 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
                 continue;
             }
             process.change(|status| status.is_pinged = true);
-            let frame = |id| Ok(session::plain(id, wire::Call::Ping));
             // Any reply, even an error, shows that the process is alive.
-            let is_alive = process.request("x/ping", settings.timeouts.ping, frame).await.is_ok();
+            let is_alive = process.ask(Call::Ping, settings.timeouts.ping).await.is_ok();
             process.change(|status| status.is_pinged = false);
             // A call may have waited for the reply.
             pool.update();
             missed = if is_alive { 0 } else { missed + 1 };
-            process.last_frame().set(Instant::now());
+            process.last_frame.set(Instant::now());
             if missed == MAX_MISSED_PINGS {
                 let what = format!("did not answer {MAX_MISSED_PINGS} pings in a row");
                 fail_calls(process, HostCode::Timeout, &what);
@@ -191,8 +190,8 @@ async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallErr
 async fn failure(process: &Connection) -> ProcessEnding {
     process
         .until(|status| {
-            let is_deaf = status.input_gone && status.open == 0;
-            status.fault.is_some() || status.exited.is_some() || status.output_closed || is_deaf
+            let is_unreachable = status.input_gone && status.open == 0;
+            status.fault.is_some() || status.exited.is_some() || status.output_closed || is_unreachable
         })
         .await;
     process.stop_calls();
@@ -212,14 +211,11 @@ async fn failure(process: &Connection) -> ProcessEnding {
     if let Some(fault) = fault {
         process.parts.report(ProviderEvent::BadFrame(process.number));
         process.fail_calls(|_| fault.clone());
-        return ProcessEnding::Failed(if is_starting {
-            fault.with_outcome(CallOutcome::NotSent)
-        } else {
-            fault
-        });
+        let outcome = if is_starting { CallOutcome::NotSent } else { fault.outcome };
+        return ProcessEnding::Failed(fault.with_outcome(outcome));
     }
     if is_starting {
-        let method = if process.session().is_none() { "describe" } else { "configure" };
+        let method = if process.session.get().is_none() { "describe" } else { "configure" };
         let what = format!("{how} before answering `{method}`");
         return ProcessEnding::Failed(process.error(CallOutcome::NotSent, HostCode::Exited, &what));
     }
@@ -235,8 +231,7 @@ async fn shut_down(process: &Connection, signal: &dyn Fn(Signal)) {
     process.stop_calls();
     let (start, whole) = (Instant::now(), process.parts.settings.timeouts.shutdown);
     let steps = async {
-        let frame = |id| Ok(session::plain(id, wire::Call::Shutdown));
-        let _ = timeout_at(start + whole * 3 / 5, process.request("shutdown", whole, frame)).await;
+        let _ = timeout_at(start + whole * 3 / 5, process.ask(Call::Shutdown, whole)).await;
         process.close_input().await;
         sleep_until(start + whole * 4 / 5).await;
         signal(Signal::TERM);
@@ -272,10 +267,10 @@ pub async fn call(
         () = queued.cancelled() => return Some(Err(CallError::cancelled())),
         input = process.input.lock() => input,
     };
-    let session = process.session()?;
-    let encoded = process.next_id().and_then(|id| Ok((id, queued.call.encode(id, session)?)));
-    let (id, frame) = match encoded {
-        Ok(encoded) => encoded,
+    let session = process.session.get()?;
+    let id = process.next_id();
+    let frame = match queued.call.encode(id, session) {
+        Ok(frame) => frame,
         Err(error) => return Some(Err(error)),
     };
     let deadline = Rc::new(Deadline::new(queued.call.limit(session)));
@@ -308,7 +303,9 @@ pub async fn call(
                 () = queued.cancelled() => ("was cancelled and not answered".to_owned(), "cancelled"),
             };
             if process.has(Extension::Cancel) && process.status().phase != Phase::Ending {
-                let (process, frame) = (Rc::clone(process), session::cancel(id, reason, timeouts.cancel));
+                let cancel = Cancel { id, reason: reason.to_owned(), grace_ms: whole_ms(timeouts.cancel) };
+                let frame = encode_cancel(&cancel, &ANY_SIZE).unwrap_or_default();
+                let process = Rc::clone(process);
                 // Not within this future: a frame has to be written whole, even if the reply arrives meanwhile.
                 pool.spawn(async move {
                     let mut input = process.input.lock().await;

@@ -1,25 +1,21 @@
 //! What was negotiated with one process: its schema and the extensions of both sides. Checks and converts the values in requests
-//! and replies.
+//! and replies, and remembers the secrets among them for masking.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    self as wire, ActionSchema, AttrSchema, Attrs, CallContext, CallId, Cancel, Configure, Declared as _,
-    EncodeError, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer, Invocation, Limits,
-    Members, RawAction, Request, Schema, Type, UndoRequest, ValidationError, Value, encode, encode_cancel,
-    encode_raw_action,
+    ActionSchema, AttrSchema, Attrs, Call, CallContext, CallId, Configure, Declared as _, EncodeError,
+    EncodedFrame, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer, Invocation, Mask,
+    Members, Request, Schema, Type, UndoRequest, ValidationError, Value, encode, encode_raw_action, excerpt,
 };
 use quartermaster_proto::time::whole_ms;
 use serde_json::value::RawValue;
-use zeroize::Zeroizing;
 
-use super::call::JsonAction;
-use super::error::{CallError, CallOutcome};
-use super::masks::Masks;
+use super::call::{CallError, CallOutcome, JsonAction};
 use super::settings::ProviderSettings;
 
 /// Configuration attributes whose names contain one of these are treated as secrets even if the schema doesn't mark them as
@@ -27,20 +23,11 @@ use super::settings::ProviderSettings;
 const SECRET_NAMES: [&str; 7] =
     ["password", "passwd", "secret", "token", "private_key", "api_key", "credential"];
 
-/// An encoded line, including the newline. May contain secrets.
-pub type Frame = Zeroizing<Vec<u8>>;
-
-/// The frame of a [`JsonAction`], or its parsed attributes if some have to be converted or masked.
-pub enum JsonActionFrame {
-    Unchanged(Frame),
-    Parsed(Execute),
-}
-
 #[derive(Debug)]
 pub struct ProviderSession {
-    settings: Arc<ProviderSettings>,
+    pub settings: Arc<ProviderSettings>,
     masks: Masks,
-    schema: Arc<Schema>,
+    pub schema: Arc<Schema>,
     /// `None` if the provider declares no extensions.
     host: Option<HostHello>,
 }
@@ -52,27 +39,14 @@ impl ProviderSession {
         settings: Arc<ProviderSettings>,
         masks: Masks,
     ) -> Result<Self, CallError> {
-        let offer = HostOffer {
-            name: "quartermaster".to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            extensions: Extension::ALL.to_vec(),
-            max_in_flight: u32::try_from(settings.max_in_flight.get()).unwrap_or(u32::MAX),
-            max_frame_bytes: settings.max_frame,
-        };
+        let max_in_flight = u32::try_from(settings.max_in_flight.get()).unwrap_or(u32::MAX);
+        let offer = HostOffer::new(max_in_flight, settings.max_frame);
         let host = schema.extensions.as_ref().map(|extensions| offer.agree(extensions)).transpose();
         let host = host.map_err(|mut error| {
             error.message = format!("provider `{}`: {}", settings.name, error.message);
-            CallError::answered(error).with_outcome(CallOutcome::NotSent)
+            CallError::new(CallOutcome::NotSent, error)
         })?;
         Ok(Self { settings, masks, schema, host })
-    }
-
-    pub fn settings(&self) -> &ProviderSettings {
-        &self.settings
-    }
-
-    pub const fn schema(&self) -> &Arc<Schema> {
-        &self.schema
     }
 
     /// Whether both sides support this extension.
@@ -86,19 +60,19 @@ impl ProviderSession {
     }
 
     /// Builds the `configure` request. Registers the secrets in the configuration for masking.
-    pub fn configure(&self, id: CallId) -> Result<Frame, CallError> {
+    pub fn configure(&self, id: CallId) -> Result<EncodedFrame, CallError> {
         let declared = &self.schema.config;
         let mut config = self.settings.config.clone();
         absolute_paths(declared, &mut config, &self.settings.folder);
         let is_secret = |name: &str| SECRET_NAMES.iter().any(|part| name.to_ascii_lowercase().contains(part));
         let by_name = config.iter().filter(|(name, _)| is_secret(name)).map(|(_, value)| value);
         self.masks.cover_config(declared.sensitive(&config).into_iter().chain(by_name));
-        let config = declared.check(&config).map_err(|complaints| self.misfit("config", &complaints))?;
+        let config = declared.check(&config).map_err(|complaints| self.invalid("config", &complaints))?;
         let configure = Configure { config: declared.write(config), host: self.host.clone() };
-        self.encode(&Request { id, call: wire::Call::Configure(configure) }, "configure")
+        self.encode(&Request { id, call: Call::Configure(configure) }, "configure")
     }
 
-    pub fn encode(&self, request: &Request, name: &str) -> Result<Frame, CallError> {
+    pub fn encode(&self, request: &Request, name: &str) -> Result<EncodedFrame, CallError> {
         encode(request, &self.settings.limits()).map_err(|error| self.too_large(error, name))
     }
 
@@ -109,10 +83,8 @@ impl ProviderSession {
         self.mask_attrs(action, attrs);
         let attrs = match self.schema.actions.get(action) {
             Some(declared) => {
-                let attrs = declared.attrs.check(attrs);
-                declared
-                    .attrs
-                    .write(attrs.map_err(|complaints| self.misfit(&format!("`{action}`"), &complaints))?)
+                let invalid = |errors: Vec<_>| self.invalid(&format!("`{action}`"), &errors);
+                declared.attrs.write(declared.attrs.check(attrs).map_err(invalid)?)
             }
             None => attrs.clone(),
         };
@@ -133,13 +105,13 @@ impl ProviderSession {
         }
     }
 
-    /// Builds the frame of a [`JsonAction`], or parses its attributes if they can't be sent unchanged.
-    pub fn json_action(
+    /// Encodes a [`JsonAction`]. Its attributes are only parsed if some have to be converted or masked.
+    pub fn encode_json_action(
         &self,
         id: CallId,
         json_action: &JsonAction,
         limit: Option<Duration>,
-    ) -> Result<JsonActionFrame, CallError> {
+    ) -> Result<EncodedFrame, CallError> {
         let JsonAction { action, attrs, context } = json_action;
         let Some(declared) = self.schema.actions.get(action) else {
             let message = format!("provider `{}` has no action `{action}`", self.settings.name);
@@ -155,9 +127,8 @@ impl ProviderSession {
         texts.retain(|_, text| text.get() != "null");
         if let Some(attrs) = unchanged(declared, &texts) {
             let context = self.context(context.as_ref(), limit);
-            let relay = RawAction { action, attrs: &attrs, context: context.as_ref() };
-            let frame = encode_raw_action(id, &relay, &self.settings.limits());
-            return frame.map(JsonActionFrame::Unchanged).map_err(|error| self.too_large(error, action));
+            let frame = encode_raw_action(id, action, &attrs, context.as_ref(), &self.settings.limits());
+            return frame.map_err(|error| self.too_large(error, action));
         }
         let mut attrs = Members::new();
         for (name, text) in texts.iter().filter(|(name, _)| declared.attrs.contains_key(name.as_ref())) {
@@ -165,8 +136,9 @@ impl ProviderSession {
                 .map_err(|error| refused(&format!("{name}: {error}")))?;
             attrs.insert(name.clone().into_owned(), value);
         }
-        let (action, context) = (action.clone(), context.clone());
-        Ok(JsonActionFrame::Parsed(Execute { action, attrs, undo: UndoRequest::Never, context }))
+        let execute =
+            Execute { action: action.clone(), attrs, undo: UndoRequest::Never, context: context.clone() };
+        self.encode(&Request { id, call: Call::Execute(self.checked(&execute, limit)?) }, action)
     }
 
     /// Checks the undo that a provider returned and registers its secrets for masking. Returns a warning if something is wrong
@@ -206,7 +178,7 @@ impl ProviderSession {
         Err(error)
     }
 
-    fn misfit(&self, place: &str, complaints: &[ValidationError]) -> CallError {
+    fn invalid(&self, place: &str, complaints: &[ValidationError]) -> CallError {
         let message =
             format!("provider `{}`, {place}: {}", self.settings.name, ValidationError::join(complaints));
         CallError::refused(ErrorCode::ValidationFailed, message)
@@ -216,16 +188,6 @@ impl ProviderSession {
         let message = format!("provider `{}`, `{name}`: {error}", self.settings.name);
         CallError::host(CallOutcome::NotSent, HostCode::FrameTooLarge, message)
     }
-}
-
-/// Encodes a request without values from users. It always fits.
-pub fn plain(id: CallId, call: wire::Call) -> Frame {
-    encode(&Request { id, call }, &Limits { max_bytes: usize::MAX, ..Limits::PROVIDER }).unwrap_or_default()
-}
-
-pub fn cancel(id: CallId, reason: &str, grace: Duration) -> Frame {
-    let cancel = Cancel { id, reason: reason.to_owned(), grace_ms: whole_ms(grace) };
-    encode_cancel(&cancel, &Limits { max_bytes: usize::MAX, ..Limits::PROVIDER }).unwrap_or_default()
 }
 
 /// Resolves relative paths among these values against `folder`.
@@ -270,4 +232,72 @@ fn accepts(attr: &AttrSchema, text: &str) -> bool {
         _ => false,
     };
     fits && !attr.sensitive && attr.choices.is_empty()
+}
+
+/// The secrets of at least this many calls are remembered, since a provider may mention them long after the call.
+const REMEMBERED: usize = 256;
+/// Maximum length of text shown in an error, in bytes. A provider's text can be as long as a frame.
+const MAX_SHOWN: usize = 64 * 1024;
+
+/// The secrets of one provider. Clones share their state.
+#[derive(Debug, Clone, Default)]
+pub struct Masks {
+    state: Arc<Mutex<MaskState>>,
+}
+
+#[derive(Debug, Default)]
+struct MaskState {
+    config: Mask,
+    /// Secrets of the configuration and of recent calls.
+    all: Mask,
+    /// Like `all`, but without the older calls. Replaces `all` after `REMEMBERED` more calls.
+    newer: Mask,
+    /// Number of calls in `newer`.
+    calls: usize,
+}
+
+impl Masks {
+    /// Masks these values permanently.
+    pub fn cover_config<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
+        let mut state = self.lock();
+        state.config.cover(values.clone());
+        state.all.cover(values.clone());
+        state.newer.cover(values);
+    }
+
+    /// Masks these values of one call. They are forgotten after at least `REMEMBERED` more calls.
+    pub fn cover_call<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
+        if values.clone().into_iter().next().is_none() {
+            return;
+        }
+        let mut state = self.lock();
+        if state.calls == REMEMBERED {
+            state.calls = 0;
+            let config = state.config.clone();
+            state.all = std::mem::replace(&mut state.newer, config);
+        }
+        state.calls += 1;
+        state.all.cover(values.clone());
+        state.newer.cover(values);
+    }
+
+    pub fn text(&self, text: &str) -> String {
+        self.lock().all.text(text)
+    }
+
+    /// Masks every secret and truncates the text to `MAX_SHOWN`.
+    pub fn shown(&self, text: &str) -> String {
+        let shown = self.lock().all.beginning(text, MAX_SHOWN);
+        if text.len() > MAX_SHOWN { format!("{shown}…") } else { shown }
+    }
+
+    /// The beginning of a line that is not a frame, for the detail of an error.
+    pub fn excerpt(&self, line: &[u8]) -> String {
+        excerpt(line, &self.lock().all)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, MaskState> {
+        // The state is valid after each change, so a poisoned lock can be used.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }

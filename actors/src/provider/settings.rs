@@ -1,5 +1,6 @@
-//! Settings of a provider and its processes, and their environment variables.
+//! Settings of a provider, and the rules that follow from them: the environment of its processes, and the backoff after crashes.
 
+use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::num::NonZeroUsize;
@@ -8,18 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::provider::{HostCode, Limits, Members, Schema};
+use tokio::time::Instant;
 
-use super::error::{CallError, CallOutcome};
-use super::pin::Trust;
+use super::call::{CallError, CallOutcome};
+use super::program::Trust;
 use crate::builtin::Builtin;
 use crate::child::{WITHHELD_VARIABLES, is_listed};
 
 /// The largest frame in either direction, in bytes.
 pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
 /// The longest queue; further calls are rejected.
-pub const DEFAULT_QUEUE: usize = 1_024;
+const DEFAULT_QUEUE: usize = 1_024;
 /// Maximum number of open calls on one process, if the provider allows as many.
-pub const DEFAULT_IN_FLIGHT: usize = 64;
+const DEFAULT_IN_FLIGHT: usize = 64;
 
 /// The configuration of a runner. The caller reads files and the environment.
 #[derive(Clone)]
@@ -210,7 +212,8 @@ pub struct Compat {
     pub ping_probe: bool,
 }
 
-pub const CLEAN: [&str; 17] = [
+/// The variables of [`Inherit::Clean`].
+const CLEAN: [&str; 17] = [
     "PATH",
     "HOME",
     "USER",
@@ -238,7 +241,7 @@ const NOT_FOR_PROVIDERS: [&str; 4] = ["CHORIA_*", "MCOLLECTIVE_*", "NATS_*", "X_
 pub enum Inherit {
     /// All variables except our own secrets. Used on the command line.
     All,
-    /// Only the variables in [`CLEAN`]. Used in a service.
+    /// Only common variables, such as `PATH` and those for proxies. Used in a service.
     Clean,
 }
 
@@ -249,8 +252,6 @@ pub struct EnvironmentRules {
     pub pass: Vec<String>,
     /// Variables to set. Don't put secrets here: other processes may be able to read the environment.
     pub set: Vec<(OsString, OsString)>,
-    /// More variables that hold our own secrets.
-    pub remove: Vec<String>,
 }
 
 /// Applies the rules to `variables`.
@@ -265,9 +266,61 @@ pub fn environment(
     let is_removed = |name: &OsStr| {
         is_listed(name, &WITHHELD_VARIABLES)
             || is_listed(name, &NOT_FOR_PROVIDERS)
-            || is_listed(name, &rules.remove)
             || rules.set.iter().any(|(set, _)| set == name)
     };
     let kept = variables.into_iter().filter(|(name, _)| passes(name) && !is_removed(name));
     kept.chain(rules.set.iter().cloned()).collect()
+}
+
+/// The recent crashes of a provider.
+#[derive(Debug, Default)]
+pub struct Crashes(VecDeque<Instant>);
+
+impl Crashes {
+    /// Counts a crash. Returns the delay before the next start: a random part of a maximum that doubles with each crash. `random` is
+    /// uniform in `[0, 1)`.
+    ///
+    /// # Errors
+    /// There were too many crashes. Returns their number.
+    pub fn add(&mut self, restart: &Restart, now: Instant, random: f64) -> Result<Duration, usize> {
+        self.0.push_back(now);
+        self.0.retain(|crash| now.saturating_duration_since(*crash) <= restart.window);
+        let crashes = self.0.len();
+        if crashes >= restart.limit {
+            return Err(crashes);
+        }
+        let doublings = u32::try_from(crashes.saturating_sub(1)).unwrap_or(u32::MAX);
+        let longest = restart.min.saturating_mul(2u32.saturating_pow(doublings)).min(restart.max);
+        Ok(longest.mul_f64(random.clamp(0.0, 1.0)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The results for crashes at these seconds, in the middle of the random range.
+    fn delays(seconds: impl IntoIterator<Item = u64>) -> Vec<Result<u128, usize>> {
+        let (start, mut crashes) = (Instant::now(), Crashes::default());
+        let add = |second| crashes.add(&Restart::default(), start + Duration::from_secs(second), 0.5);
+        seconds.into_iter().map(add).map(|delay| delay.map(|delay| delay.as_millis())).collect()
+    }
+
+    #[test]
+    fn delays_double_and_five_crashes_within_ten_minutes_disable_the_provider() {
+        assert_eq!(delays([0, 1, 2, 3, 4]), [Ok(250), Ok(500), Ok(1_000), Ok(2_000), Err(5)]);
+    }
+
+    #[test]
+    fn crashes_far_apart_do_not_count_together() {
+        assert_eq!(delays((0..20).map(|crash| crash * 601)), [Ok(250); 20]);
+    }
+
+    #[test]
+    fn no_delay_is_longer_than_the_maximum() {
+        let restart = Restart { limit: usize::MAX, ..Restart::default() };
+        let (now, mut crashes) = (Instant::now(), Crashes::default());
+        let longest = (0..100).map(|_| crashes.add(&restart, now, 1.0).unwrap()).max();
+        assert_eq!(longest, Some(restart.max));
+    }
 }

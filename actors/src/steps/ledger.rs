@@ -12,7 +12,7 @@ pub struct Ledger {
     run: String,
     scope: Option<Members>,
     undo_reason: Option<String>,
-    skipped: Vec<String>,
+    pub(super) skipped: Vec<String>,
     /// Finished steps in the order of their completion, followed by the unfinished ones.
     entries: Vec<StepEntry>,
 }
@@ -107,22 +107,17 @@ impl UnresolvedStep {
 impl std::fmt::Display for UnresolvedStep {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { step, provider, action, .. } = self;
+        write!(f, "step {step}: ")?;
         match &self.why {
-            UnresolvedReason::Unknown => {
-                write!(f, "step {step}: the outcome of {provider} {action} is unknown")
-            }
+            UnresolvedReason::Unknown => write!(f, "the outcome of {provider} {action} is unknown"),
             UnresolvedReason::UndoUnknown => {
-                write!(f, "step {step}: the outcome of the undo {provider} {action} is unknown")
+                write!(f, "the outcome of the undo {provider} {action} is unknown")
             }
             UnresolvedReason::Failed(Some(error)) => {
-                write!(f, "step {step}: the undo {provider} {action} failed: {error}")
+                write!(f, "the undo {provider} {action} failed: {error}")
             }
-            UnresolvedReason::Failed(None) => {
-                write!(f, "step {step}: the undo {provider} {action} has not run yet")
-            }
-            UnresolvedReason::Lost => {
-                write!(f, "step {step}: the record of how to undo {provider} cannot be read")
-            }
+            UnresolvedReason::Failed(None) => write!(f, "the undo {provider} {action} has not run yet"),
+            UnresolvedReason::Lost => write!(f, "the record of how to undo {provider} cannot be read"),
         }
     }
 }
@@ -180,22 +175,14 @@ impl Ledger {
                     undo.state = UndoState::Sent;
                 }
             }
-            LedgerRecord::Undone { step, index } => {
-                if let Some(undo) = self.undo_mut(step, *index) {
-                    undo.state = UndoState::Done;
-                }
-            }
+            LedgerRecord::Undone { step, index } => self.set_undo(step, *index, UndoState::Done),
             LedgerRecord::UndoFailed { step, index, error } => {
-                if let Some(undo) = self.undo_mut(step, *index) {
-                    undo.state = UndoState::Failed(error.clone());
-                }
+                self.set_undo(step, *index, UndoState::Failed(error.clone()));
             }
             // Earlier attempts had no effect, or there would not have been another one.
             LedgerRecord::NotSent { step, index: None } => self.entries.retain(|entry| entry.step != *step),
             LedgerRecord::NotSent { step, index: Some(index) } => {
-                if let Some(undo) = self.undo_mut(step, *index) {
-                    undo.state = UndoState::Waiting;
-                }
+                self.set_undo(step, *index, UndoState::Waiting);
             }
             LedgerRecord::Decided => self.decide(),
         }
@@ -244,6 +231,12 @@ impl Ledger {
 
     fn entry_mut(&mut self, step: &str) -> Option<&mut StepEntry> {
         self.entries.iter_mut().find(|entry| entry.step == step)
+    }
+
+    fn set_undo(&mut self, step: &str, index: usize, state: UndoState) {
+        if let Some(undo) = self.undo_mut(step, index) {
+            undo.state = state;
+        }
     }
 
     fn undo_mut(&mut self, step: &str, index: usize) -> Option<&mut UndoEntry> {
@@ -295,11 +288,6 @@ impl Ledger {
             EntryState::Sent => None,
         });
         skipped.chain(done).collect()
-    }
-
-    /// True if the step was skipped.
-    pub fn is_skipped(&self, step: &str) -> bool {
-        self.skipped.iter().any(|skipped| skipped == step)
     }
 
     /// Steps that had an effect, or may have had one, and have no undo. Newest first.
@@ -355,22 +343,22 @@ fn waiting(calls: Option<&[Invocation]>) -> Undos {
 }
 
 #[derive(Debug, Default)]
-struct Owned {
+struct OwnedLedger {
     owner: u64,
     ledger: Ledger,
 }
 
 /// A ledger with an owner, such as a cycle of a server. Clones share it. The lock is never held for longer than it takes to read or copy the data.
 #[derive(Debug, Clone, Default)]
-pub struct StepLog(Arc<Mutex<Owned>>);
+pub struct StepLog(Arc<Mutex<OwnedLedger>>);
 
 impl StepLog {
     /// Creates a log from an existing ledger.
     pub fn of(ledger: Ledger) -> Self {
-        Self(Arc::new(Mutex::new(Owned { owner: 0, ledger })))
+        Self(Arc::new(Mutex::new(OwnedLedger { owner: 0, ledger })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Owned> {
+    fn lock(&self) -> MutexGuard<'_, OwnedLedger> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

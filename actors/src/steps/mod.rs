@@ -1,24 +1,300 @@
-//! Provider steps: runs them in order, and undoes them if the run fails.
+//! Provider steps: runs them in order, and undoes them in the reverse order if the run fails. A run or an undo that was
+//! interrupted continues where its records end.
 //!
-//! `run.rs` runs and undoes the steps of one run, and `call.rs` makes one of their calls, with its retries and unknown
-//! outcomes. `record.rs` defines what is written down before and after each call, and `ledger.rs` computes from it what was
-//! done. `expression` evaluates the `${…}` in their values. Nothing here knows servers or files: the fleet runs steps for a
-//! server, and `quartermaster steps` runs them from a file.
+//! `call.rs` makes one call, with its retries and unknown outcomes. `record.rs` defines what is written down before and after each
+//! call, and `ledger.rs` computes from it what was done. `expression` evaluates the `${…}` in values. Nothing here knows servers or
+//! files: the fleet runs steps for a server, and `quartermaster steps` runs them from a file.
+
 mod call;
 mod expression;
 mod ledger;
-mod port;
 mod record;
-mod run;
 mod scope;
 #[cfg(test)]
 mod tests;
 
-pub use expression::{Access, PartialValue, Scope, StepReference, StepTemplate};
+pub use call::{Boxed, Providers, StepCall, StepPort};
+pub use expression::{PartialValue, Scope, StepReference, StepTemplate};
 pub use ledger::{
     EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,
 };
-pub use port::{Boxed, Providers, StepCall, StepPort};
 pub use record::LedgerRecord;
-pub use run::{RecordObserver, StepContext, StepSpec, StepsOutcome, StopCheck, UndoResult, WriteRecord};
 pub use scope::{helper_secrets, mask, pruned};
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_proto::provider::{Members, UndoRequest, ValidationError, Value};
+
+use self::call::{CallEnd, PendingCall, reason};
+
+/// How often a call that waits for its next attempt checks whether it may still start.
+const STOP_CHECK: Duration = Duration::from_secs(1);
+
+/// Writes a record to the journal. Completes when it is on disk, or at once if there is no journal.
+pub type WriteRecord = Arc<dyn Fn(LedgerRecord) -> Boxed<()> + Send + Sync>;
+/// Returns true if no further step may start.
+pub type StopCheck = Arc<dyn Fn() -> bool + Send + Sync>;
+/// Called for each record after it is written.
+pub type RecordObserver = Arc<dyn Fn(&LedgerRecord, &Ledger) + Send + Sync>;
+
+/// The configuration of a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepSpec {
+    pub name: String,
+    /// The provider's name in the configuration.
+    pub provider: String,
+    pub action: String,
+    pub attrs: StepTemplate,
+    /// The condition; `None` means that the step always runs.
+    pub when: Option<StepTemplate>,
+    /// Timeout of one call; `None` uses that of the action or the provider.
+    pub timeout: Option<Duration>,
+    /// Whether to ask the provider how to undo the step.
+    pub undo: UndoRequest,
+    /// Maximum number of attempts, as long as the step was certainly not executed.
+    pub tries: u32,
+    /// Continue with the next step if this one fails.
+    pub ignore_failure: bool,
+}
+
+/// Result of the steps.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepsOutcome {
+    /// All steps succeeded, were skipped, or failed with `ignore_failure`.
+    AllDone,
+    Failed {
+        step: String,
+        /// Contains no secrets.
+        error: String,
+        /// It is unknown whether the step was executed, and only an operator can find out.
+        unknown: bool,
+    },
+    /// Stopped before the next step.
+    Stopped,
+}
+
+/// Result of an undo.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct UndoResult {
+    /// Number of successful undo calls.
+    pub undone: usize,
+    /// What could not be undone.
+    pub left: Vec<UnresolvedStep>,
+    /// True if an operator must check some of what is left. Another undo would not help.
+    pub asks_operator: bool,
+    /// True if it was stopped before its end.
+    pub stopped: bool,
+}
+
+/// What the steps of one run need.
+#[derive(Clone)]
+pub struct StepContext {
+    pub port: Arc<dyn StepPort>,
+    pub log: StepLog,
+    /// The number of the cycle. It must own the log.
+    pub owner: u64,
+    pub write: WriteRecord,
+    pub stops: StopCheck,
+    pub told: RecordObserver,
+    /// Hides secrets in error messages.
+    pub mask: Arc<dyn Fn(&str) -> String + Send + Sync>,
+    /// The wall clock, in Unix milliseconds.
+    pub wall_ms: fn() -> i64,
+}
+
+impl StepContext {
+    /// Writes a record. Returns false if another cycle owns the log now; this one must then stop.
+    pub async fn write(&self, record: LedgerRecord) -> bool {
+        if !self.log.write(self.owner, &record) {
+            return false;
+        }
+        (self.write)(record.clone()).await;
+        if !self.log.is_of(self.owner) {
+            return false;
+        }
+        self.log.look(|ledger| (self.told)(&record, ledger));
+        true
+    }
+
+    /// Waits before the next attempt of a call. Returns false if it may not start any more.
+    async fn wait(&self, mut delay: Duration) -> bool {
+        while !(self.stops)() {
+            if delay.is_zero() {
+                return true;
+            }
+            let part = delay.min(STOP_CHECK);
+            tokio::time::sleep(part).await;
+            delay = delay.saturating_sub(part);
+        }
+        false
+    }
+
+    /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to, besides the outputs
+    /// of earlier steps. Returns `None` if another cycle owns the log now.
+    pub async fn run(&self, specs: &[StepSpec], roots: Members) -> Option<StepsOutcome> {
+        let mut scope = Scope::known(roots);
+        for spec in specs {
+            let failed = |error, unknown| StepsOutcome::Failed { step: spec.name.clone(), error, unknown };
+            let entry = self.log.look(|ledger| ledger.entry(&spec.name).cloned());
+            match entry.as_ref().map(|entry| &entry.state) {
+                Some(EntryState::Failed { error, .. }) if !spec.ignore_failure => {
+                    return Some(failed(error.clone(), false));
+                }
+                Some(EntryState::Done(..) | EntryState::Failed { .. }) => continue,
+                None if self.log.look(|ledger| ledger.skipped.contains(&spec.name)) => continue,
+                Some(EntryState::Sent) | None => {}
+            }
+            if (self.stops)() {
+                return Some(StepsOutcome::Stopped);
+            }
+            let outputs = self.log.look(Ledger::outputs).into_iter();
+            scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
+            let started = match entry {
+                Some(entry) => Ok(Some(sent_earlier(&entry, spec.undo, spec.timeout, spec.tries))),
+                None => self.start(spec, &scope),
+            };
+            let mut pending = match started {
+                Ok(Some(pending)) => pending,
+                // Recorded, so that later steps see that this one has no outputs.
+                Ok(None) => {
+                    self.skip(spec, None).await?;
+                    continue;
+                }
+                Err(error) if spec.ignore_failure => {
+                    self.skip(spec, Some(error)).await?;
+                    continue;
+                }
+                Err(error) => return Some(failed(error, false)),
+            };
+            match self.call(&mut pending).await? {
+                CallEnd::Stopped => return Some(StepsOutcome::Stopped),
+                CallEnd::Failed(error) if !spec.ignore_failure => return Some(failed(error, false)),
+                CallEnd::Unknown { why, later } if !spec.ignore_failure => return Some(failed(why, !later)),
+                CallEnd::Done | CallEnd::Failed(_) | CallEnd::Unknown { .. } => {}
+            }
+        }
+        Some(StepsOutcome::AllDone)
+    }
+
+    async fn skip(&self, spec: &StepSpec, why: Option<String>) -> Option<()> {
+        self.write(LedgerRecord::Skipped { step: spec.name.clone(), why }).await.then_some(())
+    }
+
+    /// Evaluates the step's condition and attributes. Returns `None` if the condition is false.
+    fn start(&self, spec: &StepSpec, scope: &Scope) -> Result<Option<PendingCall>, String> {
+        let wrong = |part: &str, complaints: Vec<ValidationError>| {
+            let first = complaints.first().map(ToString::to_string).unwrap_or_default();
+            reason(&format!("{part}: {first}"))
+        };
+        if let Some(when) = &spec.when
+            && when.condition(scope).map_err(|complaints| wrong("when", complaints))? != Some(true)
+        {
+            return Ok(None);
+        }
+        let attrs = spec.attrs.evaluate(scope).map_err(|complaints| wrong("attrs", complaints))?;
+        let PartialValue::Known(Value::Object(attrs)) = attrs else {
+            return Err("attrs: expected an object".to_owned());
+        };
+        let call = StepCall {
+            step: spec.name.clone(),
+            provider: spec.provider.clone(),
+            action: spec.action.clone(),
+            attrs,
+            undo: spec.undo,
+            is_undo: false,
+            key: format!("{}/{}", self.log.look(|ledger| ledger.run().to_owned()), spec.name),
+            attempt: 0,
+            timeout: spec.timeout,
+        };
+        Ok(Some(PendingCall {
+            call,
+            undo_index: None,
+            tries: spec.tries,
+            is_unknown: false,
+            is_readable: true,
+        }))
+    }
+
+    /// Undoes all steps, newest first. Steps with an unknown outcome are resolved first. `tries` is the maximum number of attempts
+    /// per call; `why` is recorded as the reason. Returns `None` if another cycle owns the log now.
+    pub async fn undo(&self, why: &str, tries: u32) -> Option<UndoResult> {
+        let is_new = self.log.look(|ledger| ledger.undo_reason().is_none() && !ledger.is_empty());
+        if is_new && !self.write(LedgerRecord::Undoing { why: why.to_owned() }).await {
+            return None;
+        }
+        let mut result = UndoResult::default();
+        // The calls that failed, or whose outcome is still unknown.
+        let mut given_up = BTreeSet::new();
+        while let Some(mut pending) = self.log.look(|ledger| next_to_undo(ledger, &given_up, tries)) {
+            let end = if (self.stops)() { CallEnd::Stopped } else { self.call(&mut pending).await? };
+            match end {
+                CallEnd::Done => result.undone += usize::from(pending.undo_index.is_some()),
+                CallEnd::Stopped => {
+                    result.stopped = true;
+                    break;
+                }
+                end => {
+                    result.asks_operator |= matches!(end, CallEnd::Unknown { later: false, .. });
+                    given_up.insert((pending.call.step, pending.undo_index));
+                }
+            }
+        }
+        result.left = self.log.look(Ledger::left);
+        let is_lost = result.left.iter().any(|left| left.why == UnresolvedReason::Lost);
+        result.asks_operator = is_lost || (result.asks_operator && !result.left.is_empty());
+        Some(result)
+    }
+}
+
+/// A step that was sent before an interruption.
+fn sent_earlier(entry: &StepEntry, undo: UndoRequest, timeout: Option<Duration>, tries: u32) -> PendingCall {
+    let call = StepCall {
+        step: entry.step.clone(),
+        provider: entry.provider.clone(),
+        action: entry.action.clone(),
+        attrs: entry.attrs.clone().unwrap_or_default(),
+        undo,
+        is_undo: false,
+        key: entry.key.clone(),
+        attempt: entry.attempts,
+        timeout,
+    };
+    PendingCall { call, undo_index: None, tries, is_unknown: true, is_readable: entry.attrs.is_some() }
+}
+
+/// Returns the next call of an undo: of the newest step that isn't undone, to resolve its outcome or to undo it.
+fn next_to_undo(
+    ledger: &Ledger,
+    given_up: &BTreeSet<(String, Option<usize>)>,
+    tries: u32,
+) -> Option<PendingCall> {
+    let is_open = |entry: &StepEntry, index| !given_up.contains(&(entry.step.clone(), index));
+    ledger.entries().iter().rev().find_map(|entry| {
+        let undos = match &entry.state {
+            EntryState::Sent => {
+                // The step may have to be repeated to find out its outcome. Then its undo is needed.
+                let pending = || sent_earlier(entry, UndoRequest::Auto, None, 0);
+                return is_open(entry, None).then(pending);
+            }
+            EntryState::Done(_, undos) | EntryState::Failed { undo: undos, .. } => undos.as_ref()?,
+        };
+        // The undo calls of a step must run in order, so a failed one blocks the next ones.
+        let (index, undo) = undos.iter().enumerate().find(|(_, undo)| undo.state != UndoState::Done)?;
+        let call = StepCall {
+            step: entry.step.clone(),
+            provider: entry.provider.clone(),
+            action: undo.call.action.clone(),
+            attrs: undo.call.attrs.clone(),
+            undo: UndoRequest::Never,
+            is_undo: true,
+            key: format!("{}/undo/{index}", entry.key),
+            attempt: undo.attempts,
+            timeout: None,
+        };
+        let is_unknown = undo.state == UndoState::Sent;
+        let pending = PendingCall { call, undo_index: Some(index), tries, is_unknown, is_readable: true };
+        is_open(entry, Some(index)).then_some(pending)
+    })
+}

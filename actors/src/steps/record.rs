@@ -8,12 +8,6 @@ use zeroize::Zeroizing;
 /// Limits for parsing records. The data was already checked when the provider sent it.
 const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: 80, max_items: 10_000_000 };
 
-const ATTRS: &str = "attrs";
-const OUTPUTS: &str = "outputs";
-const UNDO: &str = "undo";
-const SCOPE: &str = "scope";
-const ACTION: &str = "action";
-
 /// A record. Only values of the types [`Members`] and [`Invocation`] may contain secrets; strings don't.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "t", rename_all = "snake_case")]
@@ -112,9 +106,9 @@ impl LedgerRecord {
     pub fn split(&self) -> (String, Option<Zeroizing<String>>) {
         let mut secret = Members::new();
         let (values, undo) = match self {
-            Self::Began { scope, .. } => (Some((SCOPE, scope)), None),
-            Self::Sent { attrs, .. } => (Some((ATTRS, attrs)), None),
-            Self::Ok { outputs, undo, .. } => (Some((OUTPUTS, outputs)), undo.clone()),
+            Self::Began { scope, .. } => (Some(("scope", scope)), None),
+            Self::Sent { attrs, .. } => (Some(("attrs", attrs)), None),
+            Self::Ok { outputs, undo, .. } => (Some(("outputs", outputs)), undo.clone()),
             Self::Failed { undo, .. } => (None, undo.clone()),
             _ => (None, None),
         };
@@ -122,7 +116,7 @@ impl LedgerRecord {
             secret.insert(name.to_owned(), Value::Object(members.clone()));
         }
         if let Some(undo) = undo {
-            secret.insert(UNDO.to_owned(), undo.into_iter().map(Value::from).collect());
+            secret.insert("undo".to_owned(), undo.into_iter().map(Value::from).collect());
         }
         // The public part contains only strings and numbers, so this can't fail.
         let open = serde_json::to_string(self).unwrap_or_default();
@@ -135,15 +129,12 @@ impl LedgerRecord {
     pub fn join(open: &str, secret: Option<&str>) -> Option<Self> {
         let mut record: Self = serde_json::from_str(open).ok()?;
         let secret = secret.and_then(|secret| Value::from_json(secret, &LIMITS).ok());
-        let members =
-            |name: &str| -> Option<Members> { secret.as_ref()?.as_object()?.get(name)?.as_object().cloned() };
-        let calls = || -> Option<Vec<Invocation>> {
-            secret.as_ref()?.as_object()?.get(UNDO)?.as_list()?.iter().map(invocation).collect()
-        };
+        let members = |name| secret.as_ref()?.get(name)?.as_object().cloned();
+        let calls = || secret.as_ref()?.get("undo")?.as_list()?.iter().map(invocation).collect();
         match &mut record {
-            Self::Began { scope, .. } => *scope = members(SCOPE),
-            Self::Sent { attrs, .. } => *attrs = members(ATTRS),
-            Self::Ok { outputs, undo, .. } => (*outputs, *undo) = (members(OUTPUTS), calls()),
+            Self::Began { scope, .. } => *scope = members("scope"),
+            Self::Sent { attrs, .. } => *attrs = members("attrs"),
+            Self::Ok { outputs, undo, .. } => (*outputs, *undo) = (members("outputs"), calls()),
             Self::Failed { undo, .. } => *undo = calls(),
             _ => {}
         }
@@ -167,7 +158,6 @@ impl LedgerRecord {
 }
 
 fn invocation(value: &Value) -> Option<Invocation> {
-    let members = value.as_object()?;
-    let attrs = members.get(ATTRS)?.as_object()?.clone();
-    Some(Invocation { action: members.get(ACTION)?.as_str()?.to_owned(), attrs })
+    let attrs = value.get("attrs")?.as_object()?.clone();
+    Some(Invocation { action: value.get("action")?.as_str()?.to_owned(), attrs })
 }

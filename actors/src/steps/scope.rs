@@ -1,8 +1,8 @@
 //! Selects the values that the steps after `configure` need, and the secrets to hide in error messages.
 
-use quartermaster_proto::provider::{Mask, Members, Value};
+use quartermaster_proto::provider::{Mask, Members, Segment, Value};
 
-use super::expression::{Access, StepReference};
+use super::expression::StepReference;
 
 /// Minimum length of a secret in the helper's reply, in bytes. Hiding short values such as `yes` would make error
 /// messages unreadable.
@@ -12,7 +12,7 @@ const SHORTEST_SECRET: usize = 5;
 pub fn pruned<'r>(roots: &Members, references: impl IntoIterator<Item = &'r StepReference>) -> Members {
     let mut kept = Members::new();
     for reference in references {
-        let Some((Access::Name(name), path)) = reference.path.split_first() else { continue };
+        let Some((Segment::Key(name), path)) = reference.path.split_first() else { continue };
         if let Some(root) = roots.get(name) {
             keep(kept.entry(name.clone()).or_insert_with(Value::empty), root, path);
         }
@@ -21,8 +21,8 @@ pub fn pruned<'r>(roots: &Members, references: impl IntoIterator<Item = &'r Step
 }
 
 /// Copies the value at the end of `path`. A list on the way is copied as a whole.
-fn keep(into: &mut Value, from: &Value, path: &[Access]) {
-    if let (Some((Access::Name(name), rest)), Value::Object(members)) = (path.split_first(), from) {
+fn keep(into: &mut Value, from: &Value, path: &[Segment]) {
+    if let (Some((Segment::Key(name), rest)), Value::Object(members)) = (path.split_first(), from) {
         let Some(found) = members.get(name) else { return };
         if !matches!(into, Value::Object(_)) {
             *into = Value::empty();

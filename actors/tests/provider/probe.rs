@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use quartermaster_actors::child::Orphans;
-use quartermaster_actors::provider::{CallError, CallOutcome, Policy, Probed, ProgramDigest, digest, probe};
+use quartermaster_actors::provider::{CallError, CallOutcome, Probed, ProgramDigest, digest, probe};
 
 use super::support::{Site, limited, provider, write_program};
 
@@ -121,12 +121,7 @@ async fn programs_outside_of_the_directory_or_the_list_are_not_started() {
     assert_eq!(refusal(site.with(|settings| settings.trust.directory = Some(inside))).await, None);
     let Some(site) = provider(GOOD) else { return };
     let right = digest(&site.settings.program).unwrap();
-    assert_eq!(
-        refusal(site.with(|settings| settings.trust.policy = Policy::AllowList(vec![right]))).await,
-        None
-    );
+    assert_eq!(refusal(site.with(|settings| settings.trust.allowed = Some(vec![right]))).await, None);
     let Some(site) = provider(GOOD) else { return };
-    assert!(refusal(site.with(|settings| settings.trust.policy = Policy::AllowList(vec![]))).await.is_some());
-    let Some(site) = provider(GOOD) else { return };
-    assert!(refusal(site.with(|settings| settings.trust.policy = Policy::DenyAll)).await.is_some());
+    assert!(refusal(site.with(|settings| settings.trust.allowed = Some(vec![]))).await.is_some());
 }

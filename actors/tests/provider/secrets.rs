@@ -21,14 +21,12 @@ async fn providers_get_only_the_allowed_variables() {
         "QUARTERMASTER_TOKEN",
         "CREDENTIALS_DIRECTORY",
         "NOTIFY_SOCKET",
-        "BROKER_PW",
     ];
     let names = |inherit, pass: &[&str]| {
         let rules = EnvironmentRules {
             inherit,
             pass: pass.iter().map(ToString::to_string).collect(),
             set: vec![("TZ".into(), "UTC".into())],
-            remove: vec!["BROKER_PW".to_owned()],
         };
         let variables = ours.map(|name| (OsString::from(name), OsString::from("v")));
         environment(variables, &rules)
@@ -37,7 +35,7 @@ async fn providers_get_only_the_allowed_variables() {
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        names(Inherit::Clean, &["AWS_PROFILE", "NATS_PASSWORD", "BROKER_PW"]),
+        names(Inherit::Clean, &["AWS_PROFILE", "NATS_PASSWORD"]),
         ["PATH", "HOME", "LANG", "SSL_CERT_FILE", "https_proxy", "AWS_PROFILE", "TZ"]
     );
     assert_eq!(

@@ -49,7 +49,7 @@ pub fn provider(text: &str) -> Option<Site> {
     let text = format!("#!{} -Ss\nfrom kit import *\n{text}\n", python.display());
     write_program(&program, &text);
     let mut settings = ProviderSettings::new("dns", program);
-    let rules = EnvironmentRules { inherit: Inherit::Clean, pass: vec![], set: vec![], remove: vec![] };
+    let rules = EnvironmentRules { inherit: Inherit::Clean, pass: vec![], set: vec![] };
     settings.environment = environment(std::env::vars_os(), &rules);
     settings.restart.min = Duration::from_millis(20);
     settings.restart.max = Duration::from_millis(100);

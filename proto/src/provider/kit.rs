@@ -5,15 +5,10 @@
 
 use std::io::{self, BufRead, Write};
 
-use zeroize::Zeroizing;
-
-use crate::json::Limits;
-
-use super::schema::{Attrs, Declared as _, Schema, SchemaError};
-use super::values::{Members, ValidationError, Value};
-use super::wire::{
-    Body, Call, CallId, ErrorCode, Execute, Executed, Incoming, ProviderError, Reply, Request, RequestError,
-    UndoRequest, decode_incoming, encode_reply,
+use super::{
+    Attrs, Body, Call, CallId, Declared as _, EncodedFrame, ErrorCode, Execute, Executed, Incoming, Limits,
+    Members, ProviderError, Reply, Request, RequestError, Schema, SchemaError, UndoRequest, ValidationError,
+    Value, decode_incoming, encode_reply,
 };
 
 const LIMITS: Limits = Limits::PROVIDER;
@@ -111,9 +106,9 @@ pub struct Responder {
 pub enum HostMessage {
     Nothing,
     /// Send this reply.
-    Answered(Zeroizing<Vec<u8>>),
+    Answered(EncodedFrame),
     /// Send this reply and exit.
-    Shutdown(Zeroizing<Vec<u8>>),
+    Shutdown(EncodedFrame),
     /// Use this configuration, and pass the result to [`Responder::configured`].
     Configure(CallId, Members),
     /// Run this action, and pass the result to [`Responder::executed`].
@@ -151,7 +146,8 @@ impl Responder {
         };
         let message = match call {
             Call::Describe => {
-                Ok(HostMessage::Answered(reply(id, Ok(Body::described(self.described.clone())))))
+                let result = Value::object([("schema", self.described.clone())]);
+                Ok(HostMessage::Answered(reply(id, Ok(Body::Result(result)))))
             }
             Call::Shutdown => Ok(HostMessage::Shutdown(reply(id, Ok(Body::empty())))),
             Call::Configure(configure) => checked(&self.schema.config, configure.config)
@@ -182,7 +178,7 @@ impl Responder {
     }
 
     /// Encodes the reply to `configure`. If it succeeded, actions are accepted from now on.
-    pub fn configured(&mut self, id: CallId, result: Result<(), ProviderError>) -> Zeroizing<Vec<u8>> {
+    pub fn configured(&mut self, id: CallId, result: Result<(), ProviderError>) -> EncodedFrame {
         self.is_configured |= result.is_ok();
         reply(id, result.map(|()| Body::empty()))
     }
@@ -194,7 +190,7 @@ impl Responder {
         action: &str,
         undo: UndoRequest,
         result: Result<Executed, ProviderError>,
-    ) -> Zeroizing<Vec<u8>> {
+    ) -> EncodedFrame {
         let result = result.map(|mut done| {
             if let Some(declared) = self.schema.actions.get(action) {
                 done.outputs = declared.write_outputs(done.outputs);
@@ -214,7 +210,7 @@ fn checked(declared: &Attrs, written: Members) -> Result<Members, ProviderError>
 }
 
 /// Encodes a reply. One that is too large is replaced with an error.
-fn reply(id: CallId, result: Result<Body, ProviderError>) -> Zeroizing<Vec<u8>> {
+fn reply(id: CallId, result: Result<Body, ProviderError>) -> EncodedFrame {
     let encoded = |error| Reply { id, body: Body::Error(Box::new(error)) };
     let reply = result.map_or_else(encoded, |body| Reply { id, body });
     encode_reply(&reply, &LIMITS)

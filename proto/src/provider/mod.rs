@@ -2,23 +2,34 @@
 //!
 //! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the messages.
 
+mod convert;
+mod extension;
+mod json;
 pub mod kit;
+mod lines;
+mod mask;
+mod number;
 mod schema;
 mod types;
-mod values;
+mod value;
 mod wire;
 
 pub use crate::json::Limits;
-pub use schema::{
-    ActionSchema, AttrSchema, Attrs, Declared, Extension, Extensions, HostHello, HostOffer, MAX_NAME,
-    PROTOCOL, Schema, SchemaError, SchemaFault, is_name,
+pub use convert::validate;
+pub use extension::{Extension, Extensions, HostHello, HostOffer, PROTOCOL};
+pub use json::SyntaxError;
+pub use lines::{Level, Lines, LogEvent, LogReader, Overlong};
+pub use mask::{Mask, excerpt};
+pub use number::{Number, NumberError};
+pub use schema::{ActionSchema, AttrSchema, Attrs, Declared, Schema, SchemaError, SchemaFault};
+pub use types::{Field, MAX_NAME, MAX_TYPE_DEPTH, Type, TypeError, is_name};
+pub use value::{Members, Path, Segment, ValidationError, Value};
+pub use wire::error::{
+    Diagnostic, DiagnosticSeverity, DoneState, ErrorCode, ErrorExtensions, HostCode, ProviderError,
 };
-pub use types::{Field, MAX_TYPE_DEPTH, Type, TypeError, validate};
-pub use values::{Members, Number, NumberError, Path, Segment, SyntaxError, ValidationError, Value};
-pub use wire::{
-    Body, Call, CallContext, CallId, CallIds, Cancel, Configure, Decoded, Diagnostic, DiagnosticSeverity,
-    DoneState, EncodeError, ErrorCode, ErrorExtensions, Execute, Executed, Frame, FrameError, HostCode,
-    Incoming, Invocation, Level, Lines, LogEvent, LogReader, LookupResult, Mask, Overlong, Progress,
-    ProviderError, RawAction, Reply, Request, RequestError, UndoRequest, Validate, Warning, decode,
-    decode_incoming, encode, encode_cancel, encode_raw_action, encode_reply, excerpt,
+pub use wire::reply::{Body, Executed, Invocation, LookupResult, Progress, Reply, UndoRequest, encode_reply};
+pub use wire::request::{
+    Call, CallContext, Cancel, Configure, Execute, Incoming, Request, RequestError, Validate,
+    decode_incoming, encode, encode_cancel, encode_raw_action,
 };
+pub use wire::{CallId, Decoded, EncodeError, EncodedFrame, Frame, FrameError, Warning, decode};

@@ -203,15 +203,10 @@ fn an_undo_is_checked_against_the_schema() {
 }
 
 #[test]
-fn sensitive_attributes_are_found_and_masked() {
+fn sensitive_attributes_are_found() {
     let attrs = declared(
         r#"{"token":{"type":"string","x_sensitive":true},"keys":{"type":"list(string)","x_sensitive":true},"zone":{"type":"string"}}"#,
     );
     let given = members(r#"{"token":"s3cr3t","keys":["a","b"],"zone":"example.test","more":1}"#);
-    assert_eq!(
-        Value::Object(attrs.masked(&given)).to_json(),
-        r#"{"keys":"***","more":1,"token":"***","zone":"example.test"}"#
-    );
-    assert_eq!(attrs.masked(&members(r#"{"token":null}"#)), members(r#"{"token":null}"#));
     assert_eq!(attrs.sensitive(&given), [&json(r#"["a","b"]"#), &json(r#""s3cr3t""#)]);
 }

@@ -1,7 +1,7 @@
 //! Tests a whole exchange between Orchard and a provider, byte for byte (vectors/provider-exchange.txt).
 
 use quartermaster_proto::provider::{
-    ActionSchema, AttrSchema, Body, Call, CallIds, Configure, Declared as _, ErrorCode, Execute, Executed,
+    ActionSchema, AttrSchema, Body, Call, CallId, Configure, Declared as _, ErrorCode, Execute, Executed,
     Incoming, Invocation, Limits, Members, Reply, Request, Schema, Type, UndoRequest, Value, decode_incoming,
     encode, encode_reply,
 };
@@ -40,9 +40,8 @@ fn the_host_writes_what_orchard_writes_and_a_provider_of_ours_reads_it() {
         execute("tank_drain", members(r#"{"litres":2.5}"#), UndoRequest::Never),
         Call::Shutdown,
     ];
-    let mut ids = CallIds::new();
-    for (call, expected) in calls.into_iter().zip(lines("> ")) {
-        let request = Request { id: ids.issue().unwrap(), call };
+    for ((call, expected), id) in calls.into_iter().zip(lines("> ")).zip(1..) {
+        let request = Request { id: CallId(id), call };
         let line = encode(&request, &Limits::PROVIDER).unwrap();
         assert_eq!(String::from_utf8(line.to_vec()).unwrap(), format!("{expected}\n"));
         assert_eq!(decode_incoming(&line, &Limits::PROVIDER), Ok(Incoming::Request(request)));

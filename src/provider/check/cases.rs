@@ -1,4 +1,4 @@
-//! The test cases for every provider.
+//! The test cases: those for every provider, and those for the protocol extensions that it declares.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,18 +6,19 @@ use std::time::Duration;
 use quartermaster_actors::child::{Launch, Orphans};
 use quartermaster_actors::provider::Probed;
 use quartermaster_proto::provider::{
-    Body, Call, CallId, Declared as _, ErrorCode, Execute, Invocation, Members, ProviderError, Request,
-    Schema, UndoRequest, ValidationError, Value, encode,
+    Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, Invocation, LookupResult,
+    Members, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value, encode,
+    encode_cancel,
 };
+use tokio::time::Instant;
 
-use super::command::CheckSetup;
 use super::process::{LIMITS, TestedProcess};
-use super::report::{CaseResult, CheckReport, Verdict};
+use super::{CaseResult, CheckReport, CheckSetup, Verdict};
 
 /// Timeout for the provider to exit.
 const END: Duration = Duration::from_secs(5);
 /// An action that no provider has.
-pub const NO_SUCH_ACTION: &str = "x_no_such_action";
+const NO_SUCH_ACTION: &str = "x_no_such_action";
 
 pub async fn describe(
     launch: &Launch,
@@ -31,11 +32,7 @@ pub async fn describe(
     process.check_lines()?;
     let differences = probed.map(|probed| probed.schema.differences(&read.value)).unwrap_or_default();
     let mut odd: Vec<String> = read.warnings.iter().map(ToString::to_string).collect();
-    odd.extend(
-        differences
-            .into_iter()
-            .map(|difference| format!("differs from the output of `schema`: {difference}")),
-    );
+    odd.extend(differences.iter().map(|what| format!("differs from the output of `schema`: {what}")));
     odd.extend_from_slice(process.remarks());
     Ok((Arc::new(read.value), odd_or_good(&odd)))
 }
@@ -79,15 +76,21 @@ pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     }
     report.add("shutdown", "responds, and exits with status 0 within 5 seconds", shutdown(setup).await);
     report.add("end of input", "exits within 5 seconds when its input ends", end_of_input(setup).await);
+    run_extensions(setup, report).await;
 }
 
-pub fn execute(action: &str, attrs: Members) -> Call {
+/// A call that every provider refuses, so that nothing is changed.
+fn harmless_call() -> Call {
+    execute(NO_SUCH_ACTION, Members::new())
+}
+
+fn execute(action: &str, attrs: Members) -> Call {
     Call::Execute(Execute { action: action.to_owned(), attrs, ..Execute::default() })
 }
 
 /// Checks that the provider still responds, then returns `verdict`.
-pub async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict: Verdict) -> CaseResult {
-    let answer = process.ask(execute(NO_SUCH_ACTION, Members::new()), setup.limit).await;
+async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict: Verdict) -> CaseResult {
+    let answer = process.ask(harmless_call(), setup.limit).await;
     let answer = answer.map_err(|error| format!("afterwards: {error}"))?;
     if let Some(id) = process.surplus().first() {
         return Err(Verdict::StopsOrchard(format!("it answered {id}, which was not requested")));
@@ -110,14 +113,14 @@ fn code(body: Body, expected: &ErrorCode) -> CaseResult {
 }
 
 /// Builds a request for any method, even an unknown one.
-fn by_hand(process: &mut TestedProcess, method: &str, params: &str) -> (CallId, Vec<u8>) {
+fn raw_request(process: &mut TestedProcess, method: &str, params: &str) -> (CallId, Vec<u8>) {
     let id = process.next_id();
     (id, format!("{{\"id\":{id},\"method\":\"{method}\",\"params\":{params}}}\n").into_bytes())
 }
 
 async fn unknown_method(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    let (id, frame) = by_hand(&mut process, "x/no_such_method", "{}");
+    let (id, frame) = raw_request(&mut process, "x/no_such_method", "{}");
     let body = process.exchange(&[&frame], id, setup.limit).await?;
     let odd = code(body, &ErrorCode::UnknownMethod)?;
     still_answers(setup, &mut process, odd).await
@@ -125,15 +128,14 @@ async fn unknown_method(setup: &CheckSetup) -> CaseResult {
 
 async fn unknown_action(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    let body = process.ask(execute(NO_SUCH_ACTION, Members::new()), setup.limit).await?;
+    let body = process.ask(harmless_call(), setup.limit).await?;
     let odd = code(body, &ErrorCode::UnknownAction)?;
     still_answers(setup, &mut process, odd).await
 }
 
 async fn unconfigured(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.described().await?;
-    // Uses an unknown action, so that nothing is changed.
-    match process.ask(execute(NO_SUCH_ACTION, Members::new()), setup.limit).await? {
+    match process.ask(harmless_call(), setup.limit).await? {
         Body::Error(_) => Ok(Verdict::Good),
         Body::Result(_) => Err(Verdict::Bad("it reported success".to_owned())),
     }
@@ -141,14 +143,14 @@ async fn unconfigured(setup: &CheckSetup) -> CaseResult {
 
 async fn pieces(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
-    let (id, frame) = process.frame(execute(NO_SUCH_ACTION, Members::new()))?;
+    let (id, frame) = process.frame(harmless_call())?;
     let bytes: Vec<&[u8]> = frame.chunks(1).collect();
     process.exchange(&bytes, id, setup.limit).await?;
     if setup.hello.as_ref().is_none_or(|hello| hello.max_in_flight < 2) {
         return still_answers(setup, &mut process, Verdict::Good).await;
     }
-    let (first, mut both) = process.frame(execute(NO_SUCH_ACTION, Members::new()))?;
-    let (second, frame) = process.frame(execute(NO_SUCH_ACTION, Members::new()))?;
+    let (first, mut both) = process.frame(harmless_call())?;
+    let (second, frame) = process.frame(harmless_call())?;
     both.extend_from_slice(&frame);
     process.exchange(&[&both], first, setup.limit).await?;
     process
@@ -170,8 +172,7 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     // 2^53 + 1, which a 64-bit float can't represent.
     let id = CallId(9_007_199_254_740_993);
-    let frame = encode(&Request { id, call: execute(NO_SUCH_ACTION, Members::new()) }, &LIMITS)
-        .map_err(|error| error.to_string())?;
+    let frame = encode(&Request { id, call: harmless_call() }, &LIMITS).map_err(|error| error.to_string())?;
     match process.exchange(&[&frame], id, setup.limit).await {
         Ok(_) => still_answers(setup, &mut process, Verdict::Good).await,
         Err(error) => match process.surplus().first() {
@@ -184,7 +185,7 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
 async fn more_members(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.ready().await?;
     let params = format!("{{\"action\":\"{NO_SUCH_ACTION}\",\"attrs\":{{}},\"x_later\":{{\"a\":[1]}}}}");
-    let (id, frame) = by_hand(&mut process, "execute", &params);
+    let (id, frame) = raw_request(&mut process, "execute", &params);
     match process.exchange(&[&frame], id, setup.limit).await? {
         Body::Error(error) if error.code == ErrorCode::InvalidRequest => {
             Err(Verdict::Bad(format!("it refuses them: {}", error.message)))
@@ -196,21 +197,14 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
 /// Executes an action and its undo, once for each way to request an undo.
 async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
     let declared = setup.schema.actions.get(action).ok_or_else(|| format!("`{action}` is not declared"))?;
-    let attrs = declared.attrs.check(attrs).map_err(|complaints| {
-        format!(
-            "the attributes of `{action}` do not match the schema: {}",
-            ValidationError::join(&complaints)
-        )
+    let attrs = declared.attrs.check(attrs).map_err(|errors| {
+        format!("the attributes of `{action}` do not match the schema: {}", ValidationError::join(&errors))
     })?;
+    let attrs = declared.attrs.write(attrs);
     let mut process = setup.ready().await?;
     let mut odd = Vec::new();
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
-        let call = Execute {
-            action: action.to_owned(),
-            attrs: declared.attrs.write(attrs.clone()),
-            undo,
-            context: None,
-        };
+        let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
         let body = process.ask(Call::Execute(call), setup.limit).await.map_err(Verdict::StopsOrchard)?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
@@ -259,4 +253,71 @@ async fn shutdown(setup: &CheckSetup) -> CaseResult {
 async fn end_of_input(setup: &CheckSetup) -> CaseResult {
     setup.ready().await?.end(END).await?;
     Ok(Verdict::Good)
+}
+
+/// The test cases for the protocol extensions that the provider declares.
+async fn run_extensions(setup: &CheckSetup, report: &mut CheckReport) {
+    let has = |extension| setup.hello.as_ref().is_some_and(|hello| hello.has(extension));
+    let skipped = || -> CaseResult { Ok(Verdict::Skipped("not declared".to_owned())) };
+    let result = if has(Extension::MaxInFlight) { in_flight(setup).await } else { skipped() };
+    report.add("in flight", "handles as many calls at a time as it declares", result);
+    let result = if has(Extension::Ping) { ping(setup).await } else { skipped() };
+    report.add("ping", "answers pings", result);
+    let result = if has(Extension::Cancel) { cancel(setup).await } else { skipped() };
+    report.add("cancel", "ignores the cancellation of an unknown call, and does not answer it", result);
+    let result = if has(Extension::Lookup) { lookup(setup).await } else { skipped() };
+    report.add("lookup", "returns `absent` for an unknown key", result);
+    let result = if has(Extension::Validate) { validate(setup).await } else { skipped() };
+    report.add("validate", "validates attributes without executing the action", result);
+}
+
+async fn in_flight(setup: &CheckSetup) -> CaseResult {
+    let many = setup.hello.as_ref().map_or(1, |hello| hello.max_in_flight);
+    let mut process = setup.ready().await?;
+    let (mut ids, mut frames) = (Vec::new(), Vec::new());
+    for _ in 0..many {
+        let (id, frame) = process.frame(harmless_call())?;
+        ids.push(id);
+        frames.extend_from_slice(&frame);
+    }
+    process.write(&frames).await?;
+    let deadline = Instant::now() + setup.limit;
+    for id in ids {
+        process.answer(id, deadline).await.map_err(|error| format!("with {many} open: {error}"))?;
+    }
+    still_answers(setup, &mut process, Verdict::Good).await
+}
+
+async fn ping(setup: &CheckSetup) -> CaseResult {
+    let mut process = setup.ready().await?;
+    process.ask(Call::Ping, setup.limit).await?.ping().map_err(|error| error.to_string())?;
+    still_answers(setup, &mut process, Verdict::Good).await
+}
+
+async fn cancel(setup: &CheckSetup) -> CaseResult {
+    let mut process = setup.ready().await?;
+    let (id, frame) = process.frame(harmless_call())?;
+    process.exchange(&[&frame], id, setup.limit).await?;
+    let late = Cancel { id, reason: "cancelled".to_owned(), grace_ms: 10_000 };
+    let frame = encode_cancel(&late, &LIMITS).map_err(|error| error.to_string())?;
+    process.write(&frame).await?;
+    still_answers(setup, &mut process, Verdict::Good).await
+}
+
+async fn lookup(setup: &CheckSetup) -> CaseResult {
+    let mut process = setup.ready().await?;
+    let key = "quartermaster-check/never".to_owned();
+    let reply = process.ask(Call::Lookup { key }, setup.limit).await?;
+    match reply.lookup().map_err(|error| error.to_string())?.value {
+        LookupResult::Absent => still_answers(setup, &mut process, Verdict::Good).await,
+        _ => Err(Verdict::Bad("it reported a known key".to_owned())),
+    }
+}
+
+async fn validate(setup: &CheckSetup) -> CaseResult {
+    let mut process = setup.ready().await?;
+    let Some(action) = setup.schema.actions.keys().next() else { return Ok(Verdict::Good) };
+    let call = Validate { action: action.clone(), ..Validate::default() };
+    process.ask(Call::Validate(call), setup.limit).await?.validate().map_err(|error| error.to_string())?;
+    still_answers(setup, &mut process, Verdict::Good).await
 }

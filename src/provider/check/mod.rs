@@ -1,8 +1,257 @@
-//! `provider check`: tests whether a program conforms to the provider protocol.
-mod cases;
-mod command;
-mod extensions;
-mod process;
-mod report;
+//! `provider check`: tests whether a program conforms to the provider protocol. Prepares the test cases, runs them, and shows the
+//! results as a table or JSON.
 
-pub use command::{ProviderCheckArgs, run};
+mod cases;
+mod process;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_actors::child::{Launch, Orphans};
+use quartermaster_actors::provider::{ProviderSettings, command, probe};
+use quartermaster_proto::provider::{
+    Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
+};
+use serde::Serialize;
+
+use self::process::{LIMITS, TestedProcess};
+use crate::cli::out::{Out, say};
+use crate::cli::table;
+use crate::config::parse_cfg_duration;
+use crate::exit::Exit;
+use crate::provider::{CommandResult, explained, json_object, settings};
+
+/// Maximum number of concurrent calls in a test.
+const MAX_IN_FLIGHT: u32 = 64;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "Starts the program several times, configures it and sends invalid requests; actions are \
+only executed with --try. It succeeds if no problem is found."
+)]
+pub struct ProviderCheckArgs {
+    /// The provider's program
+    #[arg(value_name = "PROGRAM")]
+    pub program: PathBuf,
+    /// Its configuration: a JSON object, or @ and the name of a file with one
+    #[arg(long, value_name = "JSON", default_value = "{}")]
+    pub config: String,
+    /// Execute this action with these attributes, then undo it: ACTION=JSON; may be given several times
+    #[arg(long = "try", value_name = "ACTION=JSON")]
+    pub tries: Vec<String>,
+    /// Maximum time for a response
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_cfg_duration)]
+    pub timeout: Duration,
+    /// One JSON object instead of a table
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The parameters of all test cases.
+pub struct CheckSetup {
+    pub launch: Launch,
+    pub orphans: Orphans,
+    pub schema: Arc<Schema>,
+    pub config: Members,
+    pub hello: Option<HostHello>,
+    pub limit: Duration,
+    pub tries: Vec<(String, Members)>,
+}
+
+impl CheckSetup {
+    /// Starts the provider and calls `describe`.
+    pub async fn described(&self) -> Result<TestedProcess, String> {
+        let mut process = TestedProcess::start(&self.launch, &self.orphans).await?;
+        let reply = process.ask(Call::Describe, self.limit).await?;
+        reply.describe().map_err(|error| format!("describe: {error}"))?;
+        Ok(process)
+    }
+
+    /// Starts the provider and configures it.
+    pub async fn ready(&self) -> Result<TestedProcess, String> {
+        let mut process = self.described().await?;
+        let config = self.schema.config.write(self.config.clone());
+        let call = Call::Configure(Configure { config, host: self.hello.clone() });
+        let body = process.ask(call, self.limit).await.map_err(|error| format!("configure: {error}"))?;
+        body.configure().map_err(|error| format!("configure: {error}"))?;
+        Ok(process)
+    }
+}
+
+pub async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
+    let (config, tries) = match json_arguments(args) {
+        Ok(parsed) => parsed,
+        Err((error, exit)) => {
+            say(&format!("{error}\n"));
+            return Ok(exit);
+        }
+    };
+    let mut settings = settings(&args.program);
+    let limit = args.timeout.max(Duration::from_secs(1));
+    settings.timeouts.schema = limit;
+    if !settings.program.is_file() {
+        return Err(format!("{} is not a file", args.program.display()));
+    }
+    let report = check(settings, config, tries, limit).await;
+    out.text(&if args.json { report.json() } else { report.text() });
+    Ok(report.exit())
+}
+
+type Tries = Vec<(String, Members)>;
+
+fn json_arguments(args: &ProviderCheckArgs) -> Result<(Members, Tries), (String, Exit)> {
+    let config = members("--config", &args.config)?;
+    let mut tries = Vec::new();
+    for one in &args.tries {
+        let (action, attrs) = one.split_once('=').unwrap_or((one, "{}"));
+        tries.push((action.to_owned(), members("--try", attrs)?));
+    }
+    Ok((config, tries))
+}
+
+/// Parses the value of an option: a JSON object, or `@` and the name of a file with one.
+fn members(option: &str, given: &str) -> Result<Members, (String, Exit)> {
+    let text = match given.strip_prefix('@') {
+        Some(file) => std::fs::read_to_string(file)
+            .map_err(|error| (format!("cannot read {file}: {error}"), Exit::Failure))?,
+        None => given.to_owned(),
+    };
+    json_object(&text).map_err(|why| {
+        (format!("{option} must be a JSON object, or @ and the name of a file with one: {why}"), Exit::Usage)
+    })
+}
+
+async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit: Duration) -> CheckReport {
+    let mut report =
+        CheckReport { program: settings.program.display().to_string(), ..CheckReport::default() };
+    let orphans = Orphans::unadopted();
+    let launch = command(&settings, &settings.program, &[]);
+
+    let probed = probe(&settings, &orphans).await;
+    let printed = match &probed {
+        Ok(probed) => {
+            Ok(cases::odd_or_good(&probed.warnings.iter().map(ToString::to_string).collect::<Vec<_>>()))
+        }
+        Err(error) => Err(cases::refused(&error.error, explained(error))),
+    };
+    report.add("schema", "prints its schema with the argument `schema`, and exits", printed);
+    let expected = "answers `describe` in time, with the same schema";
+    let described = cases::describe(&launch, &orphans, limit, probed.as_ref().ok()).await;
+    report.add("describe", expected, described.clone().map(|(_, verdict)| verdict));
+    let Ok((schema, _)) = described else { return report };
+    report.provider = Some(format!("{} {}", schema.name, schema.version).trim().to_owned());
+    let config = match schema.config.check(&config) {
+        Ok(config) => config,
+        Err(complaints) => {
+            let why = format!("--config does not match the schema: {}", ValidationError::join(&complaints));
+            report.add("configure", "accepts its configuration", Err(Verdict::Bad(why)));
+            return report;
+        }
+    };
+    let offer = HostOffer::new(MAX_IN_FLIGHT, LIMITS.max_bytes);
+    let hello = match schema.extensions.as_ref().map(|declared| offer.agree(declared)).transpose() {
+        Ok(hello) => hello,
+        Err(error) => {
+            let expected = "requires only extensions that this host supports";
+            report.add("require", expected, Err(Verdict::Bad(error.message)));
+            return report;
+        }
+    };
+    let setup = CheckSetup { launch, orphans, schema, config, hello, limit, tries };
+    cases::run(&setup, &mut report).await;
+    report
+}
+
+/// The result of a test case.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case", tag = "verdict", content = "why")]
+pub enum Verdict {
+    /// The provider behaves as expected.
+    Good,
+    /// The provider works, but deviates from the protocol in a minor way.
+    Odd(String),
+    /// The provider violates the protocol, but in a way that doesn't affect Orchard.
+    Bad(String),
+    /// Orchard would refuse the provider or fail the step.
+    StopsOrchard(String),
+    /// Not tested, with the reason.
+    Skipped(String),
+}
+
+impl Verdict {
+    const fn is_bad(&self) -> bool {
+        matches!(self, Self::Bad(_) | Self::StopsOrchard(_))
+    }
+}
+
+impl From<String> for Verdict {
+    fn from(why: String) -> Self {
+        Self::Bad(why)
+    }
+}
+
+/// The verdict on a test case. An `Err` ended it early.
+pub type CaseResult = Result<Verdict, Verdict>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct TestCase {
+    pub case: &'static str,
+    /// The expected behaviour.
+    pub expected: &'static str,
+    #[serde(flatten)]
+    pub verdict: Verdict,
+}
+
+/// The results of all test cases.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct CheckReport {
+    pub program: String,
+    /// The name and version of the provider, once known.
+    pub provider: Option<String>,
+    pub cases: Vec<TestCase>,
+}
+
+impl CheckReport {
+    pub fn add(&mut self, case: &'static str, expected: &'static str, result: CaseResult) {
+        let (Ok(verdict) | Err(verdict)) = result;
+        self.cases.push(TestCase { case, expected, verdict });
+    }
+
+    fn count(&self, which: impl Fn(&Verdict) -> bool) -> usize {
+        self.cases.iter().filter(|case| which(&case.verdict)).count()
+    }
+
+    pub fn text(&self) -> String {
+        let mut table = table(&["case", "a good provider", "found"]);
+        for TestCase { case, expected, verdict } in &self.cases {
+            let found = match verdict {
+                Verdict::Good => "good".to_owned(),
+                Verdict::Odd(why) => format!("odd: {why}"),
+                Verdict::Bad(why) => format!("BAD: {why}"),
+                Verdict::StopsOrchard(why) => format!("BAD, breaks Orchard: {why}"),
+                Verdict::Skipped(why) => format!("not tried: {why}"),
+            };
+            table.add_row([*case, *expected, found.as_str()]);
+        }
+        let bad = self.count(Verdict::is_bad);
+        let stops = self.count(|verdict| matches!(verdict, Verdict::StopsOrchard(_)));
+        let odd = self.count(|verdict| matches!(verdict, Verdict::Odd(_)));
+        let skipped = self.count(|verdict| matches!(verdict, Verdict::Skipped(_)));
+        let good = self.count(|verdict| *verdict == Verdict::Good);
+        let who = self.provider.as_deref().unwrap_or("not a provider");
+        format!(
+            "{} ({who})\n{table}\n{good} good, {odd} odd, {bad} bad ({stops} would break Orchard), {skipped} not tried\n",
+            self.program
+        )
+    }
+
+    pub fn json(&self) -> String {
+        serde_json::to_string_pretty(self).map_or_else(|_| "{}\n".to_owned(), |text| text + "\n")
+    }
+
+    /// Success if no case failed.
+    pub fn exit(&self) -> Exit {
+        if self.count(Verdict::is_bad) == 0 { Exit::Success } else { Exit::Failure }
+    }
+}

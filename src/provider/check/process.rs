@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::report::Verdict;
+use super::Verdict;
 
 /// Limits of a frame, the same as those of a host by default.
 pub const LIMITS: Limits = Limits::PROVIDER;

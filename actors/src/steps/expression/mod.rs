@@ -1,13 +1,317 @@
-//! Values with references in `${…}`, as written in the configuration file.
+//! Values with references in `${…}`, as written in the configuration file, and their evaluation.
 //!
-//! `parse.rs` reads them, `template.rs` defines the result, and `evaluate.rs` computes its value. While some of the referenced
-//! values are only known by their type, the result is a [`PartialValue`] (`partial.rs`), so types can be checked before any step
-//! runs.
-mod evaluate;
+//! `parse.rs` reads them. While some of the referenced values are only known by their type, the result is a [`PartialValue`]
+//! (`partial.rs`), so types can be checked before any step runs.
+
 mod parse;
 mod partial;
-mod template;
 
-pub use evaluate::Scope;
 pub use partial::PartialValue;
-pub use template::{Access, StepReference, StepTemplate};
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use quartermaster_proto::provider::{
+    Members, Number, Path, Segment, Type, ValidationError, Value, is_name, validate,
+};
+
+/// A value that may contain expressions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepTemplate {
+    Literal(Value),
+    /// A string with expressions in it.
+    Text(Vec<StepTemplate>),
+    List(Vec<StepTemplate>),
+    Object(BTreeMap<String, StepTemplate>),
+    Reference(StepReference),
+    /// `condition ? value : other value`.
+    Conditional(Box<[StepTemplate; 3]>),
+    Not(Box<StepTemplate>),
+    /// `try(…)`: the first argument that has a value.
+    Try(Vec<StepTemplate>),
+    Binary(BinaryOperator, Box<[StepTemplate; 2]>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BinaryOperator {
+    Equal,
+    NotEqual,
+    Less,
+    LessOrEqual,
+    Greater,
+    GreaterOrEqual,
+    And,
+    Or,
+}
+
+/// A reference such as `steps.record.addresses[0]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepReference {
+    /// The first element is `server`, `helper` or `steps`.
+    pub path: Vec<Segment>,
+}
+
+impl fmt::Display for StepReference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (position, segment) in self.path.iter().enumerate() {
+            match segment {
+                Segment::Key(name) if position == 0 => f.write_str(name)?,
+                Segment::Key(name) if is_name(name) => write!(f, ".{name}")?,
+                Segment::Key(name) => write!(f, "[{name:?}]")?,
+                Segment::Index(index) => write!(f, "[{index}]")?,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl StepTemplate {
+    /// Parses all strings in a value.
+    ///
+    /// # Errors
+    /// Returns every invalid string with its path. Contains no values, which may be secret.
+    pub fn read(value: &Value) -> Checked<Self> {
+        match value {
+            Value::List(items) => map_items(items, Self::read).map(Self::List),
+            Value::Object(members) => map_members(members, Self::read).map(Self::Object),
+            Value::String(text) => parse::parse(text).map_err(complain),
+            Value::Null | Value::Bool(_) | Value::Number(_) => Ok(Self::Literal(value.clone())),
+        }
+    }
+
+    /// All references, in the order in which they are written.
+    pub fn references(&self) -> Vec<&StepReference> {
+        match self {
+            Self::Literal(_) => Vec::new(),
+            Self::Reference(reference) => vec![reference],
+            Self::Text(parts) | Self::List(parts) | Self::Try(parts) => {
+                parts.iter().flat_map(Self::references).collect()
+            }
+            Self::Object(members) => members.values().flat_map(Self::references).collect(),
+            Self::Conditional(parts) => parts.iter().flat_map(Self::references).collect(),
+            Self::Not(inner) => inner.references(),
+            Self::Binary(_, both) => both.iter().flat_map(Self::references).collect(),
+        }
+    }
+}
+
+/// A result, or all errors with their paths.
+type Checked<T> = Result<T, Vec<ValidationError>>;
+
+fn map_items<T, U>(items: impl IntoIterator<Item = T>, each: impl Fn(T) -> Checked<U>) -> Checked<Vec<U>> {
+    collect(items.into_iter().enumerate().map(|(index, item)| (Segment::Index(index), each(item))))
+}
+
+fn map_members<T, U>(
+    members: &BTreeMap<String, T>,
+    each: impl Fn(&T) -> Checked<U>,
+) -> Checked<BTreeMap<String, U>> {
+    let values = collect(members.iter().map(|(name, value)| (Segment::Key(name.clone()), each(value))))?;
+    Ok(members.keys().cloned().zip(values).collect())
+}
+
+/// An error of the whole value.
+fn complain(message: impl Into<String>) -> Vec<ValidationError> {
+    vec![ValidationError { path: Path::default(), message: message.into() }]
+}
+
+/// Collects the parts of a list or an object. If some have errors, returns the errors of all parts, with their paths.
+fn collect<T>(parts: impl IntoIterator<Item = (Segment, Checked<T>)>) -> Checked<Vec<T>> {
+    let (mut found, mut complaints) = (Vec::new(), Vec::new());
+    for (segment, part) in parts {
+        match part {
+            Ok(part) => found.push(part),
+            Err(below) => complaints.extend(below.into_iter().map(|mut complaint| {
+                complaint.path.0.insert(0, segment.clone());
+                complaint
+            })),
+        }
+    }
+    if complaints.is_empty() { Ok(found) } else { Err(complaints) }
+}
+
+/// The values that expressions can refer to.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Scope {
+    /// `server` and `helper`.
+    pub roots: BTreeMap<String, PartialValue>,
+    /// Outputs of earlier steps; null for a step without outputs, because it was skipped or its failure was ignored.
+    pub steps: BTreeMap<String, PartialValue>,
+}
+
+impl Scope {
+    /// Creates a scope with these values of `server` and `helper`.
+    pub fn known(roots: Members) -> Self {
+        let roots = roots.into_iter().map(|(name, value)| (name, PartialValue::Known(value)));
+        Self { roots: roots.collect(), steps: BTreeMap::new() }
+    }
+
+    fn find(&self, reference: &StepReference) -> Result<PartialValue, String> {
+        match reference.path.as_slice() {
+            [Segment::Key(root), Segment::Key(step), path @ ..] if root == "steps" => {
+                let outputs = self.steps.get(step).ok_or_else(|| {
+                    let known: Vec<&str> = self.steps.keys().map(String::as_str).collect();
+                    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+                    format!("no earlier step has this name; known: {known}")
+                })?;
+                outputs.at(path, true)
+            }
+            [Segment::Key(root), path @ ..] if root != "steps" => {
+                self.roots.get(root).ok_or("it does not exist")?.at(path, false)
+            }
+            _ => Err("`steps` must be followed by the name of a step".to_owned()),
+        }
+    }
+}
+
+impl StepTemplate {
+    /// Evaluates the value as far as the values in `scope` are known.
+    ///
+    /// # Errors
+    /// What is missing or has the wrong type, with its path. Contains no values, which may be secret.
+    pub fn evaluate(&self, scope: &Scope) -> Checked<PartialValue> {
+        match self {
+            Self::Literal(value) => Ok(PartialValue::Known(value.clone())),
+            Self::Reference(reference) => {
+                scope.find(reference).map_err(|what| complain(format!("`{reference}`: {what}")))
+            }
+            Self::List(items) => map_items(items, |item| item.evaluate(scope)).map(PartialValue::list),
+            Self::Object(members) => {
+                map_members(members, |item| item.evaluate(scope)).map(PartialValue::object)
+            }
+            Self::Text(parts) => text(parts, scope),
+            Self::Conditional(parts) => {
+                let [condition, value, other] = parts.as_ref();
+                match condition.flag(scope)? {
+                    Some(true) => value.evaluate(scope),
+                    Some(false) => other.evaluate(scope),
+                    None => Ok(one_of(&[value.evaluate(scope)?, other.evaluate(scope)?])),
+                }
+            }
+            Self::Not(inner) => Ok(known_flag(inner.flag(scope)?.map(|flag| !flag))),
+            Self::Try(items) => first_with_value(items, scope),
+            Self::Binary(operator, both) => binary(*operator, both, scope).map(known_flag),
+        }
+    }
+
+    /// Evaluates the value as the condition of a step. Returns `None` if it isn't known yet.
+    ///
+    /// # Errors
+    /// Like [`Self::evaluate`], and if the result is neither true nor false.
+    pub fn condition(&self, scope: &Scope) -> Checked<Option<bool>> {
+        if let Self::Literal(Value::String(_)) = self {
+            let error = |_| complain("expected true, false or an expression in `${…}`");
+            return self.flag(scope).map_err(error);
+        }
+        self.flag(scope)
+    }
+
+    fn flag(&self, scope: &Scope) -> Checked<Option<bool>> {
+        let flag = self.converted(scope, &Type::Bool, "expected true or false")?;
+        Ok(flag.and_then(|flag| flag.as_bool()))
+    }
+
+    fn number(&self, scope: &Scope) -> Checked<Option<Number>> {
+        let number = self.converted(scope, &Type::Number, "expected a number")?;
+        Ok(number.and_then(|number| number.as_number().cloned()))
+    }
+
+    /// Evaluates to a value of this type. Returns `None` if it isn't known yet, and the error `expected` if it can't be converted.
+    fn converted(&self, scope: &Scope, ty: &Type, expected: &str) -> Checked<Option<Value>> {
+        let converted = match self.evaluate(scope)? {
+            PartialValue::Known(Value::Null) => None,
+            PartialValue::Known(value) => validate(ty, &value).ok().map(Some),
+            unknown => unknown.check(ty).is_ok().then_some(None),
+        };
+        converted.ok_or_else(|| complain(expected))
+    }
+}
+
+fn known_flag(flag: Option<bool>) -> PartialValue {
+    flag.map_or(PartialValue::Unknown(Type::Bool), |flag| PartialValue::Known(flag.into()))
+}
+
+fn text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
+    let mut all = Some(String::new());
+    for part in parts {
+        let expected = "only a string, a number or a bool can be part of a string";
+        match (part.converted(scope, &Type::String, expected)?, &mut all) {
+            (Some(text), Some(all)) => all.push_str(text.as_str().unwrap_or_default()),
+            _ => all = None,
+        }
+    }
+    Ok(all.map_or(PartialValue::Unknown(Type::String), |text| PartialValue::Known(text.into())))
+}
+
+/// Returns the first argument that has a value. One that isn't known yet may turn out to have none, so the next one may be used.
+fn first_with_value(items: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
+    let (mut found, mut error) = (Vec::new(), complain("`try` needs an argument"));
+    for item in items {
+        match item.evaluate(scope) {
+            Ok(value) => {
+                let is_known = value.known().is_some();
+                found.push(value);
+                if is_known {
+                    break;
+                }
+            }
+            Err(complaints) => error = complaints,
+        }
+    }
+    if found.is_empty() { Err(error) } else { Ok(one_of(&found)) }
+}
+
+/// A value of which is only known that it is one of these.
+fn one_of(values: &[PartialValue]) -> PartialValue {
+    if let [value] = values {
+        return value.clone();
+    }
+    let mut types: Vec<Type> = values.iter().map(PartialValue::ty).collect();
+    types.dedup();
+    PartialValue::Unknown(if let [ty] = types.as_slice() { ty.clone() } else { Type::Any })
+}
+
+fn binary(operator: BinaryOperator, both: &[StepTemplate; 2], scope: &Scope) -> Checked<Option<bool>> {
+    let [left, right] = both;
+    if let BinaryOperator::And | BinaryOperator::Or = operator {
+        let decides = operator == BinaryOperator::Or;
+        let left = left.flag(scope)?;
+        // The right side isn't evaluated if the left one decides, which allows `a.b == null || a.b.c > 1`.
+        if left == Some(decides) {
+            return Ok(left);
+        }
+        let right = right.flag(scope)?;
+        return Ok(if right == Some(decides) { right } else { left.and(right) });
+    }
+    if let BinaryOperator::Equal | BinaryOperator::NotEqual = operator {
+        let (left, right) = (left.evaluate(scope)?, right.evaluate(scope)?);
+        let equal = left.known().zip(right.known()).map(|(left, right)| left == right);
+        return Ok(equal.map(|equal| equal == (operator == BinaryOperator::Equal)));
+    }
+    let numbers = left.number(scope)?.zip(right.number(scope)?);
+    Ok(numbers.map(|(left, right)| {
+        let order = compare(&left, &right);
+        match operator {
+            BinaryOperator::Less => order.is_lt(),
+            BinaryOperator::LessOrEqual => order.is_le(),
+            BinaryOperator::Greater => order.is_gt(),
+            _ => order.is_ge(),
+        }
+    }))
+}
+
+/// Compares two numbers of any size exactly.
+fn compare(left: &Number, right: &Number) -> Ordering {
+    let (left, right) = (left.normal(), right.normal());
+    let size = |number: &str| {
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        (whole.len(), whole.to_owned(), fraction.to_owned())
+    };
+    match (left.strip_prefix('-'), right.strip_prefix('-')) {
+        (None, None) => size(left).cmp(&size(right)),
+        (Some(left), Some(right)) => size(right).cmp(&size(left)),
+        (None, Some(_)) => Ordering::Greater,
+        (Some(_), None) => Ordering::Less,
+    }
+}

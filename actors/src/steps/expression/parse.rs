@@ -1,9 +1,9 @@
 //! Parses strings with `${…}`.
 
-use quartermaster_proto::provider::{Number, Value};
+use quartermaster_proto::provider::{Number, Segment, Value};
 use quartermaster_proto::text::escape_bounded;
 
-use super::template::{Access, BinaryOperator, StepReference, StepTemplate};
+use super::{BinaryOperator, StepReference, StepTemplate};
 
 /// Allowed first names of a reference.
 const ROOTS: [&str; 3] = ["server", "helper", "steps"];
@@ -58,10 +58,7 @@ impl<'t> Parser<'t> {
                 parts.push(part);
                 continue;
             }
-            let mut characters = self.rest.chars();
-            let next = characters.next();
-            self.rest = characters.as_str();
-            match next {
+            match self.next_char() {
                 None if quoted => return Err("a quote is missing".to_owned()),
                 None => break,
                 Some('"') if quoted => break,
@@ -81,11 +78,15 @@ impl<'t> Parser<'t> {
         Ok(StepTemplate::Text(parts))
     }
 
-    fn escaped(&mut self) -> Result<char, String> {
+    fn next_char(&mut self) -> Option<char> {
         let mut characters = self.rest.chars();
-        let escaped = characters.next();
+        let next = characters.next();
         self.rest = characters.as_str();
-        match escaped {
+        next
+    }
+
+    fn escaped(&mut self) -> Result<char, String> {
+        match self.next_char() {
             Some('n') => Ok('\n'),
             Some('t') => Ok('\t'),
             Some(character @ ('"' | '\\')) => Ok(character),
@@ -160,10 +161,10 @@ impl<'t> Parser<'t> {
             let name = escape_bounded(name, SHOWN);
             return Err(format!("there is no `{name}`; known: {}", ROOTS.join(", ")));
         }
-        let mut path = vec![Access::Name(name.to_owned())];
+        let mut path = vec![Segment::Key(name.to_owned())];
         loop {
             if self.take(".") {
-                path.push(Access::Name(self.name()?.to_owned()));
+                path.push(Segment::Key(self.name()?.to_owned()));
             } else if self.take("[") {
                 path.push(self.index()?);
                 self.expect("]")?;
@@ -173,14 +174,14 @@ impl<'t> Parser<'t> {
         }
     }
 
-    fn index(&mut self) -> Result<Access, String> {
+    fn index(&mut self) -> Result<Segment, String> {
         let index = if self.take("\"") {
             match self.text(true)? {
-                StepTemplate::Literal(Value::String(name)) => Some(Access::Name(name.to_string())),
+                StepTemplate::Literal(Value::String(name)) => Some(Segment::Key(name.to_string())),
                 _ => None,
             }
         } else {
-            self.word(|next| next.is_ascii_digit()).parse().ok().map(Access::Index)
+            self.word(|next| next.is_ascii_digit()).parse().ok().map(Segment::Index)
         };
         index.ok_or_else(|| "an index must be a number or a name in quotes".to_owned())
     }

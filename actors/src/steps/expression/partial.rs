@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::provider::{Field, Members, Segment, Type, ValidationError, Value, validate};
+use quartermaster_proto::provider::{Field, Members, Segment, Type, Value, validate};
 
-use super::template::{Access, collect, complain};
+use super::{Checked, collect, complain, map_items, map_members};
 
 /// Maximum number of names in an error message.
 const MAX_NAMES: usize = 20;
@@ -60,16 +60,16 @@ impl PartialValue {
     }
 
     /// Returns the part at this path. With `null_has_parts`, every part of null is null.
-    pub(super) fn at(&self, path: &[Access], null_has_parts: bool) -> Result<Self, String> {
+    pub(super) fn at(&self, path: &[Segment], null_has_parts: bool) -> Result<Self, String> {
         let Self::Known(value) = self else {
             return path.iter().try_fold(self.ty(), part_of).map(Self::Unknown);
         };
         let mut at = value;
-        for access in path {
-            at = match (at, access) {
+        for segment in path {
+            at = match (at, segment) {
                 (Value::Null, _) if null_has_parts => return Ok(Self::Known(Value::Null)),
-                (Value::Object(members), Access::Name(name)) => members.get(name),
-                (Value::List(items), Access::Index(index)) => items.get(*index),
+                (Value::Object(members), Segment::Key(name)) => members.get(name),
+                (Value::List(items), Segment::Index(index)) => items.get(*index),
                 _ => None,
             }
             .ok_or("it does not exist")?;
@@ -81,42 +81,40 @@ impl PartialValue {
     ///
     /// # Errors
     /// What is certainly wrong, with its paths. Contains no values, which may be secret.
-    pub fn check(&self, ty: &Type) -> Result<(), Vec<ValidationError>> {
+    pub fn check(&self, ty: &Type) -> Checked<()> {
         let unknown = |ty: &Type| Self::Unknown(ty.clone());
-        let parts: Vec<(Segment, Result<(), Vec<ValidationError>>)> = match (self, ty) {
-            (Self::Known(value), _) => return validate(ty, value).map(drop),
-            (_, Type::Any) | (Self::Unknown(Type::Any), _) => return Ok(()),
+        match (self, ty) {
+            (Self::Known(value), _) => validate(ty, value).map(drop),
+            (_, Type::Any) | (Self::Unknown(Type::Any), _) => Ok(()),
             // Tuples and objects of which only the type is known are checked part by part.
             (Self::Unknown(Type::Tuple(types)), _) => {
-                return Self::List(types.iter().map(unknown).collect()).check(ty);
+                Self::List(types.iter().map(unknown).collect()).check(ty)
             }
             (Self::Unknown(Type::Object(fields)), _) => {
                 let members = fields.iter().map(|(name, field)| (name.clone(), unknown(&field.ty)));
-                return Self::Object(members.collect()).check(ty);
+                Self::Object(members.collect()).check(ty)
             }
-            (Self::List(items), Type::List(item) | Type::Set(item)) => items
-                .iter()
-                .enumerate()
-                .map(|(index, part)| (Segment::Index(index), part.check(item)))
-                .collect(),
+            (Self::List(items), Type::List(item) | Type::Set(item)) => {
+                map_items(items, |part| part.check(item)).map(drop)
+            }
             (Self::List(items), Type::Tuple(types)) if items.len() == types.len() => {
-                let each = items.iter().zip(types).enumerate();
-                each.map(|(index, (part, ty))| (Segment::Index(index), part.check(ty))).collect()
+                map_items(items.iter().zip(types), |(part, ty)| part.check(ty)).map(drop)
             }
             (Self::Object(members), Type::Map(item)) => {
-                members.iter().map(|(name, part)| (Segment::Key(name.clone()), part.check(item))).collect()
+                map_members(members, |part| part.check(item)).map(drop)
             }
-            (Self::Object(members), Type::Object(fields)) => checked_fields(members, fields),
+            (Self::Object(members), Type::Object(fields)) => {
+                collect(checked_fields(members, fields)).map(drop)
+            }
             (Self::Unknown(Type::List(from) | Type::Set(from)), Type::List(to) | Type::Set(to)) => {
-                vec![(Segment::Index(0), unknown(from).check(to))]
+                collect([(Segment::Index(0), unknown(from).check(to))]).map(drop)
             }
             (Self::Unknown(Type::Map(from)), Type::Map(to)) => {
-                vec![(Segment::Key("*".to_owned()), unknown(from).check(to))]
+                collect([(Segment::Key("*".to_owned()), unknown(from).check(to))]).map(drop)
             }
-            (Self::Unknown(from), to) if may_convert(from, to) => return Ok(()),
-            _ => return Err(complain(format!("expected {}, found {}", named(ty), named(&self.ty())))),
-        };
-        collect(parts).map(drop)
+            (Self::Unknown(from), to) if may_convert(from, to) => Ok(()),
+            _ => Err(complain(format!("expected {}, found {}", named(ty), named(&self.ty())))),
+        }
     }
 }
 
@@ -127,7 +125,7 @@ fn object(fields: impl Iterator<Item = (String, Type)>) -> Type {
 fn checked_fields(
     members: &BTreeMap<String, PartialValue>,
     fields: &BTreeMap<String, Field>,
-) -> Vec<(Segment, Result<(), Vec<ValidationError>>)> {
+) -> Vec<(Segment, Checked<()>)> {
     let unknown = members.keys().filter(|name| !fields.contains_key(*name));
     let unknown = unknown.map(|name| (name, Err(complain(no_such(name, fields.keys())))));
     let known = fields.iter().map(|(name, field)| match members.get(name) {
@@ -152,19 +150,19 @@ const fn may_convert(from: &Type, to: &Type) -> bool {
 }
 
 /// The type of a member or an item.
-fn part_of(ty: Type, access: &Access) -> Result<Type, String> {
-    match (ty, access) {
+fn part_of(ty: Type, segment: &Segment) -> Result<Type, String> {
+    match (ty, segment) {
         (Type::Any, _) => Ok(Type::Any),
-        (Type::Object(mut fields), Access::Name(name)) => match fields.remove(name) {
+        (Type::Object(mut fields), Segment::Key(name)) => match fields.remove(name) {
             Some(field) => Ok(field.ty),
             None => Err(no_such(name, fields.keys())),
         },
-        (Type::Map(item), Access::Name(_)) | (Type::List(item), Access::Index(_)) => Ok(*item),
-        (Type::Tuple(mut items), Access::Index(index)) if *index < items.len() => {
+        (Type::Map(item), Segment::Key(_)) | (Type::List(item), Segment::Index(_)) => Ok(*item),
+        (Type::Tuple(mut items), Segment::Index(index)) if *index < items.len() => {
             Ok(items.swap_remove(*index))
         }
-        (ty, Access::Name(name)) => Err(format!("`{name}` of {}", named(&ty))),
-        (ty, Access::Index(index)) => Err(format!("[{index}] of {}", named(&ty))),
+        (ty, Segment::Key(name)) => Err(format!("`{name}` of {}", named(&ty))),
+        (ty, Segment::Index(index)) => Err(format!("[{index}] of {}", named(&ty))),
     }
 }
 
@@ -175,16 +173,6 @@ fn no_such<'a>(name: &str, known: impl Iterator<Item = &'a String>) -> String {
 }
 
 /// A type with its article, for error messages.
-const fn named(ty: &Type) -> &'static str {
-    match ty {
-        Type::String => "a string",
-        Type::Number => "a number",
-        Type::Bool => "a bool",
-        Type::Any => "a value",
-        Type::List(_) => "a list",
-        Type::Set(_) => "a set",
-        Type::Map(_) => "a map",
-        Type::Tuple(_) => "a tuple",
-        Type::Object(_) => "an object",
-    }
+fn named(ty: &Type) -> String {
+    format!("{} {}", if matches!(ty, Type::Object(_)) { "an" } else { "a" }, ty.noun())
 }

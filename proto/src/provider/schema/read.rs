@@ -2,20 +2,15 @@
 
 use std::time::Duration;
 
-use crate::{
-    json::Limits,
-    provider::{
-        types::{Type, validate_at},
-        values::{Members, Number, Path, Value, parse},
-        wire::{Decoded, HostCode, ProviderError, Warning, names, shown},
-    },
-    text::escape_bounded,
+use crate::provider::convert::validate_at;
+use crate::provider::extension::strings;
+use crate::provider::json::parse;
+use crate::provider::wire::shown;
+use crate::provider::{
+    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members, PROTOCOL,
+    Path, ProviderError, Schema, Type, Value, Warning, is_name,
 };
-
-use super::{
-    document::{ActionSchema, AttrSchema, Attrs, PROTOCOL, Schema, is_name},
-    extension::{Extension, Extensions, strings},
-};
+use crate::text::escape_bounded;
 
 /// An action's attribute with this name is always a path.
 const FILE: &str = "file";
@@ -60,14 +55,11 @@ impl From<SchemaError> for ProviderError {
             SchemaError::Protocol { .. } => HostCode::UnsupportedProtocol,
             SchemaError::Missing(_) | SchemaError::Faults(_) => HostCode::BadSchema,
         };
-        let short = Self::new(code, error.to_string());
-        match error {
-            SchemaError::Faults(faults) => {
-                let lines: Vec<_> = faults.iter().map(ToString::to_string).collect();
-                short.with_detail(lines.join("\n"))
-            }
-            _ => short,
+        let mut converted = Self::new(code, error.to_string());
+        if let SchemaError::Faults(faults) = error {
+            converted.detail = Some(faults.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"));
         }
+        converted
     }
 }
 
@@ -99,7 +91,7 @@ impl Schema {
             .as_object()
             .ok_or_else(|| SchemaError::Missing(format!("expected an object, found {}", document.kind())))?;
         let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new() };
-        protocol(members.get(names::PROTOCOL))?;
+        protocol(members.get("protocol"))?;
         let schema = reader.schema(members);
         if reader.faults.is_empty() {
             Ok(Decoded { value: schema, warnings: reader.warnings })
@@ -121,19 +113,19 @@ fn protocol(found: Option<&Value>) -> Result<(), SchemaError> {
 }
 
 /// An object and its place in the schema.
-struct At<'a> {
+struct SchemaObject<'a> {
     place: String,
     members: &'a Members,
 }
 
-impl At<'_> {
-    fn inside(&self, name: &str) -> String {
-        if self.place.is_empty() { shown(name) } else { format!("{}.{}", self.place, shown(name)) }
+impl<'a> SchemaObject<'a> {
+    /// Returns a member; `None` if missing or null.
+    fn get(&self, name: &str) -> Option<&'a Value> {
+        self.members.get(name).filter(|value| !value.is_null())
     }
 
-    /// Returns a member; `None` if missing or null.
-    fn get(&self, name: &str) -> Option<&Value> {
-        self.members.get(name).filter(|value| !value.is_null())
+    fn inside(&self, name: &str) -> String {
+        if self.place.is_empty() { shown(name) } else { format!("{}.{}", self.place, shown(name)) }
     }
 }
 
@@ -156,7 +148,7 @@ impl SchemaReader {
     }
 
     fn schema(&mut self, members: &Members) -> Schema {
-        let at = At { place: String::new(), members };
+        let at = SchemaObject { place: String::new(), members };
         let mut needed = |name: &str| {
             let text = self.text(&at, name);
             if text.is_empty() {
@@ -165,19 +157,18 @@ impl SchemaReader {
             text
         };
         let mut schema = Schema {
-            name: needed(names::NAME),
-            version: needed(names::VERSION),
-            config: self.attrs(&at, names::CONFIG),
-            protocols: self.list_of_text(&at, names::PROTOCOLS),
-            extensions: None,
+            name: needed("name"),
+            version: needed("version"),
+            config: self.attrs(&at, "config"),
+            protocols: self.list_of_text(&at, "x_protocols"),
             ..Schema::default()
         };
-        for (name, action) in self.each(&at, names::ACTIONS) {
+        for (name, action) in self.each(&at, "actions") {
             let action = self.action(&action);
             schema.actions.insert(name, action);
         }
-        if at.get(names::ACTIONS).is_none_or(|actions| actions.as_object().is_some_and(Members::is_empty)) {
-            self.fault(names::ACTIONS.to_owned(), "at least one action is required");
+        if at.get("actions").is_none_or(|actions| actions.as_object().is_some_and(Members::is_empty)) {
+            self.fault("actions".to_owned(), "at least one action is required");
         }
         schema.extensions = self.extensions(&at);
         schema
@@ -187,21 +178,31 @@ impl SchemaReader {
         self.fault(place, format!("expected {expected}, found {}", found.kind()));
     }
 
-    /// Reads an object. Returns `None` if it is missing or null.
-    fn object<'a>(&mut self, at: &At<'a>, name: &str) -> Option<At<'a>> {
-        let place = at.inside(name);
-        match at.members.get(name)? {
-            Value::Null => None,
-            Value::Object(members) => Some(At { place, members }),
-            other => {
-                self.unexpected(place, "an object", other);
-                None
-            }
+    /// Reads an optional member, and reports it if `read` doesn't accept its type.
+    fn member<'a, T>(
+        &mut self,
+        at: &SchemaObject<'a>,
+        name: &str,
+        expected: &str,
+        read: impl Fn(&'a Value) -> Option<T>,
+    ) -> Option<T> {
+        let value = at.get(name)?;
+        let read = read(value);
+        if read.is_none() {
+            self.unexpected(at.inside(name), expected, value);
         }
+        read
+    }
+
+    fn object<'a>(&mut self, at: &SchemaObject<'a>, name: &str) -> Option<SchemaObject<'a>> {
+        Some(SchemaObject {
+            members: self.member(at, name, "an object", Value::as_object)?,
+            place: at.inside(name),
+        })
     }
 
     /// Reads an object whose members are objects.
-    fn each<'a>(&mut self, at: &At<'a>, member: &str) -> Vec<(String, At<'a>)> {
+    fn each<'a>(&mut self, at: &SchemaObject<'a>, member: &str) -> Vec<(String, SchemaObject<'a>)> {
         let mut found = Vec::new();
         let Some(at) = self.object(at, member) else { return found };
         for (name, value) in at.members {
@@ -210,68 +211,62 @@ impl SchemaReader {
                 _ if !is_name(name) => {
                     self.fault(place, "the name must consist of letters, digits, `_` and `-`");
                 }
-                Value::Object(members) => found.push((name.clone(), At { place, members })),
+                Value::Object(members) => found.push((name.clone(), SchemaObject { place, members })),
                 other => self.unexpected(place, "an object", other),
             }
         }
         found
     }
 
-    fn attrs(&mut self, at: &At<'_>, member: &str) -> Attrs {
+    fn attrs(&mut self, at: &SchemaObject<'_>, member: &str) -> Attrs {
         let mut attrs = Attrs::new();
         for (name, at) in self.each(at, member) {
             let Some(mut attr) = self.attr(&at, &name) else { continue };
             // In Orchard, configuration attributes have the member `path`, but an action's attribute is only a path if its name
             // is `file`. `x_path` is our extension for actions.
-            attr.is_path = if member == names::CONFIG {
-                self.flag(&at, names::PATH).unwrap_or_default()
+            attr.is_path = if member == "config" {
+                self.flag(&at, "path").unwrap_or_default()
             } else {
-                self.flag(&at, names::IS_PATH).unwrap_or_default() || name == FILE
+                self.flag(&at, "x_path").unwrap_or_default() || name == FILE
             };
             attrs.insert(name, attr);
         }
         attrs
     }
 
-    fn action(&mut self, at: &At<'_>) -> ActionSchema {
-        let outputs = self.object(at, names::OUTPUTS);
-        let outputs = outputs.and_then(|outputs| self.attr(&outputs, names::OUTPUTS));
+    fn action(&mut self, at: &SchemaObject<'_>) -> ActionSchema {
+        let outputs = self.object(at, "outputs");
+        let outputs = outputs.and_then(|outputs| self.attr(&outputs, "outputs"));
         if outputs.as_ref().is_some_and(|outputs| !matches!(outputs.ty, Type::Any | Type::Object(_))) {
-            self.fault(at.inside(names::OUTPUTS), "the type must be `object({…})` or `any`");
+            self.fault(at.inside("outputs"), "the type must be `object({…})` or `any`");
         }
         ActionSchema {
-            description: self.text(at, names::DESCRIPTION),
-            attrs: self.attrs(at, names::ATTRS),
+            description: self.text(at, "description"),
+            attrs: self.attrs(at, "attrs"),
             outputs,
-            idempotent: self.flag(at, names::IDEMPOTENT).unwrap_or_default(),
-            timeout: self.whole(at, names::TIMEOUT_MS).map(Duration::from_millis),
-            exclusive: self.flag(at, names::EXCLUSIVE).unwrap_or_default(),
-            returns_undo: self.flag(at, names::RETURNS_UNDO),
+            idempotent: self.flag(at, "x_idempotent").unwrap_or_default(),
+            timeout: self.integer(at, "x_timeout_ms").map(Duration::from_millis),
+            exclusive: self.flag(at, "x_exclusive").unwrap_or_default(),
+            returns_undo: self.flag(at, "x_returns_undo"),
         }
     }
 
     /// Returns `None` and reports an error if the type is invalid.
-    fn attr(&mut self, at: &At<'_>, name: &str) -> Option<AttrSchema> {
-        let text = self.text(at, names::TYPE);
+    fn attr(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<AttrSchema> {
+        let text = self.text(at, "type");
         let ty = if text.is_empty() { Ok(Type::Any) } else { text.parse::<Type>() };
-        let ty = match ty {
-            Ok(ty) => ty,
-            Err(error) => {
-                self.fault(at.inside(names::TYPE), error.to_string());
-                return None;
-            }
-        };
+        let ty = ty.map_err(|error| self.fault(at.inside("type"), error.to_string())).ok()?;
         let mut attr = AttrSchema::new(ty);
-        attr.required = self.flag(at, names::REQUIRED).unwrap_or_default();
-        attr.description = self.text(at, names::DESCRIPTION);
-        attr.sensitive = self.flag(at, names::SENSITIVE).unwrap_or_default();
-        attr.deprecated = Some(self.text(at, names::DEPRECATED)).filter(|text| !text.is_empty());
-        attr.default = at.get(names::DEFAULT).cloned();
+        attr.required = self.flag(at, "required").unwrap_or_default();
+        attr.description = self.text(at, "description");
+        attr.sensitive = self.flag(at, "x_sensitive").unwrap_or_default();
+        attr.deprecated = Some(self.text(at, "x_deprecated")).filter(|text| !text.is_empty());
+        attr.default = at.get("default").cloned();
         let default = attr.default.as_ref().map(|default| validate_at(Path::of(name), &attr.ty, default));
         if let Some(Err(complaints)) = &default {
             // Only a warning: an invalid default matters only if the attribute is omitted, and causes an error then.
             for complaint in complaints {
-                self.warn(at.inside(names::DEFAULT), &complaint.to_string());
+                self.warn(at.inside("default"), &complaint.to_string());
             }
         }
         if attr.required && attr.default.is_some() {
@@ -281,14 +276,9 @@ impl SchemaReader {
         Some(attr)
     }
 
-    fn choices(&mut self, at: &At<'_>, name: &str, default: Option<&Value>, attr: &mut AttrSchema) {
-        let place = at.inside(names::CHOICES);
-        let choices = match at.get(names::CHOICES) {
-            None => return,
-            Some(Value::List(choices)) => choices,
-            Some(other) => return self.unexpected(place, "a list", other),
-        };
-        for choice in choices {
+    fn choices(&mut self, at: &SchemaObject<'_>, name: &str, default: Option<&Value>, attr: &mut AttrSchema) {
+        let place = at.inside("x_enum");
+        for choice in self.member(at, "x_enum", "a list", Value::as_list).unwrap_or_default() {
             match validate_at(Path::of(name), &attr.ty, choice) {
                 Ok(choice) => attr.choices.push(choice),
                 Err(complaints) => {
@@ -300,23 +290,23 @@ impl SchemaReader {
         }
         let outside = default.is_some_and(|default| !attr.choices.contains(default));
         if outside && !attr.choices.is_empty() {
-            self.warn(at.inside(names::DEFAULT), "the default is not one of the allowed values");
+            self.warn(at.inside("default"), "the default is not one of the allowed values");
         }
     }
 
     /// Reads `x_extensions`. Returns `None` if it is missing.
-    fn extensions(&mut self, at: &At<'_>) -> Option<Extensions> {
-        let at = self.object(at, names::DECLARED)?;
+    fn extensions(&mut self, at: &SchemaObject<'_>) -> Option<Extensions> {
+        let at = self.object(at, "x_extensions")?;
         let mut extensions =
-            Extensions { require: self.list_of_text(&at, names::REQUIRE), ..Extensions::default() };
-        if let Some(most) = self.whole(&at, names::MAX_IN_FLIGHT) {
+            Extensions { require: self.list_of_text(&at, "require"), ..Extensions::default() };
+        if let Some(most) = self.integer(&at, "max_in_flight") {
             extensions.max_in_flight = u32::try_from(most).unwrap_or(u32::MAX);
             if most == 0 {
-                self.warn(at.inside(names::MAX_IN_FLIGHT), "0 is treated as 1");
+                self.warn(at.inside("max_in_flight"), "0 is treated as 1");
                 extensions.max_in_flight = 1;
             }
         }
-        let own = [names::REQUIRE, names::MAX_IN_FLIGHT];
+        let own = ["require", "max_in_flight"];
         for (name, value) in at.members.iter().filter(|(name, _)| !own.contains(&name.as_str())) {
             match value {
                 Value::Bool(true) => extensions.offered.push(name.clone()),
@@ -336,35 +326,23 @@ impl SchemaReader {
         Some(extensions)
     }
 
-    fn text(&mut self, at: &At<'_>, name: &str) -> String {
-        match at.get(name) {
-            None => String::new(),
-            Some(Value::String(text)) => text.to_string(),
-            Some(other) => {
-                self.unexpected(at.inside(name), "a string", other);
-                String::new()
-            }
-        }
+    fn text(&mut self, at: &SchemaObject<'_>, name: &str) -> String {
+        self.member(at, name, "a string", Value::as_str).unwrap_or_default().to_owned()
     }
 
-    fn flag(&mut self, at: &At<'_>, name: &str) -> Option<bool> {
-        let value = at.get(name)?;
-        if value.as_bool().is_none() {
-            self.unexpected(at.inside(name), "true or false", value);
-        }
-        value.as_bool()
+    fn flag(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<bool> {
+        self.member(at, name, "true or false", Value::as_bool)
     }
 
-    fn whole(&mut self, at: &At<'_>, name: &str) -> Option<u64> {
-        let value = at.get(name)?;
-        let number = value.as_number().and_then(Number::as_u64);
+    fn integer(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<u64> {
+        let number = at.get(name)?.as_u64();
         if number.is_none() {
             self.fault(at.inside(name), "expected a non-negative integer");
         }
         number
     }
 
-    fn list_of_text(&mut self, at: &At<'_>, name: &str) -> Vec<String> {
+    fn list_of_text(&mut self, at: &SchemaObject<'_>, name: &str) -> Vec<String> {
         strings(at.members, name).unwrap_or_else(|| {
             self.fault(at.inside(name), "expected a list of strings");
             Vec::new()

@@ -1,16 +1,10 @@
-//! Encodes schemas, for providers and for calculating digests.
+//! Writes schemas as JSON and as text for people, and describes the differences between two.
 
 use sha2::{Digest as _, Sha256};
 
-use crate::{
-    provider::{values::Value, wire::names},
-    time::whole_ms,
-};
-
-use super::{
-    document::{ActionSchema, AttrSchema, Attrs, PROTOCOL, Schema},
-    extension::Extensions,
-};
+use crate::provider::{ActionSchema, AttrSchema, Attrs, Extensions, PROTOCOL, Path, Schema, Segment, Value};
+use crate::text::escape_bounded;
+use crate::time::whole_ms;
 
 impl Schema {
     /// Encodes the schema as a document without its envelope. Default values are omitted, and types are written in canonical
@@ -18,13 +12,13 @@ impl Schema {
     pub fn to_value(&self) -> Value {
         let actions = self.actions.iter().map(|(name, action)| (name.as_str(), action.to_value()));
         object([
-            (names::NAME, Some(self.name.as_str().into())),
-            (names::VERSION, Some(self.version.as_str().into())),
-            (names::PROTOCOL, Some(PROTOCOL.into())),
-            (names::CONFIG, Some(attrs(&self.config, names::PATH))),
-            (names::ACTIONS, Some(actions.collect())),
-            (names::PROTOCOLS, texts(&self.protocols)),
-            (names::DECLARED, self.extensions.as_ref().map(Extensions::to_value)),
+            ("name", Some(self.name.as_str().into())),
+            ("version", Some(self.version.as_str().into())),
+            ("protocol", Some(PROTOCOL.into())),
+            ("config", Some(attrs(&self.config, "path"))),
+            ("actions", Some(actions.collect())),
+            ("x_protocols", texts(&self.protocols)),
+            ("x_extensions", self.extensions.as_ref().map(Extensions::to_value)),
         ])
     }
 
@@ -59,13 +53,13 @@ fn attrs(attrs: &Attrs, is_path: &str) -> Value {
 impl ActionSchema {
     fn to_value(&self) -> Value {
         object([
-            (names::DESCRIPTION, text(&self.description)),
-            (names::ATTRS, Some(attrs(&self.attrs, names::IS_PATH))),
-            (names::OUTPUTS, self.outputs.as_ref().map(|outputs| outputs.to_value(names::IS_PATH))),
-            (names::IDEMPOTENT, flag(self.idempotent)),
-            (names::EXCLUSIVE, flag(self.exclusive)),
-            (names::TIMEOUT_MS, self.timeout.map(|limit| whole_ms(limit).into())),
-            (names::RETURNS_UNDO, self.returns_undo.map(Value::from)),
+            ("description", text(&self.description)),
+            ("attrs", Some(attrs(&self.attrs, "x_path"))),
+            ("outputs", self.outputs.as_ref().map(|outputs| outputs.to_value("x_path"))),
+            ("x_idempotent", flag(self.idempotent)),
+            ("x_exclusive", flag(self.exclusive)),
+            ("x_timeout_ms", self.timeout.map(|limit| whole_ms(limit).into())),
+            ("x_returns_undo", self.returns_undo.map(Value::from)),
         ])
     }
 }
@@ -74,14 +68,14 @@ impl AttrSchema {
     fn to_value(&self, is_path: &str) -> Value {
         let choices = (!self.choices.is_empty()).then(|| self.choices.iter().cloned().collect());
         object([
-            (names::TYPE, Some(self.ty.to_string().into())),
-            (names::REQUIRED, Some(self.required.into())),
-            (names::DEFAULT, self.default.clone()),
-            (names::DESCRIPTION, text(&self.description)),
-            (names::SENSITIVE, flag(self.sensitive)),
+            ("type", Some(self.ty.to_string().into())),
+            ("required", Some(self.required.into())),
+            ("default", self.default.clone()),
+            ("description", text(&self.description)),
+            ("x_sensitive", flag(self.sensitive)),
             (is_path, flag(self.is_path)),
-            (names::DEPRECATED, self.deprecated.as_deref().and_then(text)),
-            (names::CHOICES, choices),
+            ("x_deprecated", self.deprecated.as_deref().and_then(text)),
+            ("x_enum", choices),
         ])
     }
 }
@@ -90,8 +84,131 @@ impl Extensions {
     fn to_value(&self) -> Value {
         let offered = self.offered.iter().map(|name| (name.as_str(), Value::from(true)));
         let most = u64::from(self.max_in_flight);
-        let most = (most > 0).then(|| (names::MAX_IN_FLIGHT, Value::from(most)));
-        let require = texts(&self.require).map(|list| (names::REQUIRE, list));
+        let most = (most > 0).then(|| ("max_in_flight", Value::from(most)));
+        let require = texts(&self.require).map(|list| ("require", list));
         offered.chain(most).chain(require).collect()
     }
+}
+
+/// Maximum length of text from the provider, in characters.
+const MAX_TEXT: usize = 200;
+
+impl Schema {
+    /// Formats the schema as plain text: name, version, configuration, and actions with their attributes and outputs. Text from
+    /// the provider is escaped and shortened. Sensitive defaults are not shown.
+    pub fn to_text(&self) -> String {
+        let mut lines = vec![format!("{} {} (protocol 1)", safe(&self.name), safe(&self.version))];
+        if let Some(extensions) = &self.extensions {
+            let mut names = extensions.offered.iter().map(|name| safe(name)).collect::<Vec<_>>();
+            if extensions.max_in_flight > 0 {
+                names.push(format!("{} calls at a time", extensions.max_in_flight));
+            }
+            let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+            lines.push(format!("extensions: {names}"));
+        }
+        lines.push(format!("\nconfig\n  {}", attr_lines(&self.config).join("\n  ")));
+        for (name, action) in &self.actions {
+            lines.push(format!("\naction {}\n  {}", safe(name), action_lines(action).join("\n  ")));
+        }
+        lines.join("\n") + "\n"
+    }
+}
+
+fn action_lines(action: &ActionSchema) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !action.description.is_empty() {
+        lines.push(safe(&action.description));
+    }
+    lines.extend(attr_lines(&action.attrs));
+    lines.push(match &action.outputs {
+        Some(outputs) => format!("outputs {}{}", outputs.ty, about(outputs)),
+        None => "outputs not declared".to_owned(),
+    });
+    let limit = action.timeout.map(|limit| match limit.as_millis() {
+        0 => "no time limit".to_owned(),
+        millis => format!("limit {millis} ms"),
+    });
+    let mut notes = Vec::new();
+    notes.extend(action.idempotent.then_some("safe to repeat"));
+    notes.extend(action.exclusive.then_some("runs exclusively"));
+    notes.extend(limit.as_deref());
+    notes.extend(action.returns_undo.map(|undo| if undo { "can be undone" } else { "cannot be undone" }));
+    if !notes.is_empty() {
+        lines.push(notes.join(", "));
+    }
+    lines
+}
+
+fn attr_lines(attrs: &Attrs) -> Vec<String> {
+    if attrs.is_empty() {
+        return vec!["no attributes".to_owned()];
+    }
+    let width = attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default().min(30);
+    attrs.iter().map(|(name, attr)| format!("{:width$}  {}{}", safe(name), attr.ty, about(attr))).collect()
+}
+
+/// Everything about an attribute except its type.
+fn about(attr: &AttrSchema) -> String {
+    let mut notes = Vec::new();
+    notes.extend(attr.required.then(|| "required".to_owned()));
+    notes.extend(attr.default.as_ref().map(|default| {
+        if attr.sensitive {
+            "has a default".to_owned()
+        } else {
+            format!("default {}", safe(&default.to_json()))
+        }
+    }));
+    if !attr.choices.is_empty() && !attr.sensitive {
+        let choices: Vec<_> = attr.choices.iter().map(|choice| safe(&choice.to_json())).collect();
+        notes.push(format!("one of {}", choices.join(" ")));
+    }
+    notes.extend(attr.sensitive.then(|| "sensitive".to_owned()));
+    notes.extend(attr.is_path.then(|| "path".to_owned()));
+    notes.extend(attr.deprecated.as_ref().map(|why| format!("deprecated: {}", safe(why))));
+    let notes = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join(", ")) };
+    let description =
+        if attr.description.is_empty() { String::new() } else { format!("  {}", safe(&attr.description)) };
+    format!("{notes}{description}")
+}
+
+fn safe(text: &str) -> String {
+    escape_bounded(text, MAX_TEXT)
+}
+
+/// Maximum number of differences returned.
+const MAX_DIFFERENCES: usize = 20;
+
+impl Schema {
+    /// Describes up to twenty differences from `other`, one sentence each. Empty if the schemas are equivalent.
+    pub fn differences(&self, other: &Self) -> Vec<String> {
+        let mut found = Vec::new();
+        compare(&mut Path::default(), &self.to_value(), &other.to_value(), &mut found);
+        found
+    }
+}
+
+fn compare(path: &mut Path, before: &Value, after: &Value, found: &mut Vec<String>) {
+    if found.len() >= MAX_DIFFERENCES || before == after {
+        return;
+    }
+    let (Value::Object(old), Value::Object(new)) = (before, after) else {
+        found.push(format!("`{path}` was {}, is {}", json(before), json(after)));
+        return;
+    };
+    for name in old.keys().chain(new.keys().filter(|name| !old.contains_key(*name))) {
+        path.0.push(Segment::Key(name.clone()));
+        match (old.get(name), new.get(name)) {
+            (Some(before), Some(after)) => compare(path, before, after, found),
+            (Some(_), None) => found.push(format!("`{path}` was removed")),
+            _ => found.push(format!("`{path}` was added")),
+        }
+        path.0.pop();
+        if found.len() >= MAX_DIFFERENCES {
+            return;
+        }
+    }
+}
+
+fn json(value: &Value) -> String {
+    escape_bounded(&value.to_json(), 60)
 }

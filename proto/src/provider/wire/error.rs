@@ -1,22 +1,20 @@
 //! Errors of calls and their codes.
 
-use std::{fmt, time::Duration};
+use std::fmt;
+use std::time::Duration;
 
-use crate::{
-    named_enum,
-    provider::values::{Members, Part, Path, Value},
-    text::escape_bounded,
-    time::whole_ms,
-};
-
-use super::{decode::Warning, names, reply::Invocation};
+use crate::named_enum;
+use crate::provider::json::Part;
+use crate::provider::{Invocation, Members, Path, Value, Warning};
+use crate::text::escape_bounded;
+use crate::time::whole_ms;
 
 /// Maximum length of a printed message, in characters. The field contains the whole message.
 const MAX_SHOWN: usize = 200;
 
 /// Why a call failed, created by the provider or by the host.
 ///
-/// The message may contain secrets that the provider received. Apply a [`Mask`](super::Mask) before logging it. `Display` shows
+/// The message may contain secrets that the provider received. Apply a [`Mask`](crate::provider::Mask) before logging it. `Display` shows
 /// the code and the message, escaped and shortened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {}", escape_bounded(message, MAX_SHOWN))]
@@ -76,12 +74,6 @@ impl ProviderError {
     }
 
     #[must_use]
-    pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
-        self.detail = Some(detail.into());
-        self
-    }
-
-    #[must_use]
     pub fn with_state(mut self, state: DoneState) -> Self {
         self.more.state = Some(state);
         self
@@ -97,23 +89,22 @@ impl ProviderError {
     /// # Errors
     /// The name of the member with the wrong type.
     pub(super) fn from_wire(error: &Value, warnings: &mut Vec<Warning>) -> Result<Self, &'static str> {
-        let members = error.as_object().ok_or(names::ERROR)?;
+        let members = error.as_object().ok_or("error")?;
         let text = |name| match members.get(name) {
             None | Some(Value::Null) => Ok(None),
             Some(Value::String(text)) => Ok(Some(text.to_string())),
             Some(_) => Err(name),
         };
-        let code = ErrorCode::from_wire(&text(names::CODE)?.unwrap_or_default());
-        let mut found = Self::new(code, text(names::MESSAGE)?.unwrap_or_default());
-        found.detail = text(names::DETAIL)?.filter(|detail| !detail.is_empty());
-        found.more.retry_after = extension_member(members, names::RETRY_AFTER_MS, warnings, |value| {
-            value.as_number()?.as_u64().map(Duration::from_millis)
-        });
+        let code = ErrorCode::from_wire(&text("code")?.unwrap_or_default());
+        let mut found = Self::new(code, text("message")?.unwrap_or_default());
+        found.detail = text("detail")?.filter(|detail| !detail.is_empty());
+        found.more.retry_after =
+            extension_member(members, "x_retry_after_ms", warnings, Value::as_u64).map(Duration::from_millis);
         found.more.state =
-            extension_member(members, names::STATE, warnings, |value| DoneState::from_name(value.as_str()?));
-        found.more.undo = extension_member(members, names::ERROR_UNDO, warnings, Invocation::from_wire);
+            extension_member(members, "x_state", warnings, |value| DoneState::from_name(value.as_str()?));
+        found.more.undo = extension_member(members, "x_undo", warnings, Invocation::from_wire);
         found.more.diagnostics =
-            extension_member(members, names::ERROR_DIAGNOSTICS, warnings, Diagnostic::list_from_wire)
+            extension_member(members, "x_diagnostics", warnings, Diagnostic::list_from_wire)
                 .unwrap_or_default();
         Ok(found)
     }
@@ -121,21 +112,13 @@ impl ProviderError {
     /// Encodes the member `error`.
     pub(super) fn to_part(&self) -> Part<'_> {
         let mut fields =
-            vec![(names::CODE, Part::Text(self.code.as_str())), (names::MESSAGE, Part::Text(&self.message))];
-        if let Some(detail) = &self.detail {
-            fields.push((names::DETAIL, Part::Text(detail)));
-        }
-        if let Some(wait) = self.more.retry_after {
-            fields.push((names::RETRY_AFTER_MS, Part::Count(whole_ms(wait))));
-        }
-        if let Some(state) = self.more.state {
-            fields.push((names::STATE, Part::Text(state.name())));
-        }
-        if let Some(undo) = &self.more.undo {
-            fields.push((names::ERROR_UNDO, undo.to_part()));
-        }
+            vec![("code", Part::Text(self.code.as_str())), ("message", Part::Text(&self.message))];
+        fields.extend(self.detail.as_ref().map(|detail| ("detail", Part::Text(detail))));
+        fields.extend(self.more.retry_after.map(|wait| ("x_retry_after_ms", Part::Count(whole_ms(wait)))));
+        fields.extend(self.more.state.map(|state| ("x_state", Part::Text(state.name()))));
+        fields.extend(self.more.undo.as_ref().map(|undo| ("x_undo", undo.to_part())));
         if !self.more.diagnostics.is_empty() {
-            fields.push((names::ERROR_DIAGNOSTICS, Diagnostic::list_to_part(&self.more.diagnostics)));
+            fields.push(("x_diagnostics", Diagnostic::list_to_part(&self.more.diagnostics)));
         }
         Part::Fields(fields)
     }
@@ -164,23 +147,23 @@ impl Diagnostic {
 
     fn from_wire(value: &Value) -> Option<Self> {
         let members = value.as_object()?;
-        let severity = match members.get(names::SEVERITY).map(Value::as_str) {
+        let severity = match members.get("severity").map(Value::as_str) {
             None => DiagnosticSeverity::Error,
             Some(text) => DiagnosticSeverity::from_name(text?)?,
         };
-        let path = match members.get(names::PATH) {
+        let path = match members.get("path") {
             None | Some(Value::Null) => Path::default(),
             Some(path) => Path::from_value(path)?,
         };
-        Some(Self { severity, path, message: members.get(names::MESSAGE)?.as_str()?.to_owned() })
+        Some(Self { severity, path, message: members.get("message")?.as_str()?.to_owned() })
     }
 
     pub(super) fn list_to_part(diagnostics: &[Self]) -> Part<'_> {
         let each = diagnostics.iter().map(|one| {
             Part::Fields(vec![
-                (names::SEVERITY, Part::Text(one.severity.name())),
-                (names::PATH, one.path.to_part()),
-                (names::MESSAGE, Part::Text(&one.message)),
+                ("severity", Part::Text(one.severity.name())),
+                ("path", one.path.to_part()),
+                ("message", Part::Text(&one.message)),
             ])
         });
         Part::List(each.collect())

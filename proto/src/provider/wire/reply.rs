@@ -1,20 +1,10 @@
-//! Replies of a provider, and their interpretation for each method.
+//! What a provider sends: replies, their interpretation for each method, and progress reports.
 
-use zeroize::Zeroizing;
-
-use crate::{
-    json::Limits,
-    provider::{
-        schema::{Schema, SchemaError},
-        values::{Members, Part, Value},
-    },
-};
-
-use super::{
-    decode::{Decoded, FrameError, Warning, shown},
-    error::{Diagnostic, ErrorCode, ProviderError},
-    names,
-    request::{CallId, EncodeError, encode_frame},
+use super::{encode_frame, shown};
+use crate::provider::json::Part;
+use crate::provider::{
+    CallId, Decoded, Diagnostic, EncodeError, EncodedFrame, ErrorCode, FrameError, Limits, Members, Number,
+    ProviderError, Schema, SchemaError, Value, Warning,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,10 +39,8 @@ impl Body {
     /// The provider's error, `host.bad_schema` or `host.unsupported_protocol`.
     pub fn describe(self) -> Result<Decoded<Schema>, ProviderError> {
         let result = self.result()?;
-        let schema = result.as_object().and_then(|members| members.get(names::SCHEMA));
-        Ok(Schema::from_value(
-            schema.ok_or_else(|| SchemaError::Missing("the response has no `schema`".to_owned()))?,
-        )?)
+        let missing = || SchemaError::Missing("the response has no `schema`".to_owned());
+        Ok(Schema::from_value(result.get("schema").ok_or_else(missing)?)?)
     }
 
     /// Accepts any result.
@@ -93,20 +81,19 @@ impl Body {
         let Value::Object(mut members) = self.result()? else {
             return Err(bad("the result must be an object"));
         };
-        let state = members.remove(names::LOOKUP_STATE);
-        let found = |value| Ok(Decoded { value, warnings: Vec::new() });
+        let state = members.remove("state");
         match state.as_ref().and_then(Value::as_str) {
-            Some("absent") => found(LookupResult::Absent),
-            Some("running") => found(LookupResult::Running),
+            Some("absent") => Ok(Decoded::new(LookupResult::Absent)),
+            Some("running") => Ok(Decoded::new(LookupResult::Running)),
             Some("done") => {
                 // Without this, a missing `outputs` would cause a warning about the other members.
-                members.entry(names::OUTPUTS.to_owned()).or_default();
+                members.entry("outputs".to_owned()).or_default();
                 let done = Executed::from_wire(Value::Object(members)).map_err(|what| bad(&what))?;
-                Ok(Decoded { value: LookupResult::Done(done.value), warnings: done.warnings })
+                Ok(done.map(LookupResult::Done))
             }
             Some("failed") => {
                 let mut warnings = Vec::new();
-                let error = members.remove(names::ERROR).unwrap_or_else(Value::empty);
+                let error = members.remove("error").unwrap_or_else(Value::empty);
                 let error = ProviderError::from_wire(&error, &mut warnings)
                     .map_err(|member| bad(&format!("`{member}` has the wrong type")))?;
                 Ok(Decoded { value: LookupResult::Failed(Box::new(error)), warnings })
@@ -121,7 +108,7 @@ impl Body {
     /// The provider's error, or `host.bad_frame`.
     pub fn validate(self) -> Result<Vec<Diagnostic>, ProviderError> {
         let result = self.result()?;
-        let found = match result.as_object().and_then(|members| members.get(names::DIAGNOSTICS)) {
+        let found = match result.get("diagnostics") {
             None | Some(Value::Null) if result.is_null() || result.as_object().is_some() => Some(Vec::new()),
             None => None,
             Some(list) => Diagnostic::list_from_wire(list),
@@ -137,14 +124,10 @@ impl Body {
         }
     }
 
-    /// Creates the reply to `describe`. For providers.
-    pub fn described(schema: Value) -> Self {
-        Self::Result([(names::SCHEMA, schema)].into_iter().collect())
-    }
-
     /// Creates the reply to `execute`. For providers.
     pub fn executed(done: Executed) -> Self {
-        Self::Result(Value::Object(done.into_members()))
+        let undo = done.undo.map(|undo| ("undo", undo.into()));
+        Self::Result([("outputs", done.outputs.into())].into_iter().chain(undo).collect())
     }
 
     /// Creates an empty reply. For providers.
@@ -154,11 +137,11 @@ impl Body {
 }
 
 /// Encodes a reply as a line. For providers.
-pub fn encode_reply(reply: &Reply, limits: &Limits) -> Result<Zeroizing<Vec<u8>>, EncodeError> {
-    let mut fields = vec![(names::ID, Part::Int(reply.id.0))];
+pub fn encode_reply(reply: &Reply, limits: &Limits) -> Result<EncodedFrame, EncodeError> {
+    let mut fields = vec![("id", Part::Int(reply.id.0))];
     match &reply.body {
-        Body::Result(result) => fields.push((names::RESULT, Part::Value(result))),
-        Body::Error(error) => fields.push((names::ERROR, error.to_part())),
+        Body::Result(result) => fields.push(("result", Part::Value(result))),
+        Body::Error(error) => fields.push(("error", error.to_part())),
     }
     encode_frame(fields, limits)
 }
@@ -195,7 +178,7 @@ impl UndoRequest {
     /// Decodes the member `undo` of a request. Returns `None` if it is invalid.
     pub(super) fn from_wire(value: Option<&Value>) -> Option<Self> {
         let Some(value) = value.filter(|value| !value.is_null()) else { return Some(Self::Never) };
-        match value.as_object()?.get(names::REQUESTED) {
+        match value.as_object()?.get("requested") {
             None | Some(Value::Null | Value::Bool(false)) => Some(Self::Auto),
             Some(Value::Bool(true)) => Some(Self::Always),
             Some(_) => None,
@@ -206,7 +189,7 @@ impl UndoRequest {
         match self {
             Self::Never => None,
             Self::Auto => Some(Part::Fields(Vec::new())),
-            Self::Always => Some(Part::Fields(vec![(names::REQUESTED, Part::Flag(true))])),
+            Self::Always => Some(Part::Fields(vec![("requested", Part::Json("true"))])),
         }
     }
 }
@@ -215,8 +198,8 @@ impl Invocation {
     /// Returns `None` if the call is invalid.
     pub(super) fn from_wire(value: &Value) -> Option<Self> {
         let members = value.as_object()?;
-        let action = members.get(names::ACTION)?.as_str()?.to_owned();
-        let attrs = match members.get(names::ATTRS) {
+        let action = members.get("action")?.as_str()?.to_owned();
+        let attrs = match members.get("attrs") {
             None | Some(Value::Null) => Members::new(),
             Some(attrs) => attrs.as_object()?.clone(),
         };
@@ -224,10 +207,7 @@ impl Invocation {
     }
 
     pub(super) fn to_part(&self) -> Part<'_> {
-        Part::Fields(vec![
-            (names::ACTION, Part::Text(&self.action)),
-            (names::ATTRS, Part::Members(&self.attrs)),
-        ])
+        Part::Fields(vec![("action", Part::Text(&self.action)), ("attrs", Part::Members(&self.attrs))])
     }
 }
 
@@ -239,15 +219,11 @@ impl Executed {
             Value::Object(members) => members,
             other => return Err(format!("the result must be an object but is {}", other.kind())),
         };
-        let undo = match members.remove(names::UNDO).filter(|undo| !undo.is_null()) {
-            None => None,
-            Some(undo) => Some(
-                Invocation::from_wire(&undo)
-                    .ok_or("`undo` must be an object with `action` and `attrs`, or null")?,
-            ),
-        };
+        let invalid = "`undo` must be an object with `action` and `attrs`, or null";
+        let undo = members.remove("undo").filter(|undo| !undo.is_null());
+        let undo = undo.map(|undo| Invocation::from_wire(&undo).ok_or(invalid)).transpose()?;
         let mut warnings = Vec::new();
-        let outputs = match members.remove(names::OUTPUTS) {
+        let outputs = match members.remove("outputs") {
             Some(Value::Object(outputs)) => outputs,
             Some(Value::Null) => Members::new(),
             Some(other) => return Err(format!("`outputs` must be an object but is {}", other.kind())),
@@ -260,17 +236,30 @@ impl Executed {
         };
         Ok(Decoded { value: Self { outputs, undo }, warnings })
     }
-
-    /// Encodes the result.
-    pub(super) fn into_members(self) -> Members {
-        let mut members = Members::from([(names::OUTPUTS.to_owned(), Value::Object(self.outputs))]);
-        members.extend(self.undo.map(|undo| (names::UNDO.to_owned(), undo.into())));
-        members
-    }
 }
 
 impl From<Invocation> for Value {
     fn from(call: Invocation) -> Self {
-        [(names::ACTION, call.action.into()), (names::ATTRS, call.attrs.into())].into_iter().collect()
+        [("action", call.action.into()), ("attrs", call.attrs.into())].into_iter().collect()
+    }
+}
+
+/// Sent by the provider: the progress of a running call (extension `progress`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Progress {
+    pub id: CallId,
+    /// The amount of work done, in any unit.
+    pub done: Option<Number>,
+    /// The total amount of work, in the same unit.
+    pub total: Option<Number>,
+    /// Describes the current work. Not escaped.
+    pub message: Option<String>,
+}
+
+impl Progress {
+    pub(super) fn from_params(params: &Value) -> Option<Self> {
+        let id = CallId::from_wire(params.get("id")?)?;
+        let number = |name| params.get(name).and_then(Value::as_number).cloned();
+        Some(Self { id, done: number("done"), total: number("total"), message: params.text("message") })
     }
 }

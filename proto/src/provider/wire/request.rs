@@ -1,23 +1,10 @@
 //! Requests of the host, for each method: encoding, and decoding for providers.
 
-use std::fmt;
-
-use zeroize::Zeroizing;
-
-use crate::{
-    json::Limits,
-    provider::{
-        schema::HostHello,
-        values::{JsonStyle, Members, Number, Part, Path, Value, measure, write},
-    },
-};
-
-use super::{
-    decode::{members, shown},
-    error::{DoneState, ErrorCode, HostCode, ProviderError},
-    names,
-    notification::{Cancel, id_of},
-    reply::UndoRequest,
+use super::{encode_frame, members, shown};
+use crate::provider::json::Part;
+use crate::provider::{
+    CallId, EncodeError, EncodedFrame, ErrorCode, HostHello, Limits, Members, Path, ProviderError,
+    UndoRequest, Value,
 };
 
 // The methods of Orchard, and our extensions.
@@ -28,46 +15,6 @@ const SHUTDOWN: &str = "shutdown";
 const PING: &str = "x/ping";
 const LOOKUP: &str = "x/lookup";
 const VALIDATE: &str = "x/validate";
-
-/// The id of a call. Unique within a provider process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CallId(pub i64);
-
-impl fmt::Display for CallId {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(out)
-    }
-}
-
-/// Generates the ids for a provider process: 1, 2, 3 and so on.
-#[derive(Debug)]
-pub struct CallIds {
-    next: Option<i64>,
-}
-
-impl CallIds {
-    pub const fn new() -> Self {
-        Self { next: Some(1) }
-    }
-
-    /// Returns the next id, or `None` if all have been used.
-    pub fn issue(&mut self) -> Option<CallId> {
-        let id = self.next?;
-        self.next = id.checked_add(1);
-        Some(CallId(id))
-    }
-
-    /// Whether this id has been used.
-    pub fn issued(&self, id: CallId) -> bool {
-        id.0 >= 1 && self.next.is_none_or(|next| id.0 < next)
-    }
-}
-
-impl Default for CallIds {
-    fn default() -> Self {
-        Self::new()
-    }
-}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
@@ -144,28 +91,8 @@ pub struct Validate {
     pub unknown: Vec<Path>,
 }
 
-/// Why a message couldn't be encoded. Nothing was sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum EncodeError {
-    #[error("the frame has {size} bytes, more than the limit of {limit}; it was not sent")]
-    TooLarge {
-        /// Bytes, without the line feed.
-        size: usize,
-        /// Bytes.
-        limit: usize,
-    },
-    #[error("the frame is nested {depth} levels deep, more than the limit of {limit}; it was not sent")]
-    TooDeep { depth: usize, limit: usize },
-}
-
-impl From<EncodeError> for ProviderError {
-    fn from(error: EncodeError) -> Self {
-        Self::new(HostCode::FrameTooLarge, error.to_string()).with_state(DoneState::None)
-    }
-}
-
 /// Encodes a request as a line. The buffer is wiped when dropped.
-pub fn encode(request: &Request, limits: &Limits) -> Result<Zeroizing<Vec<u8>>, EncodeError> {
+pub fn encode(request: &Request, limits: &Limits) -> Result<EncodedFrame, EncodeError> {
     encode_call(request.id, request.call.method(), request.call.to_params(), limits)
 }
 
@@ -174,31 +101,10 @@ fn encode_call(
     method: &str,
     params: Vec<(&str, Part<'_>)>,
     limits: &Limits,
-) -> Result<Zeroizing<Vec<u8>>, EncodeError> {
-    let fields = vec![
-        (names::ID, Part::Int(id.0)),
-        (names::METHOD, Part::Text(method)),
-        (names::PARAMS, Part::Fields(params)),
-    ];
+) -> Result<EncodedFrame, EncodeError> {
+    let fields =
+        vec![("id", Part::Int(id.0)), ("method", Part::Text(method)), ("params", Part::Fields(params))];
     encode_frame(fields, limits)
-}
-
-/// Encodes an object with these fields as a line.
-pub fn encode_frame(
-    fields: Vec<(&str, Part<'_>)>,
-    limits: &Limits,
-) -> Result<Zeroizing<Vec<u8>>, EncodeError> {
-    let frame = Part::Fields(fields);
-    let (size, depth) = measure(&frame);
-    if size > limits.max_bytes {
-        return Err(EncodeError::TooLarge { size, limit: limits.max_bytes });
-    }
-    if depth > limits.max_depth {
-        return Err(EncodeError::TooDeep { depth, limit: limits.max_depth });
-    }
-    let mut text = write(&frame, JsonStyle::Message, 1);
-    text.push('\n');
-    Ok(Zeroizing::new(std::mem::take(&mut *text).into_bytes()))
 }
 
 impl Call {
@@ -220,25 +126,23 @@ impl Call {
             Self::Configure(configure) => {
                 let mut params = Vec::new();
                 if !configure.config.is_empty() {
-                    params.push((names::CONFIG, Part::Members(&configure.config)));
+                    params.push(("config", Part::Members(&configure.config)));
                 }
-                params.extend(configure.host.as_ref().map(|host| (names::HOST, host.to_part())));
+                params.extend(configure.host.as_ref().map(|host| ("x_host", host.to_part())));
                 params
             }
             Self::Execute(execute) => {
-                let mut params = vec![
-                    (names::ACTION, Part::Text(&execute.action)),
-                    (names::ATTRS, Part::Members(&execute.attrs)),
-                ];
-                params.extend(execute.undo.to_part().map(|undo| (names::UNDO, undo)));
-                params.extend(execute.context.as_ref().map(|context| (names::CALL, context.to_part())));
+                let mut params =
+                    vec![("action", Part::Text(&execute.action)), ("attrs", Part::Members(&execute.attrs))];
+                params.extend(execute.undo.to_part().map(|undo| ("undo", undo)));
+                params.extend(execute.context.as_ref().map(|context| ("x_call", context.to_part())));
                 params
             }
-            Self::Lookup { key } => vec![(names::KEY, Part::Text(key))],
+            Self::Lookup { key } => vec![("key", Part::Text(key))],
             Self::Validate(validate) => vec![
-                (names::ACTION, Part::Text(&validate.action)),
-                (names::ATTRS, Part::Members(&validate.attrs)),
-                (names::UNKNOWN, Part::List(validate.unknown.iter().map(Path::to_part).collect())),
+                ("action", Part::Text(&validate.action)),
+                ("attrs", Part::Members(&validate.attrs)),
+                ("unknown", Part::List(validate.unknown.iter().map(Path::to_part).collect())),
             ],
         }
     }
@@ -247,37 +151,50 @@ impl Call {
 impl CallContext {
     pub(super) fn to_part(&self) -> Part<'_> {
         let mut fields = vec![
-            (names::RUN, Part::Text(&self.run)),
-            (names::STEP, Part::Text(&self.step)),
-            (names::ATTEMPT, Part::Count(self.attempt.into())),
-            (names::KEY, Part::Text(&self.key)),
+            ("run", Part::Text(&self.run)),
+            ("step", Part::Text(&self.step)),
+            ("attempt", Part::Count(self.attempt.into())),
+            ("key", Part::Text(&self.key)),
         ];
-        fields.extend(self.deadline_ms.map(|left| (names::DEADLINE_MS, Part::Count(left))));
-        fields.extend(self.traceparent.as_ref().map(|parent| (names::TRACEPARENT, Part::Text(parent))));
+        fields.extend(self.deadline_ms.map(|left| ("deadline_ms", Part::Count(left))));
+        fields.extend(self.traceparent.as_ref().map(|parent| ("traceparent", Part::Text(parent))));
         Part::Fields(fields)
     }
 }
 
-/// An action with encoded attributes. The caller must have checked that they match their declared types.
-#[derive(Debug, Clone, Copy)]
-pub struct RawAction<'a> {
-    pub action: &'a str,
-    /// Names and JSON values. Each text must contain exactly one value.
-    pub attrs: &'a [(&'a str, &'a str)],
-    /// The origin of the call. Only with the extension `call_context`.
-    pub context: Option<&'a CallContext>,
-}
-
-/// Encodes the action as a line. The buffer is wiped when dropped.
+/// Encodes an action whose attributes are already JSON texts. The caller must have checked that each contains exactly one value of
+/// the declared type.
 pub fn encode_raw_action(
     id: CallId,
-    relay: &RawAction<'_>,
+    action: &str,
+    attrs: &[(&str, &str)],
+    context: Option<&CallContext>,
     limits: &Limits,
-) -> Result<Zeroizing<Vec<u8>>, EncodeError> {
-    let attrs = relay.attrs.iter().map(|(name, json)| (*name, Part::Json(json))).collect();
-    let mut params = vec![(names::ACTION, Part::Text(relay.action)), (names::ATTRS, Part::Fields(attrs))];
-    params.extend(relay.context.map(|context| (names::CALL, context.to_part())));
+) -> Result<EncodedFrame, EncodeError> {
+    let attrs = attrs.iter().map(|(name, json)| (*name, Part::Json(json))).collect();
+    let mut params = vec![("action", Part::Text(action)), ("attrs", Part::Fields(attrs))];
+    params.extend(context.map(|context| ("x_call", context.to_part())));
     encode_call(id, EXECUTE, params, limits)
+}
+
+/// Sent by the host: cancels a running call, which must still be answered (extension `cancel`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Cancel {
+    pub id: CallId,
+    pub reason: String,
+    /// Milliseconds until the process is killed.
+    pub grace_ms: u64,
+}
+
+/// Encodes a [`Cancel`] as a line.
+pub fn encode_cancel(cancel: &Cancel, limits: &Limits) -> Result<EncodedFrame, EncodeError> {
+    let params = vec![
+        ("id", Part::Int(cancel.id.0)),
+        ("reason", Part::Text(&cancel.reason)),
+        ("grace_ms", Part::Count(cancel.grace_ms)),
+    ];
+    let fields = vec![("method", Part::Text("x/cancel")), ("params", Part::Fields(params))];
+    encode_frame(fields, limits)
 }
 
 /// A line from a host.
@@ -312,36 +229,32 @@ pub fn decode_incoming(line: &[u8], limits: &Limits) -> Result<Incoming, Request
     let members =
         members(line, limits).map_err(|error| fail(None, ErrorCode::InvalidRequest, error.to_string()))?;
     let Some((mut members, _)) = members else { return Ok(Incoming::Blank) };
-    let params = members.remove(names::PARAMS);
-    let method = members.get(names::METHOD).and_then(Value::as_str);
+    let params = members.remove("params");
+    let method = members.get("method").and_then(Value::as_str);
     let params = match params {
         None if matches!(method, Some(CONFIGURE | EXECUTE)) => None,
         None | Some(Value::Null) => Some(Members::new()),
         Some(Value::Object(params)) => Some(params),
         Some(_) => None,
     };
-    let Some(id) = members.get(names::ID) else {
-        let cancel = params.filter(|_| method == Some(names::CANCEL));
-        let cancel = cancel.and_then(|params| Cancel::from_params(&params));
-        return Ok(cancel.map_or(Incoming::Unknown, Incoming::Cancel));
+    let Some(id) = members.get("id") else {
+        let params = params.filter(|_| method == Some("x/cancel"));
+        return Ok(params.and_then(|params| cancel(&params)).map_or(Incoming::Unknown, Incoming::Cancel));
     };
-    let id = id_of(id);
-    if id.is_none() {
+    let Some(id) = CallId::from_wire(id) else {
         return Err(fail(None, ErrorCode::InvalidRequest, "`id` must be a 64-bit integer".to_owned()));
-    }
+    };
     let bad = |name: &str| {
-        fail(id, ErrorCode::InvalidRequest, format!("`{name}` is missing or has the wrong type"))
+        fail(Some(id), ErrorCode::InvalidRequest, format!("`{name}` is missing or has the wrong type"))
     };
-    let (Some(id), Some(method), Some(params)) = (id, method, params) else {
-        return Err(bad("method` or `params"));
-    };
+    let (method, params) = method.zip(params).ok_or_else(|| bad("method` or `params"))?;
     let call = match method {
         DESCRIBE => Call::Describe,
         SHUTDOWN => Call::Shutdown,
         PING => Call::Ping,
         CONFIGURE => Call::Configure(configure(params).map_err(bad)?),
         EXECUTE => Call::Execute(execute(params).map_err(bad)?),
-        LOOKUP => Call::Lookup { key: text(&params, names::KEY).map_err(bad)? },
+        LOOKUP => Call::Lookup { key: text(&params, "key").map_err(bad)? },
         VALIDATE => Call::Validate(validate(params).map_err(bad)?),
         other => {
             let known = "describe, configure, execute, shutdown";
@@ -366,70 +279,42 @@ fn object(params: &mut Members, name: &'static str) -> Result<Members, &'static 
 }
 
 fn configure(mut params: Members) -> Result<Configure, &'static str> {
-    let host =
-        params.get(names::HOST).map(|host| HostHello::from_value(host).ok_or(names::HOST)).transpose()?;
-    Ok(Configure { config: object(&mut params, names::CONFIG)?, host })
+    let host = params.get("x_host").map(|host| HostHello::from_value(host).ok_or("x_host")).transpose()?;
+    Ok(Configure { config: object(&mut params, "config")?, host })
 }
 
 fn execute(mut params: Members) -> Result<Execute, &'static str> {
-    let undo = UndoRequest::from_wire(params.get(names::UNDO)).ok_or(names::UNDO)?;
-    let context =
-        params.get(names::CALL).map(|context| context_of(context).ok_or(names::CALL)).transpose()?;
-    Ok(Execute {
-        action: text(&params, names::ACTION)?,
-        attrs: object(&mut params, names::ATTRS)?,
-        undo,
-        context,
-    })
+    let undo = UndoRequest::from_wire(params.get("undo")).ok_or("undo")?;
+    let context = params.get("x_call").map(|context| context_of(context).ok_or("x_call")).transpose()?;
+    Ok(Execute { action: text(&params, "action")?, attrs: object(&mut params, "attrs")?, undo, context })
 }
 
 fn context_of(value: &Value) -> Option<CallContext> {
-    let members = value.as_object()?;
-    let text = |name| members.get(name).and_then(Value::as_str).map(str::to_owned);
-    let number = |name| members.get(name).and_then(Value::as_number).and_then(Number::as_u64);
     Some(CallContext {
-        run: text(names::RUN)?,
-        step: text(names::STEP)?,
-        attempt: number(names::ATTEMPT)?.try_into().ok()?,
-        key: text(names::KEY)?,
-        deadline_ms: number(names::DEADLINE_MS),
-        traceparent: text(names::TRACEPARENT),
+        run: value.text("run")?,
+        step: value.text("step")?,
+        attempt: value.get("attempt")?.as_u64()?.try_into().ok()?,
+        key: value.text("key")?,
+        deadline_ms: value.get("deadline_ms").and_then(Value::as_u64),
+        traceparent: value.text("traceparent"),
     })
 }
 
 fn validate(mut params: Members) -> Result<Validate, &'static str> {
-    let unknown = match params.get(names::UNKNOWN) {
+    let unknown = match params.get("unknown") {
         None | Some(Value::Null) => Vec::new(),
         Some(list) => {
             let paths = list.as_list().and_then(|paths| paths.iter().map(Path::from_value).collect());
-            paths.ok_or(names::UNKNOWN)?
+            paths.ok_or("unknown")?
         }
     };
-    Ok(Validate { action: text(&params, names::ACTION)?, attrs: object(&mut params, names::ATTRS)?, unknown })
+    Ok(Validate { action: text(&params, "action")?, attrs: object(&mut params, "attrs")?, unknown })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ids_count_from_one_and_are_never_used_again() {
-        let mut ids = CallIds::new();
-        assert!(!ids.issued(CallId(1)));
-        assert_eq!([ids.issue(), ids.issue(), ids.issue()], [1, 2, 3].map(|id| Some(CallId(id))));
-        assert!(
-            ids.issued(CallId(3))
-                && !ids.issued(CallId(4))
-                && !ids.issued(CallId(0))
-                && !ids.issued(CallId(-1))
-        );
-    }
-
-    #[test]
-    fn the_last_id_is_followed_by_none() {
-        let mut ids = CallIds { next: Some(i64::MAX) };
-        assert_eq!(ids.issue(), Some(CallId(i64::MAX)));
-        assert_eq!(ids.issue(), None);
-        assert!(ids.issued(CallId(i64::MAX)));
-    }
+fn cancel(params: &Members) -> Option<Cancel> {
+    Some(Cancel {
+        id: CallId::from_wire(params.get("id")?)?,
+        reason: text(params, "reason").unwrap_or_default(),
+        grace_ms: params.get("grace_ms").and_then(Value::as_u64).unwrap_or_default(),
+    })
 }

@@ -3,15 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    provider::{
-        values::{Members, Number, Path, Segment, ValidationError, Value},
-        wire::names,
-    },
-    text::escape_bounded,
-};
-
-use super::expression::{Field, Type};
+use super::{Field, Members, Number, Path, Segment, Type, ValidationError, Value};
+use crate::text::escape_bounded;
 
 /// Maximum number of problems reported for a value.
 const MAX_COMPLAINTS: usize = 100;
@@ -78,7 +71,7 @@ impl Converter {
             | (Type::String, value @ Value::String(_))
             | (Type::Number, value @ Value::Number(_))
             | (Type::Bool, value @ Value::Bool(_)) => value.clone(),
-            (Type::String, Value::Number(number)) => number.normal().into_owned().into(),
+            (Type::String, Value::Number(number)) => number.normal().into(),
             (Type::String, Value::Bool(flag)) => flag.to_string().into(),
             (Type::Number, Value::String(text)) => match text.parse::<Number>() {
                 Ok(number) => number.into(),
@@ -97,7 +90,7 @@ impl Converter {
                 .map(|(name, value)| (name.clone(), self.inside(Segment::Key(name.clone()), item, value)))
                 .collect(),
             (Type::Object(fields), Value::Object(members)) => self.object(fields, members),
-            (ty, value) => self.wrong(format!("expected {}, found {}", short(ty), found(value))),
+            (ty, value) => self.wrong(format!("expected {}, found {}", ty.noun(), found(value))),
         }
     }
 
@@ -108,11 +101,8 @@ impl Converter {
 
     fn tuple(&mut self, types: &[Type], items: &[Value]) -> Value {
         if types.len() != items.len() {
-            return self.wrong(format!(
-                "expected a tuple of {}, found a list of {}",
-                types.len(),
-                items.len()
-            ));
+            let (expected, found) = (types.len(), items.len());
+            return self.wrong(format!("expected a tuple of {expected}, found a list of {found}"));
         }
         let each = types.iter().zip(items).enumerate();
         each.map(|(index, (ty, item))| self.inside(Segment::Index(index), ty, item)).collect()
@@ -129,7 +119,7 @@ impl Converter {
             let value = match members.get(name) {
                 Some(value) => self.inside(segment, &field.ty, value),
                 None if field.optional => Value::Null,
-                None => self.wrong_at(segment, format!("expected {}, found nothing", short(&field.ty))),
+                None => self.wrong_at(segment, format!("expected {}, found nothing", field.ty.noun())),
             };
             (name.clone(), value)
         });
@@ -145,21 +135,6 @@ fn set(items: Vec<Value>) -> Value {
     keyed.into_iter().map(|(_, item)| item).collect()
 }
 
-/// The outermost part of a type, for messages.
-fn short(ty: &Type) -> &'static str {
-    match ty {
-        Type::String => "string",
-        Type::Number => "number",
-        Type::Bool => "bool",
-        Type::Any => "value",
-        Type::List(_) => "list",
-        Type::Set(_) => "set",
-        Type::Map(_) => "map",
-        Type::Tuple(_) => "tuple",
-        Type::Object(_) => "object",
-    }
-}
-
 fn found(value: &Value) -> &'static str {
     let kind = value.kind();
     kind.split_once(' ').map_or(kind, |(_, noun)| noun)
@@ -170,15 +145,15 @@ fn found(value: &Value) -> &'static str {
 pub fn wrap_any(ty: &Type, value: Value) -> Value {
     inside(ty, value, &|value| match value {
         Value::Null => Value::Null,
-        value => [(names::ANY_VALUE, value.clone()), (names::ANY_TYPE, type_of(value))].into_iter().collect(),
+        value => Value::object([("value", value.clone()), ("type", type_of(value))]),
     })
 }
 
 /// Reverses [`wrap_any`]. Other values are not changed.
 pub fn unwrap_any(ty: &Type, value: Value) -> Value {
     inside(ty, value, &|value| match value {
-        Value::Object(members) if members.len() == 2 && members.get(names::ANY_TYPE).is_some_and(is_type) => {
-            members.get(names::ANY_VALUE).unwrap_or(value).clone()
+        Value::Object(members) if members.len() == 2 && members.get("type").is_some_and(is_type) => {
+            members.get("value").unwrap_or(value).clone()
         }
         value => value.clone(),
     })
@@ -211,36 +186,28 @@ fn over_any(ty: &Type, value: &Value, change: &dyn Fn(&Value) -> Value) -> Value
         (Type::Map(item), Value::Object(members)) => {
             members.iter().map(|(name, value)| (name.clone(), over_any(item, value, change))).collect()
         }
-        (Type::Object(fields), Value::Object(members)) => each_field(fields, members, change),
+        (Type::Object(fields), Value::Object(members)) => {
+            let each = members.iter().map(|(name, value)| match fields.get(name) {
+                Some(field) => (name.clone(), over_any(&field.ty, value, change)),
+                None => (name.clone(), value.clone()),
+            });
+            each.collect()
+        }
         (_, value) => value.clone(),
     }
-}
-
-fn each_field(
-    fields: &BTreeMap<String, Field>,
-    members: &Members,
-    change: &dyn Fn(&Value) -> Value,
-) -> Value {
-    let each = members.iter().map(|(name, value)| match fields.get(name) {
-        Some(field) => (name.clone(), over_any(&field.ty, value, change)),
-        None => (name.clone(), value.clone()),
-    });
-    each.collect()
 }
 
 /// The type of a value in cty's JSON format. Lists are tuples there, and null has the dynamic type.
 fn type_of(value: &Value) -> Value {
     match value {
-        Value::Null => names::CTY_DYNAMIC.into(),
+        Value::Null => "dynamic".into(),
         Value::Bool(_) => "bool".into(),
         Value::Number(_) => "number".into(),
         Value::String(_) => "string".into(),
-        Value::List(items) => {
-            [Value::from("tuple"), items.iter().map(type_of).collect()].into_iter().collect()
-        }
+        Value::List(items) => Value::List(vec!["tuple".into(), items.iter().map(type_of).collect()]),
         Value::Object(members) => {
             let fields = members.iter().map(|(name, value)| (name.clone(), type_of(value))).collect();
-            [Value::from("object"), fields].into_iter().collect()
+            Value::List(vec!["object".into(), fields])
         }
     }
 }
@@ -248,7 +215,7 @@ fn type_of(value: &Value) -> Value {
 /// Whether `value` is a type in cty's JSON format.
 fn is_type(value: &Value) -> bool {
     match value {
-        Value::String(name) => matches!(name.as_str(), "bool" | "number" | "string" | names::CTY_DYNAMIC),
+        Value::String(name) => matches!(name.as_str(), "bool" | "number" | "string" | "dynamic"),
         Value::List(parts) => match parts.as_slice() {
             [Value::String(kind), of] => match kind.as_str() {
                 "list" | "set" | "map" => is_type(of),

@@ -1,14 +1,12 @@
 //! Extensions of the protocol, and their negotiation between host and provider.
 
-use crate::{
-    named_enum,
-    provider::{
-        values::{Members, Number, Part, Value},
-        wire::{HostCode, ProviderError, names, shown},
-    },
-};
+use super::json::Part;
+use super::wire::shown;
+use super::{HostCode, Members, ProviderError, Value};
+use crate::named_enum;
 
-use super::document::PROTOCOL;
+/// The version of the protocol.
+pub const PROTOCOL: &str = "1";
 
 named_enum! {
     /// An extension of the provider protocol, see docs/protocols.md.
@@ -21,7 +19,7 @@ named_enum! {
         /// The host can ask for the result of an earlier step.
         Lookup = "lookup",
         /// Several calls can run at the same time.
-        MaxInFlight = names::MAX_IN_FLIGHT,
+        MaxInFlight = "max_in_flight",
         /// The host can check whether the provider is responsive.
         Ping = "ping",
         /// The provider reports the progress of calls.
@@ -79,6 +77,12 @@ impl Extensions {
 }
 
 impl HostOffer {
+    /// What Quartermaster offers: all extensions, with these limits.
+    pub fn new(max_in_flight: u32, max_frame_bytes: usize) -> Self {
+        let (name, version) = ("quartermaster".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
+        Self { name, version, extensions: Extension::ALL.to_vec(), max_in_flight, max_frame_bytes }
+    }
+
     /// Negotiates the extensions with a provider.
     ///
     /// # Errors
@@ -100,7 +104,7 @@ impl HostOffer {
             return Err(ProviderError::new(HostCode::UnsupportedProtocol, message));
         }
         let mut agreed: Vec<String> = extensions.offered.iter().filter(|name| ours(name)).cloned().collect();
-        agreed.extend(extensions.has(Extension::MaxInFlight).then(|| names::MAX_IN_FLIGHT.to_owned()));
+        agreed.extend(extensions.has(Extension::MaxInFlight).then(|| "max_in_flight".to_owned()));
         agreed.sort();
         Ok(HostHello {
             name: self.name.clone(),
@@ -119,28 +123,27 @@ impl HostHello {
         self.extensions.iter().any(|name| name == extension.name())
     }
 
-    pub(in crate::provider) fn to_part(&self) -> Part<'_> {
+    pub(super) fn to_part(&self) -> Part<'_> {
         Part::Fields(vec![
-            (names::NAME, Part::Text(&self.name)),
-            (names::VERSION, Part::Text(&self.version)),
-            (names::PROTOCOL, Part::Text(&self.protocol)),
-            (names::EXTENSIONS, Part::List(self.extensions.iter().map(|name| Part::Text(name)).collect())),
-            (names::MAX_IN_FLIGHT, Part::Count(self.max_in_flight.into())),
-            (names::MAX_FRAME_BYTES, Part::Count(self.max_frame_bytes)),
+            ("name", Part::Text(&self.name)),
+            ("version", Part::Text(&self.version)),
+            ("protocol", Part::Text(&self.protocol)),
+            ("extensions", Part::List(self.extensions.iter().map(|name| Part::Text(name)).collect())),
+            ("max_in_flight", Part::Count(self.max_in_flight.into())),
+            ("max_frame_bytes", Part::Count(self.max_frame_bytes)),
         ])
     }
 
-    pub(in crate::provider) fn from_value(value: &Value) -> Option<Self> {
+    pub(super) fn from_value(value: &Value) -> Option<Self> {
         let members = value.as_object()?;
-        let text = |name| members.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let number = |name| members.get(name).and_then(Value::as_number).and_then(Number::as_u64);
+        let number = |name| members.get(name).and_then(Value::as_u64);
         Some(Self {
-            name: text(names::NAME),
-            version: text(names::VERSION),
-            protocol: members.get(names::PROTOCOL)?.as_str()?.to_owned(),
-            extensions: strings(members, names::EXTENSIONS)?,
-            max_in_flight: number(names::MAX_IN_FLIGHT).and_then(|most| most.try_into().ok()).unwrap_or(1),
-            max_frame_bytes: number(names::MAX_FRAME_BYTES).unwrap_or(u64::MAX),
+            name: value.text("name").unwrap_or_default(),
+            version: value.text("version").unwrap_or_default(),
+            protocol: value.text("protocol")?,
+            extensions: strings(members, "extensions")?,
+            max_in_flight: number("max_in_flight").and_then(|most| most.try_into().ok()).unwrap_or(1),
+            max_frame_bytes: number("max_frame_bytes").unwrap_or(u64::MAX),
         })
     }
 }

@@ -4,10 +4,11 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-use crate::{provider::values::Value, text::escape_bounded};
+use super::Value;
+use crate::text::escape_bounded;
 
 /// Replaces a secret.
-pub const MASKED: &str = "***";
+const MASKED: &str = "***";
 /// Maximum length of an excerpt, in bytes.
 const MAX_EXCERPT: usize = 200;
 /// Minimum length of a line to mask separately in secrets with several lines, in bytes.
@@ -186,7 +187,7 @@ fn collect(value: &Value, secrets: &mut Vec<Zeroizing<Vec<u8>>>) {
         }
         Value::Number(number) => {
             add(number.as_str());
-            add(&number.normal());
+            add(number.normal());
         }
         Value::List(items) => items.iter().for_each(|item| collect(item, secrets)),
         Value::Object(members) => members.values().for_each(|value| collect(value, secrets)),

@@ -1,24 +1,51 @@
-//! `provider wrap -- CMD`: runs a helper that needs one process per server as a provider, so that a site can use both.
+//! Runs this program as a provider: `provider builtin NAME` serves a builtin, and `provider wrap -- CMD` serves a helper that needs
+//! one process per server.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::num::NonZeroU32;
-use std::rc::Rc;
 
-use futures::future::LocalBoxFuture;
-use quartermaster_actors::builtin::{AsyncProvider, serve};
-use quartermaster_actors::helper::{HelperError, HelperSettings, Orphans, execute};
+use quartermaster_actors::builtin::{AsyncProvider, Builtin, Surroundings, serve};
+use quartermaster_actors::child::Orphans;
+use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
 use quartermaster_actors::text::causes;
 use quartermaster_proto::helper::{ATTRS, PROVISION};
-use quartermaster_proto::provider::{
-    DoneState, ErrorCode, Execute, Executed, Limits, Members, ProviderError, Value,
-};
+use quartermaster_proto::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
+use super::{CommandResult, inherited_environment, json_object};
 use crate::cli::out::{Out, say};
 use crate::config::parse_duration;
 use crate::exit::Exit;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(after_help = "In a configuration, use `source: builtin/NAME` instead of this command.")]
+pub struct BuiltinArgs {
+    /// The builtin provider
+    #[arg(value_name = "NAME", value_parser = ["exec", "file"])]
+    pub name: String,
+    /// Print the schema and exit
+    #[arg(value_name = "schema", value_parser = ["schema"], hide = true)]
+    pub what: Option<String>,
+}
+
+/// Runs until the host sends `shutdown` or closes standard input.
+pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
+    let Some(builtin) = Builtin::from_name(&args.name) else { return Ok(Exit::Usage) };
+    if args.what.is_some() {
+        out.text(&format!("{}\n", builtin.schema_text()));
+        return Ok(Exit::Success);
+    }
+    if std::io::stdin().is_terminal() {
+        say("a provider is started by its host; to see its schema, run `quartermaster provider schema`\n");
+        return Ok(Exit::Usage);
+    }
+    let surroundings =
+        Surroundings { environment: inherited_environment(), directory: None, orphans: Orphans::unadopted() };
+    let served = builtin.run(surroundings, tokio::io::stdin(), tokio::io::stdout(), tokio::io::stderr());
+    served.await.map(|()| Exit::Success).map_err(|error| causes(&error))
+}
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -39,43 +66,32 @@ pub struct WrapArgs {
 }
 
 /// Runs until the host sends `shutdown` or closes standard input.
-pub async fn run(args: &WrapArgs, out: &mut Out) -> Exit {
+pub async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
     let schema = schema(args.at_once);
     if args.command.last().is_some_and(|last| last == "schema") {
         out.text(&schema);
-        return Exit::Success;
+        return Ok(Exit::Success);
     }
-    let Some((program, arguments)) = args.command.split_first() else { return Exit::Usage };
+    let Some((program, arguments)) = args.command.split_first() else { return Ok(Exit::Usage) };
     if std::io::stdin().is_terminal() {
-        say(
-            "a provider is started by its host: set `helper_protocol: provider`, and `helper` to this command.\n",
-        );
-        return Exit::Failure;
+        let hint = "set `helper_protocol: provider`, and `helper` to this command.";
+        return Err(format!("a provider is started by its host: {hint}"));
     }
-    let orphans = match Orphans::adopt() {
-        Ok(orphans) => orphans,
-        Err(error) => {
-            say(&format!("cannot clean up processes that the helper leaves behind: {error}\n"));
-            Orphans::unadopted()
-        }
-    };
+    let orphans = Orphans::adopt().unwrap_or_else(|error| {
+        say(&format!("cannot clean up processes that the helper leaves behind: {error}\n"));
+        Orphans::unadopted()
+    });
     let mut helper = HelperSettings::new(program.clone(), arguments.to_vec());
     helper.timeout = args.timeout;
-    helper.environment = inherited();
-    let wrapped = Box::new(WrappedHelper { helper: Rc::new(helper), orphans: orphans.clone() });
+    helper.environment = helper_environment();
+    let wrapped = WrappedHelper { helper, orphans: orphans.clone() };
     let served = serve(&schema, wrapped, tokio::io::stdin(), tokio::io::stdout()).await;
     orphans.sweep();
-    match served {
-        Ok(()) => Exit::Success,
-        Err(error) => {
-            say(&format!("{}\n", causes(&error)));
-            Exit::Failure
-        }
-    }
+    served.map(|()| Exit::Success).map_err(|error| causes(&error))
 }
 
 /// This process's environment, without the variables that are meant for a provider.
-fn inherited() -> Vec<(OsString, OsString)> {
+fn helper_environment() -> Vec<(OsString, OsString)> {
     let ours = |name: &OsString| name.to_string_lossy().starts_with("X_PROVIDER_");
     std::env::vars_os().filter(|(name, _)| !ours(name)).collect()
 }
@@ -97,30 +113,20 @@ fn schema(at_once: NonZeroU32) -> String {
 
 /// The helper as a provider with the action `provision`.
 struct WrappedHelper {
-    helper: Rc<HelperSettings>,
+    helper: HelperSettings,
     orphans: Orphans,
 }
 
 impl AsyncProvider for WrappedHelper {
-    fn configure(&mut self, _: &Members) -> Result<(), ProviderError> {
-        Ok(())
-    }
-
-    fn execute(
-        &self,
-        call: Execute,
-        stop: CancellationToken,
-    ) -> LocalBoxFuture<'static, Result<Executed, ProviderError>> {
-        let (helper, orphans) = (Rc::clone(&self.helper), self.orphans.clone());
-        Box::pin(async move {
-            tokio::select! {
-                result = provision(&helper, &orphans, &call.attrs) => result,
-                () = stop.cancelled() => {
-                    let error = ProviderError::new(ErrorCode::Cancelled, "the helper was cancelled");
-                    Err(error.with_state(DoneState::Partial))
-                }
+    async fn execute(&self, call: Execute, stop: CancellationToken) -> Result<Executed, ProviderError> {
+        tokio::select! {
+            result = provision(&self.helper, &self.orphans, &call.attrs) => result,
+            // Dropping the other future kills the helper.
+            () = stop.cancelled() => {
+                let error = ProviderError::new(ErrorCode::Cancelled, "the helper was cancelled");
+                Err(error.with_state(DoneState::Partial))
             }
-        })
+        }
     }
 }
 
@@ -133,17 +139,14 @@ async fn provision(
     let identity = attrs.get("identity").and_then(Value::as_str).unwrap_or_default();
     let failed = |error: &HelperError| ProviderError::new(ErrorCode::ExecuteFailed, error.chain());
     let input = input(attrs);
-    let run = execute(helper, orphans, &input, |line| complain(identity, &line));
+    let run = execute(helper, orphans, &input, |line| forward_log(identity, &line));
     let execution = run.await.map_err(|error| failed(&error))?;
     // Validate the reply like the daemon does, so that error messages are the same.
     execution.reply(helper).map_err(|error| failed(&error))?;
     let text = String::from_utf8_lossy(&execution.stdout);
-    match Value::from_json(&text, &Limits::PROVIDER) {
-        Ok(Value::Object(outputs)) => Ok(Executed { outputs, undo: None }),
-        _ => {
-            Err(ProviderError::new(ErrorCode::ExecuteFailed, "the reply of the helper is not a JSON object"))
-        }
-    }
+    let invalid =
+        |_| ProviderError::new(ErrorCode::ExecuteFailed, "the reply of the helper is not a JSON object");
+    Ok(Executed { outputs: json_object(&text).map_err(invalid)?, undo: None })
 }
 
 /// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are `null`.
@@ -161,10 +164,7 @@ fn input(attrs: &Members) -> Zeroizing<Vec<u8>> {
 }
 
 /// Forwards a line of the helper's standard error to the host, as a log event about this server.
-fn complain(identity: &str, line: &str) {
-    let event: Value = [("level", "info"), ("msg", line), ("host", identity)]
-        .into_iter()
-        .map(|(name, text)| (name, Value::from(text)))
-        .collect();
+fn forward_log(identity: &str, line: &str) {
+    let event = Value::object([("level", "info".into()), ("msg", line.into()), ("host", identity.into())]);
     say(&format!("{}\n", event.to_json()));
 }

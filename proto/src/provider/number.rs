@@ -1,11 +1,7 @@
 //! Decimal numbers of any size that keep all digits.
 
-use std::{
-    borrow::Cow,
-    fmt,
-    hash::{Hash, Hasher},
-    str::FromStr,
-};
+use std::fmt;
+use std::str::FromStr;
 
 /// Maximum number of zeros that an exponent can add: `1e4096` is accepted. Without this limit, a short text could become a very
 /// long number.
@@ -109,12 +105,12 @@ fn expand(parts: &NumberParts<'_>, exponent: &str) -> Result<String, NumberError
 
 impl Number {
     /// The canonical form, without trailing zeros after the decimal point and without `-0`. Equal numbers have the same text.
-    pub fn normal(&self) -> Cow<'_, str> {
+    pub fn normal(&self) -> &str {
         let mut text = &*self.0;
         if text.contains('.') {
             text = text.trim_end_matches('0').trim_end_matches('.');
         }
-        if text == "-0" { Cow::Borrowed("0") } else { Cow::Borrowed(text) }
+        if text == "-0" { "0" } else { text }
     }
 
     /// The digits as written, without exponent.
@@ -174,12 +170,6 @@ impl PartialEq for Number {
 }
 
 impl Eq for Number {}
-
-impl Hash for Number {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.normal().hash(state);
-    }
-}
 
 impl fmt::Display for Number {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -1,6 +1,8 @@
 //! Type expressions and their parser.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
 
 use crate::text::escape_bounded;
 
@@ -13,13 +15,14 @@ use crate::text::escape_bounded;
 /// let ty: Type = "object({ status = number, body: string,\n headers = optional(map(string)) })".parse().unwrap();
 /// assert_eq!(ty.to_string(), "object({body=string,headers=optional(map(string)),status=number})");
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub enum Type {
     String,
     /// `number`: integers and decimals of any size.
     Number,
     Bool,
     /// `any`: any JSON value.
+    #[default]
     Any,
     /// `list(T)`: keeps its order.
     List(Box<Type>),
@@ -40,49 +43,57 @@ pub struct Field {
     pub optional: bool,
 }
 
+impl Type {
+    /// The outermost part of a type, for messages.
+    pub const fn noun(&self) -> &'static str {
+        match self {
+            Self::String => "string",
+            Self::Number => "number",
+            Self::Bool => "bool",
+            Self::Any => "value",
+            Self::List(_) => "list",
+            Self::Set(_) => "set",
+            Self::Map(_) => "map",
+            Self::Tuple(_) => "tuple",
+            Self::Object(_) => "object",
+        }
+    }
+}
+
 impl FromStr for Type {
     type Err = TypeError;
 
     /// Parses a type expression. Errors contain the column.
     fn from_str(text: &str) -> Result<Self, TypeError> {
-        parse(text)
+        let mut parser = TypeParser { text, at: 0 };
+        let ty = parser.ty(1)?;
+        parser.space();
+        if parser.rest().is_empty() { Ok(ty) } else { parser.fail("unexpected text after the type") }
     }
 }
 
 impl fmt::Display for Type {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::String => out.write_str("string"),
-            Self::Number => out.write_str("number"),
-            Self::Bool => out.write_str("bool"),
             Self::Any => out.write_str("any"),
-            Self::List(item) => write!(out, "list({item})"),
-            Self::Set(item) => write!(out, "set({item})"),
-            Self::Map(item) => write!(out, "map({item})"),
+            Self::String | Self::Number | Self::Bool => out.write_str(self.noun()),
+            Self::List(item) | Self::Set(item) | Self::Map(item) => write!(out, "{}({item})", self.noun()),
             Self::Tuple(items) => {
-                out.write_str("tuple([")?;
-                for (position, item) in items.iter().enumerate() {
-                    write!(out, "{}{item}", if position == 0 { "" } else { "," })?;
-                }
-                out.write_str("])")
+                let items: Vec<_> = items.iter().map(Self::to_string).collect();
+                write!(out, "tuple([{}])", items.join(","))
             }
             Self::Object(fields) => {
-                out.write_str("object({")?;
-                for (position, (name, field)) in fields.iter().enumerate() {
-                    let comma = if position == 0 { "" } else { "," };
-                    let ty = &field.ty;
-                    if field.optional {
-                        write!(out, "{comma}{name}=optional({ty})")?;
-                    } else {
-                        write!(out, "{comma}{name}={ty}")?;
-                    }
-                }
-                out.write_str("})")
+                let fields = fields.iter().map(|(name, Field { ty, optional })| {
+                    if *optional { format!("{name}=optional({ty})") } else { format!("{name}={ty}") }
+                });
+                write!(out, "object({{{}}})", fields.collect::<Vec<_>>().join(","))
             }
         }
     }
 }
 
+/// Maximum length of the name of an action or attribute, in bytes.
+pub const MAX_NAME: usize = 255;
 /// Maximum nesting of a type.
 pub const MAX_TYPE_DEPTH: usize = 64;
 /// Maximum length of a name in errors, in characters.
@@ -97,19 +108,17 @@ pub struct TypeError {
     pub message: String,
 }
 
-fn parse(text: &str) -> Result<Type, TypeError> {
-    let mut parser = TypeParser { text, at: 0 };
-    let ty = parser.ty(1)?;
-    parser.space();
-    if parser.rest().is_empty() { Ok(ty) } else { parser.fail("unexpected text after the type") }
+/// Whether `text` is a valid name of an action, attribute or field: a letter or `_`, followed by letters, digits, `_` and `-`.
+pub fn is_name(text: &str) -> bool {
+    text.len() <= MAX_NAME && text.starts_with(is_name_start) && text.chars().all(is_name_part)
 }
 
 /// Whether a character is allowed inside a name. [`is_name_start`] is for the first character.
-pub fn is_name_part(character: char) -> bool {
+fn is_name_part(character: char) -> bool {
     character.is_alphanumeric() || matches!(character, '_' | '-')
 }
 
-pub fn is_name_start(character: char) -> bool {
+fn is_name_start(character: char) -> bool {
     character.is_alphabetic() || character == '_'
 }
 

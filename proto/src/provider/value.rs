@@ -1,25 +1,19 @@
-//! JSON values, and paths to their parts.
+//! JSON values in provider messages, and paths to their parts.
 
-use std::{
-    collections::BTreeMap,
-    fmt::{self, Write as _},
-};
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
 
 use zeroize::Zeroizing;
 
-use crate::{json::Limits, text::escape_bounded};
-
-use super::{
-    number::Number,
-    parse::{SyntaxError, parse},
-    write::{JsonStyle, Part, write},
-};
+use super::json::{JsonStyle, Part, parse, write};
+use super::{Limits, Number, SyntaxError};
+use crate::text::escape_bounded;
 
 /// The members of an object, sorted by name.
 pub type Members = BTreeMap<String, Value>;
 
 /// A JSON value. As in JSON, lists, sets and tuples are all lists, and maps and objects are both objects. The declared
-/// [`Type`](super::super::Type) tells them apart.
+/// [`Type`](super::Type) tells them apart.
 ///
 /// Values can be secret: strings are wiped when dropped, and `Debug` only shows types and sizes.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -36,6 +30,21 @@ pub enum Value {
 impl Value {
     pub const fn empty() -> Self {
         Self::Object(Members::new())
+    }
+
+    /// An object with these members.
+    pub fn object<'a>(members: impl IntoIterator<Item = (&'a str, Self)>) -> Self {
+        members.into_iter().collect()
+    }
+
+    /// A member of an object. `None` if it is missing, or if this is not an object.
+    pub fn get(&self, name: &str) -> Option<&Self> {
+        self.as_object()?.get(name)
+    }
+
+    /// A copy of a member that is a string.
+    pub(super) fn text(&self, name: &str) -> Option<String> {
+        self.get(name)?.as_str().map(str::to_owned)
     }
 
     /// The type with article: `null`, `a bool`, `a number`, `a string`, `a list` or `an object`.
@@ -64,6 +73,10 @@ impl Value {
 
     pub const fn as_number(&self) -> Option<&Number> {
         if let Self::Number(number) = self { Some(number) } else { None }
+    }
+
+    pub fn as_u64(&self) -> Option<u64> {
+        self.as_number()?.as_u64()
     }
 
     pub fn as_list(&self) -> Option<&[Value]> {
@@ -194,7 +207,7 @@ impl Path {
     }
 
     /// The format in messages: a list of names and numbers.
-    pub(in crate::provider) fn to_part(&self) -> Part<'_> {
+    pub(super) fn to_part(&self) -> Part<'_> {
         let each = self.0.iter().map(|segment| match segment {
             Segment::Key(name) => Part::Text(name),
             Segment::Index(index) => Part::Count(u64::try_from(*index).unwrap_or(u64::MAX)),
@@ -203,17 +216,12 @@ impl Path {
     }
 
     /// Decodes a path from a message.
-    pub(in crate::provider) fn from_value(value: &Value) -> Option<Self> {
-        value
-            .as_list()?
-            .iter()
-            .map(|segment| match segment {
-                Value::String(name) => Some(Segment::Key(name.to_string())),
-                Value::Number(index) => index.as_u64()?.try_into().ok().map(Segment::Index),
-                _ => None,
-            })
-            .collect::<Option<_>>()
-            .map(Self)
+    pub(super) fn from_value(value: &Value) -> Option<Self> {
+        let segments = value.as_list()?.iter().map(|segment| match segment {
+            Value::String(name) => Some(Segment::Key(name.to_string())),
+            index => index.as_u64()?.try_into().ok().map(Segment::Index),
+        });
+        segments.collect::<Option<_>>().map(Self)
     }
 }
 

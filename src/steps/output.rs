@@ -1,0 +1,140 @@
+//! What `quartermaster steps` shows, as text or JSON: the plan before any step runs, and what happens during a run.
+
+use std::fmt::Write as _;
+
+use quartermaster_actors::child::printable;
+use quartermaster_actors::steps::{Ledger, LedgerRecord, PartialValue};
+use quartermaster_proto::provider::{Progress, UndoRequest, Value};
+
+use super::record::RunSecrets;
+use crate::check::steps::PlannedStep;
+use crate::cli::out::Out;
+
+/// The steps as text, in order, with their attributes and how they are undone.
+pub fn to_text(steps: &[PlannedStep<'_>]) -> String {
+    let mut out = String::new();
+    for (number, step) in (1..).zip(steps) {
+        let config = step.config;
+        let condition = match (step.runs, &config.when) {
+            (Some(false), _) => ", skipped".to_owned(),
+            (None, Some(when)) => format!(", if {}", when.to_json()),
+            _ => String::new(),
+        };
+        // Writing to a string can't fail.
+        let _ = writeln!(out, "{number}. {}: {} {}{condition}", config.name, config.provider, config.action);
+        if step.runs == Some(false) {
+            continue;
+        }
+        let width = step.attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default();
+        for (name, value) in &step.attrs {
+            let (_, value) = shown(step, name, value);
+            let _ = writeln!(out, "   {name:width$} = {}", value.to_json());
+        }
+        let undo = match (config.undo, step.action.returns_undo) {
+            (UndoRequest::Never, _) => "never undone",
+            (_, Some(true)) => "undone as the provider specifies",
+            (_, Some(false)) => "cannot be undone",
+            (_, None) => "undone if the provider specifies how",
+        };
+        let _ = writeln!(out, "   {undo}");
+    }
+    out
+}
+
+/// The steps as one JSON object.
+pub fn to_json(steps: &[PlannedStep<'_>]) -> String {
+    let steps = steps.iter().map(|step| {
+        let attrs = step.attrs.iter().map(|(name, value)| (name, Value::object([shown(step, name, value)])));
+        Value::object([
+            ("step", step.config.name.as_str().into()),
+            ("provider", step.config.provider.as_str().into()),
+            ("action", step.config.action.as_str().into()),
+            ("runs", step.runs.map_or(Value::Null, Value::from)),
+            ("attrs", attrs.collect()),
+        ])
+    });
+    Value::object([("steps", steps.collect())]).to_json()
+}
+
+/// A known value, or the expression for one that isn't known yet.
+fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static str, Value) {
+    match value {
+        _ if step.action.attrs.get(name).is_some_and(|attr| attr.sensitive) => ("sensitive", "***".into()),
+        PartialValue::Known(value) => ("value", value.clone()),
+        _ => ("expression", step.config.attrs.get(name).cloned().unwrap_or_default()),
+    }
+}
+
+/// Shows what happens, as text or as JSON lines.
+#[derive(Debug, Clone)]
+pub struct RunOutput {
+    pub json: bool,
+    pub secrets: RunSecrets,
+}
+
+impl RunOutput {
+    /// Shows a line. With `--json`, shows `json` instead.
+    pub fn line(&self, text: &str, json: &str) {
+        let line = if self.json {
+            json.to_owned()
+        } else {
+            let masked = self.secrets.mask(text);
+            masked.lines().map(|line| printable(line.as_bytes())).collect::<Vec<_>>().join("\n")
+        };
+        // A writer can't be shared between threads, so each line gets a new one.
+        Out::stdout().text(&format!("{line}\n"));
+    }
+
+    /// Shows a line that isn't part of the record.
+    pub fn note(&self, kind: &str, members: Vec<(&str, Value)>, text: &str) {
+        let json: Value = [("t", kind.into())].into_iter().chain(members).collect();
+        self.line(text, &self.secrets.mask_value(&json).to_json());
+    }
+
+    pub fn progress(&self, step: &str, progress: Progress) {
+        let (done, total) = (progress.done.map(Value::from), progress.total.map(Value::from));
+        let message = progress.message.unwrap_or_default();
+        let count = match (&done, &total) {
+            (Some(done), Some(total)) => format!(" {} of {}", done.to_json(), total.to_json()),
+            (Some(done), None) => format!(" {}", done.to_json()),
+            _ => String::new(),
+        };
+        let text = format!("progress {step}:{count} {message}");
+        let members = vec![
+            ("step", step.into()),
+            ("done", done.unwrap_or_default()),
+            ("total", total.unwrap_or_default()),
+            ("message", message.into()),
+        ];
+        self.note("progress", members, &text);
+    }
+}
+
+/// Shows the steps that can't be undone, because their providers returned no undo.
+pub fn show_permanent(ledger: &Ledger, output: &RunOutput) {
+    for entry in ledger.permanent() {
+        let members =
+            vec![("step", entry.step.as_str().into()), ("provider", entry.provider.as_str().into())];
+        let text =
+            format!("cannot be undone: {} (the provider `{}` returned no undo)", entry.step, entry.provider);
+        output.note("permanent", members, &text);
+    }
+}
+
+/// A record as text for people.
+pub fn describe(record: &LedgerRecord) -> Option<String> {
+    Some(match record {
+        LedgerRecord::Sent { step, attempt: 1, .. } => format!("run {step}"),
+        LedgerRecord::Sent { step, attempt, .. } => format!("run {step}, attempt {attempt}"),
+        LedgerRecord::Ok { step, ms, .. } => format!("ok {step} ({ms} ms)"),
+        LedgerRecord::Failed { step, error, .. } => format!("failed {step}: {error}"),
+        LedgerRecord::Skipped { step, why: None } => format!("skipped {step}"),
+        LedgerRecord::Skipped { step, why: Some(why) } => format!("skipped {step}: {why}"),
+        LedgerRecord::NotSent { step, .. } => format!("not sent {step}"),
+        LedgerRecord::Undoing { why } => format!("undoing: {why}"),
+        LedgerRecord::UndoSent { step, .. } => format!("undo {step}"),
+        LedgerRecord::Undone { step, .. } => format!("undone {step}"),
+        LedgerRecord::UndoFailed { step, error, .. } => format!("not undone {step}: {error}"),
+        LedgerRecord::Began { .. } | LedgerRecord::Decided => return None,
+    })
+}
