@@ -97,7 +97,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let fleet = FleetHandle::new(fleet_slot.clone(), published);
     let mut service = ControlService::build(config, &link);
     let over_control = config.cluster.connection == ClaimsConnection::Control;
-    let claims_link = if over_control { service.link() } else { &link };
+    let claims_link = if over_control { &service.link } else { &link };
     let elect = |until| cluster::election(config, &link, &control, until, recorder.clone());
     let cluster = ClusterActors {
         election: leading_until.map(elect),
@@ -179,7 +179,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     children.extend(fleet_login);
     children.extend(provider_runners);
     children.extend(cluster.children());
-    children.extend(service.children());
+    children.append(&mut service.children);
     Ok(AppParts {
         recorder,
         control,

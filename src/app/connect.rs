@@ -1,16 +1,19 @@
-//! Logs in to the broker once, for `check --connect`.
+//! Broker connections of commands: the test login of `check --connect`, and the client that talks to running instances.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::link::{ConnectHints, Hint, LinkHandle, LinkState};
+use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkParts, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::{Overseer, OverseerSettings, RestartPolicy, Slot, SupervisedChild};
+use quartermaster_actors::supervise::{
+    Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
+};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
+use quartermaster_proto::time::rounded;
 
 use super::build::build_link;
-use super::{NetworkTimeouts, STOP_WITHIN, hints, rollout, service, settings};
-use crate::config::Config;
+use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
+use crate::config::{Config, ControlConfig};
 
 /// Timeout for a login.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
@@ -63,17 +66,17 @@ async fn log_in(
     control: Option<&LinkHandle>,
     fleet: Option<&LinkHandle>,
 ) -> Result<ConnectReport, ConnectError> {
-    let mut report = connected(link, hints::provisioning(config)).await?;
+    let mut report = connected(link, settings::provisioning_hints(config)).await?;
     if let Some((link, fleet)) = fleet.zip(config.fleet.as_ref()) {
-        connected(link, hints::fleet(config, fleet))
+        connected(link, settings::fleet_hints(config, fleet))
             .await
             .map_err(|error| ConnectError { what: format!("login `fleet`: {}", error.what), ..error })?;
     }
     if let Some(control) = control {
         let hints = if config.control.has_login() {
-            hints::control(&config.control)
+            settings::control_hints(&config.control)
         } else {
-            hints::provisioning(config)
+            settings::provisioning_hints(config)
         };
         connected(control, hints)
             .await
@@ -99,12 +102,86 @@ async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectRepo
         _ => format!("no broker answered within {} s", CONNECT_WITHIN.as_secs()),
     };
     // The link appends the matching hint to its errors. Split it off to find the key.
-    let split =
-        |hint: &Hint| Some((hint.key, error.strip_suffix(hint.help)?.trim_end_matches("; ").to_owned()));
     let ConnectHints { address, tls, no_tls, login } = hints;
-    let (key, what, help) = [address, tls, no_tls, login]
-        .iter()
-        .find_map(|hint| split(hint).map(|(key, what)| (key, what, hint.help)))
-        .unwrap_or((address.key, error.clone(), ""));
-    Err(ConnectError { key, what, help: help.to_owned() })
+    let split =
+        |hint: &Hint| Some((hint.key, error.strip_suffix(hint.help)?.trim_end_matches("; "), hint.help));
+    let (key, what, help) =
+        [address, tls, no_tls, login].iter().find_map(split).unwrap_or((address.key, &error, ""));
+    Err(ConnectError { key, what: what.to_owned(), help: help.to_owned() })
+}
+
+/// Time between two checks of the connection state.
+const POLL_EVERY: Duration = Duration::from_millis(20);
+
+#[derive(Debug, Clone)]
+pub enum Route {
+    /// With this login and these brokers.
+    Server(Box<ControlConfig>),
+    /// With the configuration of an instance.
+    Instance(Arc<Config>),
+}
+
+#[derive(Debug)]
+pub struct ControlClient {
+    link: LinkHandle,
+    overseer: OverseerHandle,
+}
+
+impl ControlClient {
+    /// Connects, trying every broker once. Requires a running actix system.
+    ///
+    /// # Errors
+    /// One sentence for users: what was tried and why it failed.
+    pub async fn open(route: &Route, limit: Duration) -> Result<Self, String> {
+        let (mut link, vault) = match route {
+            Route::Server(control) => (
+                settings::plain_link(control, "quartermaster"),
+                settings::plain_vault(control, "quartermaster"),
+            ),
+            Route::Instance(config) if config.control.has_login() => {
+                (settings::control_link(config), settings::control_vault(config))
+            }
+            // Don't use the instance's inbox: its replies are not for this client.
+            Route::Instance(config) => {
+                (LinkSettings { inbox: Inbox::Plain, ..settings::link(config) }, settings::vault(config))
+            }
+        };
+        link.connect_timeout = link.connect_timeout.min(limit);
+        let vault = VaultKeeper::start_alone(vault, VaultEnvironment::system());
+        let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), Arc::new(|_| ()));
+        let link = LinkHandle::new(link, parts);
+        let child = link.child(RestartPolicy::standard());
+        let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));
+        let client = Self { link, overseer };
+        match client.connected(limit).await {
+            Ok(()) => Ok(client),
+            Err(why) => {
+                client.close().await;
+                Err(why)
+            }
+        }
+    }
+
+    async fn connected(&self, limit: Duration) -> Result<(), String> {
+        let end = tokio::time::Instant::now() + limit;
+        loop {
+            match self.link.snapshot().state {
+                LinkState::Connected { .. } => return Ok(()),
+                LinkState::Connecting { rounds, last_error, .. } if rounds > 0 => return Err(last_error),
+                LinkState::Connecting { .. } if tokio::time::Instant::now() >= end => {
+                    return Err(format!("no broker answered within {}", rounded(limit)));
+                }
+                LinkState::Connecting { .. } => tokio::time::sleep(POLL_EVERY).await,
+            }
+        }
+    }
+
+    /// The client of the current connection; `None` while disconnected.
+    pub fn client(&self) -> Option<async_nats::Client> {
+        self.link.client()
+    }
+
+    pub async fn close(self) {
+        self.overseer.stop(STOP_AT_ONCE_WITHIN).await;
+    }
 }

@@ -1,30 +1,33 @@
-//! The control service. It uses the daemon's connection, or its own if `control` is configured with a login for another account
-//! or broker.
+//! Creates the [`Operator`] and the control service. The service uses the daemon's connection, or its own if `control` has a login
+//! for another account or broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
+use quartermaster_actors::discovery::StartDiscovery;
 use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkObserver, LinkParts};
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
-use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_actors::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 
+use super::build::AppParts;
 use super::settings;
-use crate::config::Config;
+use crate::config::{Choice as _, Config};
 use crate::control::{self, ControlResponder};
-use crate::operate::{Operator, rfc3339};
+use crate::operate::{Audit, AuditPublisher, Operator, rfc3339};
 
 /// The control service of one instance.
 pub(super) struct ControlService {
-    link: LinkHandle,
-    responder: ControlResponder,
+    pub link: LinkHandle,
+    pub responder: ControlResponder,
     /// `None` if control is disabled.
     pub handle: Option<ServiceHandle>,
-    children: Vec<Box<dyn SupervisedChild>>,
+    pub children: Vec<Box<dyn SupervisedChild>>,
 }
 
 impl ControlService {
-    /// Creates the service. It answers requests after [`ControlService::open`] has been called.
+    /// Creates the service. It answers requests after [`ControlResponder::open`] has been called.
     pub fn build(config: &Config, daemon: &LinkHandle) -> Self {
         let responder = ControlResponder::new(&config.identity);
         let mut children: Vec<Box<dyn SupervisedChild>> = Vec::new();
@@ -35,30 +38,6 @@ impl ControlService {
         let handle = ServiceHandle::new(service(config, &link, &responder));
         children.push(Box::new(handle.child(RestartPolicy::standard())));
         Self { link, responder, handle: Some(handle), children }
-    }
-
-    /// The child specs of its actors. Later calls return none.
-    pub fn children(&mut self) -> Vec<Box<dyn SupervisedChild>> {
-        std::mem::take(&mut self.children)
-    }
-
-    /// The connection used for control.
-    pub const fn link(&self) -> &LinkHandle {
-        &self.link
-    }
-
-    /// Returns current warnings for the operator; call it repeatedly.
-    pub fn warnings(&self) -> Arc<dyn Fn() -> Vec<String> + Send + Sync> {
-        let handle = self.handle.clone();
-        Arc::new(move || {
-            let open = handle.as_ref().is_some_and(|service| service.snapshot().open_to_all);
-            open.then(|| OPEN_TO_ALL.to_owned()).into_iter().collect()
-        })
-    }
-
-    /// Starts to answer requests.
-    pub fn open(&self, operator: &Operator) {
-        self.responder.open(operator.clone());
     }
 }
 
@@ -108,4 +87,44 @@ pub(super) fn log_changes(component: &'static str) -> LinkObserver {
         }
         _ => {}
     })
+}
+
+/// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
+pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Arc<Operator> {
+    let (link, cluster) = (parts.link.clone(), parts.cluster.clone());
+    let (discovery, service) = (parts.slots.discovery.clone(), parts.service.handle.clone());
+    Arc::new(Operator {
+        instance: config.identity.clone(),
+        site: config.site.clone(),
+        cluster_mode: config.cluster.mode.word(),
+        config: config.redacted(),
+        control: parts.control.clone(),
+        fleet: parts.fleet.clone(),
+        journal: parts.journal.clone(),
+        rollout: Arc::clone(&parts.rollout),
+        start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
+        link: Arc::new(move || link.snapshot()),
+        cluster: Arc::new(move || cluster.view()),
+        overseer: overseer.clone(),
+        warnings: Arc::new(move || {
+            let open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
+            open.then(|| OPEN_TO_ALL.to_owned()).into_iter().collect()
+        }),
+        audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
+        started: Instant::now(),
+        change_lock: tokio::sync::Mutex::default(),
+        drain: tokio_util::sync::CancellationToken::new(),
+    })
+}
+
+/// Publishes audit records on `<prefix>.audit`; `None` if control is disabled.
+fn audit_publisher(config: &Config, link: &LinkHandle) -> Option<AuditPublisher> {
+    if !config.control.enabled {
+        return None;
+    }
+    let (link, subject) = (link.clone(), format!("{}.audit", config.control.subject_prefix));
+    Some(Arc::new(move |record| {
+        let (link, subject) = (link.clone(), subject.clone());
+        Box::pin(async move { link.publish(subject, record).await.map_err(|error| error.to_string()) })
+    }))
 }

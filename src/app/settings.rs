@@ -1,4 +1,4 @@
-//! Creates the settings of each actor from the configuration.
+//! Creates the settings of each actor from the configuration, with hints about what to change when no broker can be reached.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -6,13 +6,15 @@ use std::time::Duration;
 use quartermaster_actors::fleet::{RetryError, RetryPolicy, RosterSettings};
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::link::{Inbox, LinkSettings, ReservedNames, ServerAddress, Servers};
+use quartermaster_actors::link::{
+    ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
+};
 use quartermaster_actors::provider::ProviderSettings;
 use quartermaster_actors::vault::{PROVISIONER_USER, Security, TlsMode, VaultSettings};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 
-use super::{hints, providers};
+use super::providers;
 use crate::config::{Config, ControlConfig, FleetConfig, HELPER_PROVIDER, HELPER_WINDOW};
 
 /// A Choria server stays locked to one provisioner for this long.
@@ -102,7 +104,7 @@ pub fn link(config: &Config) -> LinkSettings {
     let mut settings =
         LinkSettings::new(broker.servers.clone(), config.identity.as_str(), config.generation());
     settings.require_tls = !matches!(config.security, Security::Insecure);
-    settings.hints = hints::provisioning(config);
+    settings.hints = provisioning_hints(config);
     settings.ttl = broker.ttl;
     settings.connect_timeout = broker.connect_timeout;
     settings.discovery_timeout = broker.discovery_timeout;
@@ -121,7 +123,7 @@ pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> Lin
     if let Some(brokers) = &fleet.server {
         settings.servers = Servers::List(brokers.0.clone());
     }
-    settings.hints = hints::fleet(config, fleet);
+    settings.hints = fleet_hints(config, fleet);
     // A whole fleet answers a discovery here, with pauses between the replies.
     settings.discovery_window = settings.discovery_timeout;
     // Servers accept a copy of a request for as long as it is valid.
@@ -151,7 +153,7 @@ pub fn control_link(config: &Config) -> LinkSettings {
         settings.servers = config.broker.servers.clone();
         settings.require_tls |= !matches!(config.security, Security::Insecure);
     }
-    settings.hints = hints::control(control);
+    settings.hints = control_hints(control);
     settings.connect_timeout = config.broker.connect_timeout;
     settings
 }
@@ -164,7 +166,7 @@ pub fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
     settings.position = "control_link";
     settings.inbox = Inbox::Plain;
     settings.require_tls = wants_tls;
-    settings.hints = hints::command_line();
+    settings.hints = command_line_hints();
     settings.max_pending = CONTROL_CALLS;
     settings
 }
@@ -223,4 +225,90 @@ pub fn vault(config: &Config) -> VaultSettings {
 fn signing_threads() -> NonZeroUsize {
     let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
     NonZeroUsize::new(cores.div_ceil(2)).unwrap_or(NonZeroUsize::MIN)
+}
+
+const fn hint(key: &'static str, help: &'static str) -> Hint {
+    Hint { key, help }
+}
+
+/// For the provisioning connection.
+pub(super) fn provisioning_hints(config: &Config) -> ConnectHints {
+    ConnectHints {
+        address: match config.broker.servers {
+            Servers::List(_) => hint(
+                "plugin.choria.middleware_hosts",
+                "check `plugin.choria.middleware_hosts`, the network and the firewall",
+            ),
+            Servers::Srv { .. } => hint(
+                "plugin.choria.middleware_hosts",
+                "set `plugin.choria.middleware_hosts`, or correct the SRV records of `plugin.choria.srv_domain`",
+            ),
+        },
+        tls: match config.security {
+            Security::Insecure => hint(
+                "choria_insecure",
+                "the broker requires TLS: remove `choria_insecure` and set `plugin.security.provider`",
+            ),
+            Security::File { .. } => hint(
+                "plugin.security.file.ca",
+                "`plugin.security.file.ca` must be the CA of the broker's certificate",
+            ),
+            Security::Choria { .. } => hint(
+                "plugin.security.choria.ca",
+                "`plugin.security.choria.ca` must be the CA of the broker's certificate",
+            ),
+        },
+        no_tls: hint(
+            "choria_insecure",
+            "enable TLS in the broker, or set `choria_insecure: true` for a network without it",
+        ),
+        login: match (&config.broker.password, config.broker.user.as_deref()) {
+            (Some(_), Some(user)) if user != PROVISIONER_USER => {
+                hint("plugin.nats.pass", "correct `plugin.nats.user` and `plugin.nats.pass`")
+            }
+            _ => hint(
+                "broker_provisioning_password",
+                "`broker_provisioning_password` must be the broker's `plugin.choria.network.provisioning.client_password`",
+            ),
+        },
+    }
+}
+
+/// For the connections to running servers.
+pub(super) fn fleet_hints(config: &Config, fleet: &FleetConfig) -> ConnectHints {
+    let mut hints = provisioning_hints(config);
+    if fleet.server.is_some() {
+        hints.address = hint("fleet.server", "check `fleet.server`, the network and the firewall");
+    }
+    hints.login = match fleet.token_file {
+        Some(_) => {
+            hint("fleet.token_file", "`fleet.token_file` must be a valid client token of the broker's issuer")
+        }
+        None => hint("fleet", "the broker must accept the certificate of choria.cfg for clients"),
+    };
+    hints
+}
+
+/// For a control connection with its own login.
+pub(super) const fn control_hints(control: &ControlConfig) -> ConnectHints {
+    ConnectHints {
+        address: hint("control.server", "check `control.server`, the network and the firewall"),
+        tls: hint("control.ca", "`control.ca` must be the CA of the broker's certificate"),
+        no_tls: hint("control.server", "enable TLS in the broker, or remove `tls://` and `control.ca`"),
+        login: if control.credentials.is_some() {
+            hint("control.credentials", "set `control.credentials` to those of a valid broker user")
+        } else {
+            hint("control.user", "correct `control.user` and `control.password`")
+        },
+    }
+}
+
+/// For a login given on the command line.
+pub(super) const fn command_line_hints() -> ConnectHints {
+    ConnectHints {
+        address: hint("--server", "check --server, the network and the firewall"),
+        tls: hint("--tls-ca", "set the CA of the broker's certificate with --tls-ca"),
+        no_tls: hint("--server", "connect without TLS: use nats:// and no --tls-ca"),
+        login: hint("--creds", "log in with --creds, or with --user and --password-file"),
+    }
 }

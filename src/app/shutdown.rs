@@ -72,7 +72,7 @@ impl Shutdown<'_> {
     pub async fn wait(&self, signals: &mut Signals) -> ShutdownMode {
         let mode = tokio::select! {
             signal = signals.next() => self.stop(signal, signals).await,
-            () = self.operator.drain_requested() => self.drain(signals).await,
+            () = self.operator.drain.cancelled() => self.drain(signals).await,
             failed = self.failed() => failed,
         };
         notify::stopping();

@@ -1,17 +1,24 @@
-//! Connects the web listener with its tokens, its certificate and the [`Operator`].
+//! Connects the web listener with the [`Operator`], its token files and its certificate, which is reloaded when its files change.
 
+use std::fmt;
 use std::io::Read as _;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
-use std::sync::Arc;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use actix_rt::Arbiter;
 use quartermaster_actors::metrics::MetricsHandle;
+use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
-use super::web_tls::ReloadingCertificate;
-use crate::config::Config;
+use crate::config::{Config, ListenTls};
 use crate::operate::{Operator, Via};
 use crate::web::{
     AccessSettings, BoundWeb, MAX_TOKEN, MIN_TOKEN, RunVerb, TokenFileError, TokenSource, WebError, WebState,
@@ -22,21 +29,14 @@ pub(super) fn serve(
     bound: BoundWeb,
     config: &Config,
     metrics: MetricsHandle,
-    operator: &Operator,
+    operator: &Arc<Operator>,
 ) -> Result<Arbiter, WebError> {
-    let source = |file: &Option<std::path::PathBuf>| {
-        let file = file.clone()?;
-        Some(TokenSource::new(move || read_token(&file)))
-    };
-    let tls = match &config.listen_tls {
-        Some(files) => Some(
-            ReloadingCertificate::server(files.clone()).map_err(|error| WebError::Tls(Box::new(error)))?,
-        ),
-        None => None,
-    };
+    let source = |file: PathBuf| -> TokenSource { Arc::new(move || read_token(&file)) };
+    let tls = config.listen_tls.clone().map(ReloadingCertificate::server).transpose();
+    let tls = tls.map_err(|error| WebError::Tls(Box::new(error)))?;
     let access = AccessSettings {
-        admin: source(&config.web.admin_token_file),
-        read: source(&config.web.read_token_file),
+        admin: config.web.admin_token_file.clone().map(source),
+        read: config.web.read_token_file.clone().map(source),
         names: config.web.names.clone(),
         tls: tls.is_some(),
     };
@@ -71,8 +71,124 @@ pub(crate) fn read_token(path: &Path) -> Result<SecretString, TokenFileError> {
     Ok(SecretString::from(token))
 }
 
+/// Shortest time between two checks of the files. They are checked during TLS handshakes.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+/// Why the listener's certificate can't be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ListenTlsError {
+    #[error("`{path}` does not contain a valid {what}")]
+    File {
+        path: PathBuf,
+        /// `certificate` or `private key`.
+        what: &'static str,
+        #[source]
+        source: rustls::pki_types::pem::Error,
+    },
+    #[error("`{path}` does not contain a certificate")]
+    Empty { path: PathBuf },
+    /// Certificate and key don't match or aren't supported.
+    #[error("the certificate does not match the key")]
+    Unusable(#[source] rustls::Error),
+}
+
+/// Reads the certificate chain and the private key.
+pub(crate) fn read_certificate(files: &ListenTls) -> Result<CertifiedKey, ListenTlsError> {
+    let wrong = |path: &Path, what: &'static str| {
+        let path = path.to_owned();
+        move |source| ListenTlsError::File { path, what, source }
+    };
+    let chain: Vec<_> = CertificateDer::pem_file_iter(&files.certificate)
+        .and_then(Iterator::collect)
+        .map_err(wrong(&files.certificate, "certificate"))?;
+    if chain.is_empty() {
+        return Err(ListenTlsError::Empty { path: files.certificate.clone() });
+    }
+    let key = PrivateKeyDer::from_pem_file(&files.key).map_err(wrong(&files.key, "private key"))?;
+    CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()).map_err(ListenTlsError::Unusable)
+}
+
+/// Modification time and inode of the two files, to detect changes.
+type FileStamps = [Option<[i64; 3]>; 2];
+
+struct LoadedCertificate {
+    key: Arc<CertifiedKey>,
+    stamp: FileStamps,
+    checked: Instant,
+}
+
+/// Resolves to the current certificate. If a new pair can't be used, the error is logged and the old one stays in use.
+pub(super) struct ReloadingCertificate {
+    files: ListenTls,
+    current: Mutex<LoadedCertificate>,
+}
+
+/// Leaves out the private key.
+impl fmt::Debug for ReloadingCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReloadingCertificate").field("files", &self.files).finish_non_exhaustive()
+    }
+}
+
+impl ReloadingCertificate {
+    /// TLS settings that use the certificate: TLS 1.2 or newer, no client certificates.
+    pub fn server(files: ListenTls) -> Result<ServerConfig, ListenTlsError> {
+        let current = LoadedCertificate {
+            stamp: stamp(&files),
+            key: Arc::new(read_certificate(&files)?),
+            checked: Instant::now(),
+        };
+        let certificate = Self { files, current: Mutex::new(current) };
+        let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
+            .map_err(ListenTlsError::Unusable)?
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(certificate));
+        Ok(config)
+    }
+
+    fn now(&self, now: Instant) -> Arc<CertifiedKey> {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.saturating_duration_since(current.checked) >= CHECK_EVERY {
+            current.checked = now;
+            let stamp = stamp(&self.files);
+            if stamp != current.stamp {
+                current.stamp = stamp;
+                match read_certificate(&self.files) {
+                    Ok(key) => {
+                        current.key = Arc::new(key);
+                        tracing::info!(component = "web", "Loaded the new certificate of the web listener");
+                    }
+                    Err(error) => {
+                        let error = quartermaster_actors::text::chain(&error);
+                        tracing::error!(
+                            component = "web",
+                            "The new certificate cannot be used, keeping the old one: {error}"
+                        );
+                    }
+                }
+            }
+        }
+        Arc::clone(&current.key)
+    }
+}
+
+impl ResolvesServerCert for ReloadingCertificate {
+    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.now(Instant::now()))
+    }
+}
+
+fn stamp(files: &ListenTls) -> FileStamps {
+    [&files.certificate, &files.key].map(|path| {
+        let metadata = std::fs::metadata(path).ok()?;
+        Some([metadata.mtime(), metadata.mtime_nsec(), i64::from_ne_bytes(metadata.ino().to_ne_bytes())])
+    })
+}
+
 #[cfg(test)]
 mod tests {
+
     use secrecy::ExposeSecret as _;
 
     use super::*;
@@ -111,5 +227,57 @@ mod tests {
         assert!(read(&"é".repeat(20), 0o600).unwrap_err().contains("one line"));
         assert!(matches!(read_token(Path::new("/no/such/file")), Err(TokenFileError::Unreadable(_))));
         assert!(matches!(read_token(Path::new("/")), Err(TokenFileError::NoFile)));
+    }
+
+    fn write(files: &ListenTls, name: &str) {
+        let issued = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        std::fs::write(&files.certificate, issued.cert.pem()).unwrap();
+        std::fs::write(&files.key, issued.signing_key.serialize_pem()).unwrap();
+    }
+
+    #[test]
+    fn a_changed_certificate_is_shown_and_a_broken_one_is_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let files = ListenTls { certificate: at("c.pem"), key: at("k.pem") };
+        write(&files, "one.example.net");
+        let key = Arc::new(read_certificate(&files).unwrap());
+        let born = Instant::now();
+        let current =
+            Mutex::new(LoadedCertificate { key: Arc::clone(&key), stamp: [None, None], checked: born });
+        let certificate = ReloadingCertificate { files: files.clone(), current };
+        write(&files, "two.example.net");
+        assert_eq!(certificate.now(born).cert, key.cert, "not checked at again yet");
+        let second = certificate.now(born + CHECK_EVERY);
+        assert_ne!(second.cert, key.cert);
+        std::fs::write(&files.key, "nothing").unwrap();
+        certificate.current.lock().unwrap().stamp = [None, None];
+        assert_eq!(certificate.now(born + CHECK_EVERY * 2).cert, second.cert);
+    }
+
+    #[test]
+    fn what_is_wrong_with_the_files_is_said() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        let files = ListenTls { certificate: at("c.pem"), key: at("k.pem") };
+        assert!(
+            read_certificate(&files)
+                .unwrap_err()
+                .to_string()
+                .contains("does not contain a valid certificate")
+        );
+        write(&files, "one.example.net");
+        std::fs::write(&files.certificate, "").unwrap();
+        assert!(
+            read_certificate(&files).unwrap_err().to_string().ends_with("does not contain a certificate")
+        );
+        write(&files, "one.example.net");
+        let other = rcgen::generate_simple_self_signed(["x".to_owned()]).unwrap();
+        std::fs::write(&files.key, other.signing_key.serialize_pem()).unwrap();
+        assert_eq!(
+            read_certificate(&files).unwrap_err().to_string(),
+            "the certificate does not match the key"
+        );
+        assert!(ReloadingCertificate::server(files).is_err());
     }
 }

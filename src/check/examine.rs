@@ -1,28 +1,33 @@
-//! Checks the files and programs that the configuration refers to: helper, keys, tokens and folders, and their permissions.
+//! Checks what the configuration refers to: helper, providers, keys, tokens, folders and the web listener, and their permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_actors::child::{SETPRIV, find_program, missing_interpreter};
-use quartermaster_actors::journal::{self, StateDirError};
-use quartermaster_actors::text;
-use quartermaster_actors::vault::{self, Security};
+use quartermaster_actors::journal::StateDirError;
+use quartermaster_actors::vault::Security;
+use quartermaster_actors::{journal, text, vault};
 use quartermaster_proto::provider::Schema;
 use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use rustix::net::sockopt::set_socket_reuseaddr;
+use rustix::net::{AddressFamily, SocketType, socket};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::service::open_for_service;
-use super::{steps, web};
+use super::steps;
 use crate::account::{UnixAccount, how_to_read, user_name};
+use crate::app::web::{read_certificate, read_token};
 use crate::app::{providers, settings};
 use crate::clock;
 use crate::config::{
-    Config, Faults, FleetConfig, LogTarget, ProviderConfig, ProviderSource, SECRET_KEYS, Severity,
-    SystemContext,
+    Config, Faults, FleetConfig, ListenAddress, LogTarget, ProviderConfig, ProviderSource, SECRET_KEYS,
+    Severity, SystemContext,
 };
 
 /// Checks everything the configuration refers to without changing or connecting to anything; providers are only asked for their
@@ -32,7 +37,7 @@ pub fn examine(
     system: &SystemContext<'_>,
     faults: &mut Faults,
 ) -> BTreeMap<String, Arc<Schema>> {
-    let path = search_path(system);
+    let path = OsString::from(system.env.get("PATH").unwrap_or_default());
     match &config.helper_user {
         None => helper(config, &path, faults),
         Some(user) => {
@@ -61,7 +66,7 @@ pub fn examine(
         };
         faults.error("state_dir", text::chain(&error), &help);
     }
-    web::examine(config, faults);
+    web_files(config, faults);
     config_file(&config.yaml_file, faults);
     config_file(&config.choria_file, faults);
     schemas
@@ -100,17 +105,9 @@ fn secrets(config: &Config, faults: &mut Faults) {
         {
             continue;
         }
-        let severity = match fault.severity {
-            vault::VaultSeverity::Warn => Severity::Warning,
-            vault::VaultSeverity::Refuse => Severity::Error,
-        };
-        let help = match severity {
-            Severity::Warning => String::new(),
-            Severity::Error => fault
-                .path
-                .as_deref()
-                .and_then(how_to_read)
-                .unwrap_or_else(|| "correct the path or the file".to_owned()),
+        let (severity, help) = match fault.severity {
+            vault::VaultSeverity::Warn => (Severity::Warning, String::new()),
+            vault::VaultSeverity::Refuse => (Severity::Error, how_to_load(&fault.path)),
         };
         let shown = fault.path.map(|path| path.display().to_string()).unwrap_or_default();
         let what = if fault.message.contains(&shown) {
@@ -230,10 +227,6 @@ fn program_of(config: &Config, provider: &ProviderConfig, path: &OsString, fault
     }
 }
 
-fn search_path(system: &SystemContext<'_>) -> OsString {
-    system.env.get("PATH").unwrap_or_default().into()
-}
-
 fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     const KEY: &str = "logfile";
     let LogTarget::File(file) = &config.logfile else { return };
@@ -262,6 +255,12 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     }
 }
 
+/// What to do if one of these files can't be loaded.
+fn how_to_load<'a>(files: impl IntoIterator<Item = &'a PathBuf>) -> String {
+    let help = files.into_iter().find_map(|file| how_to_read(file));
+    help.unwrap_or_else(|| "correct the path or the file".to_owned())
+}
+
 /// How to give the current user write access to this file or folder after `error`.
 fn how_to_write(path: &Path, error: &std::io::Error, otherwise: &str) -> String {
     match error.kind() {
@@ -272,7 +271,7 @@ fn how_to_write(path: &Path, error: &std::io::Error, otherwise: &str) -> String 
 }
 
 /// The mode of the file if it grants any of these permissions.
-pub(super) fn mode_with(permissions: u32, file: &Path) -> Option<u32> {
+fn mode_with(permissions: u32, file: &Path) -> Option<u32> {
     let mode = std::fs::metadata(file).ok()?.permissions().mode() & 0o7777;
     (mode & permissions != 0).then_some(mode)
 }
@@ -289,5 +288,95 @@ fn config_file(file: &Path, faults: &mut Faults) {
         let what =
             format!("it is a secret, but everybody on this machine can read this file (mode {mode:04o})");
         faults.warning(key, what, &format!("chmod 0640 {}", file.display()));
+    }
+}
+
+/// The state of a listening socket in `/proc/net/tcp`.
+const LISTENS: &str = "0A";
+
+/// Loads the tokens and the certificate as the listener does.
+fn web_files(config: &Config, faults: &mut Faults) {
+    let web = &config.web;
+    token("web.admin_token_file", web.admin_token_file.as_deref(), faults);
+    token("web.read_token_file", web.read_token_file.as_deref(), faults);
+    if let Some(files) = &config.listen_tls {
+        if let Err(error) = read_certificate(files) {
+            let help = how_to_load([&files.certificate, &files.key]);
+            faults.error("listen_tls.certificate", text::chain(&error), &help);
+        }
+        private_key(&files.key, "listen_tls.key", faults);
+    }
+}
+
+/// Checks whether the service can listen on its address. A port used by the running instance counts as free.
+pub(super) fn web_listener(config: &Config, faults: &mut Faults) {
+    let Some(listen) = config.listen else { return };
+    let (key, address, bound) = match listen {
+        ListenAddress::At(address) => ("listen", address, bind(address)),
+        ListenAddress::Everywhere { port } => {
+            let four = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+            let six = bind((Ipv6Addr::UNSPECIFIED, port).into());
+            ("monitor_port", four, six.or_else(|_| bind(four)))
+        }
+    };
+    let Err(error) = bound else { return };
+    let port = address.port();
+    let runs = || config.state_dir.as_deref().is_some_and(journal::is_in_use) && is_own(port);
+    let help = match error {
+        Errno::ADDRINUSE if runs() => return,
+        Errno::ADDRINUSE => format!(
+            "stop the program that uses the port (`ss -ltnp sport = :{port}` shows it), or choose another port"
+        ),
+        Errno::ACCESS => {
+            "choose a port above 1023, or add to the service: AmbientCapabilities=CAP_NET_BIND_SERVICE, \
+                          CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
+                .to_owned()
+        }
+        _ => "choose an address of this machine".to_owned(),
+    };
+    faults.error(key, format!("cannot listen on {address}: {error}"), &help);
+}
+
+/// Fails if another program listens on the address. The socket never listens, so it doesn't disturb anyone.
+fn bind(address: SocketAddr) -> rustix::io::Result<()> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = socket(family, SocketType::STREAM, None)?;
+    set_socket_reuseaddr(&socket, true)?;
+    rustix::net::bind(&socket, &address)
+}
+
+/// True if the current user listens on this port.
+fn is_own(port: u16) -> bool {
+    let (port, user) = (format!(":{port:04X}"), rustix::process::geteuid().to_string());
+    ["/proc/net/tcp", "/proc/net/tcp6"].iter().any(|file| {
+        std::fs::read_to_string(file).unwrap_or_default().lines().any(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            matches!(fields[..], [_, local, _, LISTENS, _, _, _, uid, ..] if local.ends_with(&port) && uid == user)
+        })
+    })
+}
+
+fn token(key: &str, path: Option<&Path>, faults: &mut Faults) {
+    let Some(file) = path else { return };
+    if let Err(error) = read_token(file) {
+        let path = file.display();
+        let what = format!("`{path}` cannot be used: {}", text::chain(&error));
+        let help = how_to_read(file).unwrap_or_else(|| {
+            format!(
+                "it must contain one line of at least 16 characters, readable for the service's group: openssl \
+             rand -hex 32 | install -m 0640 -g quartermaster /dev/stdin {path}"
+            )
+        });
+        faults.error(key, what, &help);
+    }
+}
+
+/// Warns if a private key is writable by its group or accessible for everybody.
+fn private_key(path: &Path, key: &str, faults: &mut Faults) {
+    if let Some(mode) = mode_with(0o027, path) {
+        let what =
+            format!("other users can read or change the private key `{}` (mode {mode:04o})", path.display());
+        let help = format!("chmod 0640 {}", path.display());
+        faults.warning(key, what, &help);
     }
 }

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteDiagnostic, NamedSource, Report};
 
-use crate::config::system::Environment;
 use crate::config::{Fault, Faults, Severity};
+use crate::machine::Environment;
 use crate::telemetry::plain_text;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

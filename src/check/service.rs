@@ -1,14 +1,14 @@
 //! The installed systemd service: its user, capabilities, environment and writable folders.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use rustix::thread::CapabilitySet;
 
 use crate::account::{AccountError, UnixAccount};
-use crate::config::system::Environment;
 use crate::config::{Config, Faults, LogTarget, split};
+use crate::machine::Environment;
 
 const UNIT: &str = "quartermaster.service";
 const USER: &str = "quartermaster";
@@ -20,6 +20,14 @@ const PACKAGED_CAPABILITIES: CapabilitySet = CapabilitySet::SETUID
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::KILL)
     .union(CapabilitySet::NET_BIND_SERVICE);
+/// Properties that list writable folders, and the folder to which their names are relative.
+const WRITABLE: [(&str, &str); 5] = [
+    ("ReadWritePaths", "/"),
+    ("StateDirectory", "/var/lib"),
+    ("LogsDirectory", "/var/log"),
+    ("RuntimeDirectory", "/run"),
+    ("CacheDirectory", "/var/cache"),
+];
 /// Folders hidden by `ProtectHome=`.
 const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
@@ -97,24 +105,11 @@ impl InstalledService {
 
     /// True if the unit lets the service write to this folder.
     fn may_write_to(&self, folder: &Path) -> bool {
-        let below = |property: &str, base: &str| {
-            let names = self.unit.get(property).map(String::as_str).unwrap_or_default();
-            names
-                .split_whitespace()
-                .map(|name| Path::new(base).join(name.trim_start_matches(['-', '+'])))
-                .collect::<Vec<PathBuf>>()
+        let allows = |(property, base): (&str, &str)| {
+            let mut names = self.unit.get(property).map_or("", String::as_str).split_whitespace();
+            names.any(|name| folder.starts_with(Path::new(base).join(name.trim_start_matches(['-', '+']))))
         };
-        [
-            below("ReadWritePaths", "/"),
-            below("StateDirectory", "/var/lib"),
-            below("LogsDirectory", "/var/log"),
-            below("RuntimeDirectory", "/run"),
-            below("CacheDirectory", "/var/cache"),
-            vec!["/dev".into()],
-        ]
-        .iter()
-        .flatten()
-        .any(|open| folder.starts_with(open))
+        folder.starts_with("/dev") || WRITABLE.into_iter().any(allows)
     }
 }
 
@@ -127,10 +122,10 @@ pub(super) fn open_for_service(folder: &Path) -> String {
 fn properties() -> BTreeMap<String, String> {
     let wanted = "LoadState,User,Group,SupplementaryGroups,AmbientCapabilities,Environment,EnvironmentFiles,StateDirectory,\
                   LogsDirectory,RuntimeDirectory,CacheDirectory,ReadWritePaths,ProtectSystem,ProtectHome";
-    let asked = Command::new("systemctl").args(["show", "--property", wanted, UNIT]).output();
-    let told =
-        asked.ok().filter(|asked| asked.status.success()).map(|asked| asked.stdout).unwrap_or_default();
-    parse_properties(&String::from_utf8_lossy(&told))
+    let output = Command::new("systemctl").args(["show", "--property", wanted, UNIT]).output();
+    let text =
+        output.ok().filter(|output| output.status.success()).map(|output| output.stdout).unwrap_or_default();
+    parse_properties(&String::from_utf8_lossy(&text))
 }
 
 fn parse_properties(text: &str) -> BTreeMap<String, String> {

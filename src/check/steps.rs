@@ -52,7 +52,7 @@ pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> Pl
     scope.roots.extend(sample);
     let mut steps = Vec::new();
     for step in config.steps.all() {
-        let planned = one(step, schemas.get(&step.provider), &scope, faults);
+        let planned = plan_step(step, schemas.get(&step.provider), &scope, faults);
         let outputs = match &planned {
             Some(PlannedStep { runs: Some(false), .. }) => PartialValue::Known(Value::Null),
             // An action that doesn't declare its outputs may return anything.
@@ -195,7 +195,7 @@ fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
 }
 
 /// Checks one step. Returns `None` if its action isn't known.
-fn one<'c>(
+fn plan_step<'c>(
     step: &'c StepConfig,
     schema: Option<&Arc<Schema>>,
     scope: &Scope,

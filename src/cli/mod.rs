@@ -1,14 +1,170 @@
-//! The command line: definition, dispatch and output.
+//! The commands of `quartermaster` and, under the name `choria-provisioner`, the command line of the Choria Provisioner.
 
-mod command;
-mod documents;
 pub mod out;
 mod program;
-mod run;
-mod table;
+#[cfg(test)]
+mod tests;
 
-pub use command::{Command, HelperSubcommand};
-pub use documents::{CompletionsArgs, ManArgs};
-pub use program::{AnyCommand, CommandLine, LogArgs, Program, definition, log_to_stderr, start};
-pub use run::RunArgs;
-pub use table::{list, table};
+use std::ffi::OsString;
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Parser, Subcommand, ValueEnum};
+use quartermaster_actors::text::causes;
+
+use self::out::{Out, say};
+pub use self::out::{list, table};
+pub use self::program::{
+    AnyCommand, CommandLine, CompletionsArgs, LogArgs, ManArgs, Program, definition, log_to_stderr, start,
+};
+use crate::app::RunOptions;
+use crate::check::{CheckArgs, Style, load_and_examine, render};
+use crate::config::{Faults, LogConfig, LogLevel};
+use crate::exit::Exit;
+use crate::helper_test::HelperTestArgs;
+use crate::provider::ProviderCommand;
+use crate::steps::StepsCommand;
+use crate::{app, check, control, helper_test, machine, provider, steps, telemetry};
+
+/// When started under this name, the program accepts the command line of the Choria Provisioner.
+const CHORIA_NAME: &str = "choria-provisioner";
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Provision servers: the fleet provisioner
+    Run(RunArgs),
+    /// Check the configuration and show all errors
+    Check(CheckArgs),
+    /// Test the site's helper
+    Helper {
+        /// What to do with it.
+        #[command(subcommand)]
+        command: HelperSubcommand,
+    },
+    /// Control running instances
+    #[command(flatten)]
+    Control(Box<control::VerbCommand>),
+    /// Follow one server, or what instances are doing, until Ctrl-C
+    Watch(Box<control::WatchArgs>),
+    /// Test, inspect and run providers
+    Provider {
+        /// What to do with it.
+        #[command(subcommand)]
+        command: ProviderCommand,
+    },
+    /// Run the provider steps of a configuration without the fleet
+    Steps {
+        /// What to do with them.
+        #[command(subcommand)]
+        command: StepsCommand,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum HelperSubcommand {
+    /// Run the helper once and show what would be sent to the server
+    Test(HelperTestArgs),
+}
+
+/// The Choria Provisioning Framework: provisions Choria servers as the site's helper decides.
+#[derive(Debug, Parser)]
+#[command(name = "choria-provisioner", version, disable_help_subcommand = true)]
+struct ChoriaCli {
+    /// Runs the provisioner
+    #[arg(value_enum, default_value = "run", hide_default_value = true, value_name = "COMMAND")]
+    command: ChoriaCommand,
+    #[command(flatten)]
+    run: RunArgs,
+    #[command(flatten)]
+    log: LogArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum ChoriaCommand {
+    Run,
+}
+
+impl Program for Command {
+    const NAME: &'static str = "quartermaster";
+    const ABOUT: &'static str = "Provisions Choria servers as the site's helper decides";
+    const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `run` cannot start with this configuration.\n\
+Started under the name choria-provisioner, it takes the command line of the Choria Provisioner.";
+    const EXAMPLES: &'static str = include_str!("examples.txt");
+
+    fn run(&self, log: &LogArgs) -> Exit {
+        let mut out = Out::stdout();
+        // `check` prints its results itself.
+        if !matches!(self, Self::Run(_) | Self::Check(_)) || (log.debug && matches!(self, Self::Check(_))) {
+            log_to_stderr(log);
+        }
+        match self {
+            Self::Run(args) => run_provisioner(args, log),
+            Self::Check(args) => check::run(args, &mut out),
+            Self::Helper { command: HelperSubcommand::Test(args) } => helper_test::run(args, &mut out),
+            Self::Control(command) => control::run(command, &machine::system_context(), &mut out),
+            Self::Watch(args) => control::watch(args, &machine::system_context(), &mut out),
+            Self::Provider { command } => provider::run(command, &mut out),
+            Self::Steps { command } => steps::run(command, &mut out),
+        }
+    }
+
+    fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
+        let name = arguments.first().map(Path::new).and_then(Path::file_name);
+        if name.is_none_or(|name| name != CHORIA_NAME) {
+            return program::parse(arguments);
+        }
+        let ChoriaCli { command: ChoriaCommand::Run, run, log } = ChoriaCli::try_parse_from(arguments)?;
+        Ok(CommandLine { command: AnyCommand::Own(Self::Run(run)), log })
+    }
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct RunArgs {
+    /// YAML configuration file
+    #[arg(long, value_name = "FILE")]
+    pub config: PathBuf,
+    /// Choria client configuration file [default: the user's or the system's]
+    #[arg(long, value_name = "FILE")]
+    pub choria_config: Option<PathBuf>,
+    /// Write the process id to this file after the start; it is removed at the end
+    #[arg(long, value_name = "FILE")]
+    pub pid: Option<PathBuf>,
+    /// Write all messages between this instance and its providers to this file, with secrets masked
+    #[arg(long, value_name = "FILE")]
+    pub trace_wire: Option<PathBuf>,
+}
+
+fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
+    let system = machine::system_context();
+    let (config, faults) = load_and_examine(&args.config, args.choria_config.as_deref(), &system);
+    let Some(config) = config.filter(|_| faults.may_start()) else {
+        let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
+        say(&format!("{}not started, because the configuration has errors\n", render(&faults, style)));
+        return Exit::Config;
+    };
+    let level = if log.debug { LogLevel::Debug } else { config.loglevel };
+    let settings = LogConfig { target: config.logfile.clone(), level };
+    let telemetry = match telemetry::init(&settings, log.log_format, None) {
+        Ok(telemetry) => telemetry,
+        Err(error) => {
+            say(&format!("error: {}\n", causes(&error)));
+            return Exit::Config;
+        }
+    };
+    telemetry.reopen_on_hangup();
+    log_warnings(&faults);
+    let (pid_file, trace_wire) = (args.pid.clone(), args.trace_wire.clone());
+    let exit = app::run(&config, &RunOptions { pid_file, trace_wire, ..RunOptions::default() });
+    telemetry.close();
+    exit
+}
+
+fn log_warnings(faults: &Faults) {
+    for fault in faults.warnings() {
+        let file = fault.file.as_ref().map(|file| file.to_string_lossy().into_owned()).unwrap_or_default();
+        let line = fault.place.map_or(0, |place| place.line);
+        let key = fault.key.as_deref().unwrap_or_default();
+        let help = fault.help.as_deref().unwrap_or_default();
+        tracing::warn!(component = "config", file, line, key, help, "Configuration: {key}: {}", fault.what);
+    }
+}

@@ -1,10 +1,14 @@
-//! Writing to standard output and standard error.
+//! Writes to standard output and standard error, and formats tables for terminals and other programs.
 
-use std::io::{self, Write};
+use std::io;
+use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
 
+use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, Width, presets};
 use rustix::fs::fstat;
 
+use crate::check::Style;
+use crate::machine::ProcessEnvironment;
 use crate::telemetry::{is_journal, with_priorities};
 
 /// Writes to standard output until its reader closes it. Later output is discarded; the command continues and its exit code is
@@ -54,8 +58,58 @@ pub fn same_file(one: impl AsFd, other: impl AsFd) -> bool {
     place(one.as_fd()).is_ok_and(|one| place(other.as_fd()) == Ok(one))
 }
 
+/// Creates an empty table with these columns. On a terminal it is limited to the terminal's width.
+pub fn table(columns: &[&str]) -> Table {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
+    let header = columns.iter().map(|name| Cell::new(name.to_uppercase()).add_attribute(Attribute::Bold));
+    let mut header = Row::from(header);
+    header.max_height(1);
+    table.set_header(header);
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    if Style::of_terminal(true, &ProcessEnvironment) != (Style::Excerpts { color: true })
+        && let Some(width) = table.width()
+    {
+        table.set_width(width).force_no_tty();
+    }
+    table
+}
+
+/// Formats a list for standard output, one line per row. Terminals get aligned columns; long texts are truncated and empty
+/// columns hidden. Otherwise, rows contain the whole texts separated by tabs, without a header.
+pub fn list(mut table: Table) -> String {
+    if table.is_empty() {
+        return String::new();
+    }
+    let Some(width) = table.width() else {
+        let line = |row: &Row| row.cell_iter().map(Cell::content).collect::<Vec<_>>().join("\t");
+        return table.row_iter().map(|row| line(row) + "\n").collect();
+    };
+    for row in table.row_iter_mut() {
+        row.max_height(1);
+    }
+    for at in 0..table.column_count() {
+        let longest = table.column_cells_iter(at).flatten().map(|cell| cell.content().chars().count()).max();
+        let constraint = match longest.unwrap_or_default() {
+            0 => ColumnConstraint::Hidden,
+            // The first column identifies the row, so don't truncate it.
+            longest if at == 0 => ColumnConstraint::LowerBoundary(Width::Fixed(
+                u16::try_from(longest).unwrap_or(u16::MAX).saturating_add(2).min(width / 2),
+            )),
+            _ => continue,
+        };
+        if let Some(column) = table.column_mut(at) {
+            column.set_constraint(constraint);
+        }
+    }
+    table.trim_fmt() + "\n"
+}
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     struct Closed;
@@ -75,5 +129,40 @@ mod tests {
         out.text("x");
         out.text("y");
         assert!(out.is_closed());
+    }
+
+    fn servers(width: Option<u16>) -> String {
+        let mut table = table(&["server", "state", "step", "last failure"]);
+        table.add_row(["web1.example.net", "serving", "", ""]);
+        table.add_row([
+            "web2.example.net",
+            "retrying",
+            "",
+            "the helper exited with status 3: no address left",
+        ]);
+        table.force_no_tty();
+        if let Some(width) = width {
+            table.set_width(width);
+        }
+        list(table)
+    }
+
+    #[test]
+    fn a_terminal_gets_columns_that_fit() {
+        assert_eq!(
+            servers(Some(50)),
+            "SERVER            STATE     LAST FAILURE\n\
+             web1.example.net  serving\n\
+             web2.example.net  retrying  the helper exite…\n"
+        );
+    }
+
+    #[test]
+    fn programs_get_whole_texts_between_tabs() {
+        assert_eq!(
+            servers(None),
+            "web1.example.net\tserving\t\t\n\
+             web2.example.net\tretrying\t\tthe helper exited with status 3: no address left\n"
+        );
     }
 }

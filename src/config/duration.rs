@@ -54,7 +54,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
         if unit.is_empty() {
             return Err(DurationError::NoUnit(number.to_owned()));
         }
-        total = total.checked_add(one(number, unit)?).ok_or(DurationError::TooLong)?;
+        total = total.checked_add(parse_part(number, unit)?).ok_or(DurationError::TooLong)?;
         rest = after.trim_start();
     }
     if total.as_secs_f64() > MAX_SECONDS {
@@ -95,7 +95,7 @@ pub fn show_duration(duration: Duration) -> String {
     text
 }
 
-fn one(number: &str, unit: &str) -> Result<Duration, DurationError> {
+fn parse_part(number: &str, unit: &str) -> Result<Duration, DurationError> {
     let hours = match unit {
         "w" | "W" => Some(7.0 * 24.0),
         "d" | "D" => Some(24.0),

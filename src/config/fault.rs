@@ -83,18 +83,11 @@ impl Faults {
 
     /// Masks the value of a secret at `place` in the text of `file`.
     pub(super) fn mask(&mut self, file: &Path, place: TextPosition) {
-        if let Some(text) = self.texts.get_mut(file) {
-            let end = place.offset.saturating_add(place.length).min(text.len());
-            let blank: String = text
-                .get(place.offset..end)
-                .unwrap_or_default()
-                .bytes()
-                .map(|b| if b == b'\n' { '\n' } else { '*' })
-                .collect();
-            if text.is_char_boundary(place.offset) && text.is_char_boundary(end) && place.offset <= end {
-                text.replace_range(place.offset..end, &blank);
-            }
-        }
+        let Some(text) = self.texts.get_mut(file) else { return };
+        let range = place.offset..place.offset.saturating_add(place.length).min(text.len());
+        let Some(secret) = text.get(range.clone()) else { return };
+        let masked: String = secret.bytes().map(|b| if b == b'\n' { '\n' } else { '*' }).collect();
+        text.replace_range(range, &masked);
     }
 
     /// Masks the value of a secret in the text of the YAML file.
@@ -165,6 +158,12 @@ impl Faults {
 
     pub fn error(&mut self, key: &str, what: impl Into<String>, help: &str) {
         self.about(Severity::Error, key, what, help);
+    }
+
+    /// Adds an error for a value that can't be used, and returns `None` in its place.
+    pub(super) fn reject<T>(&mut self, key: &str, what: impl Into<String>, help: &str) -> Option<T> {
+        self.error(key, what, help);
+        None
     }
 
     pub fn warning(&mut self, key: &str, what: impl Into<String>, help: &str) {

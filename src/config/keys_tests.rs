@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 
 use super::*;
 use crate::config::fault::Severity;
-use crate::config::load::read_root;
+use crate::config::read_root;
 use crate::config::{DEFAULT_DENY_LIST, Faults, default_file, yaml};
 
 fn read(text: &str) -> (Config, Faults) {

@@ -8,8 +8,8 @@ use quartermaster_proto::choria::Generation;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::*;
-use crate::config::system::HostNames;
 use crate::config::{ClusterMode, HelperProtocol, ListenAddress, LogLevel, LogTarget, default_file};
+use crate::machine::HostNames;
 
 /// A machine with the short name `hostname` and the full name `full`.
 struct Machine {

@@ -2,45 +2,186 @@
 //!
 //! Each key of the YAML file is defined once, as a field of a struct in `keys`, `sections`, `providers` or `steps`; `setting`
 //! explains how. `rules` checks combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks
-//! its values. `load` does all of this.
+//! its values. [`load`] does all of this.
 
 pub mod choria_cfg;
-mod default_file;
 mod duration;
 pub mod fault;
 pub mod keys;
-mod load;
 mod network;
 mod providers;
+#[cfg(test)]
+mod recorded_tests;
 mod rollout;
 mod rules;
 mod sections;
 mod setting;
 mod shell;
 mod steps;
-pub mod system;
+#[cfg(test)]
+#[path = "load_tests.rs"]
+mod tests;
 mod values;
 pub mod yaml;
 
-pub use default_file::default_file;
-pub use duration::{DurationError, parse_cfg_duration, parse_duration, show_duration};
-pub use fault::{Fault, Faults, SECRET_KEYS, Severity, TextPosition};
-pub use keys::Config;
-pub use load::{Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, load, load_steps};
-pub use network::BrokerConfig;
-pub use providers::{
+use std::path::Path;
+
+use serde_json::json;
+
+pub use self::duration::{DurationError, parse_cfg_duration, parse_duration, show_duration};
+pub use self::fault::{Fault, Faults, SECRET_KEYS, Severity, TextPosition};
+use self::keys::KEYS;
+pub use self::keys::{Config, default_file};
+pub use self::network::BrokerConfig;
+pub use self::providers::{
     HELPER_PROVIDER, HELPER_WINDOW, MemorySize, PinMode, PingMode, ProviderConfig, ProviderConfine,
     ProviderSource, SchemaProbe, StartMode, StrayStdout,
 };
-pub use rollout::FleetConfig;
-pub use sections::{
+pub use self::rollout::FleetConfig;
+pub use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, DEFAULT_DENY_LIST, HelperCommand, HelperProtocol,
     ListenAddress, ListenTls, LogConfig, LogLevel, LogTarget, WebConfig,
 };
-pub use setting::{Choice, KeyDefinition};
-pub use shell::{SplitError, split};
-pub use steps::{OnFailure, StepConfig, StepsConfig};
-pub use system::SystemContext;
+use self::setting::SettingType as _;
+pub use self::setting::{Choice, KeyDefinition};
+pub use self::shell::{SplitError, split};
+pub use self::steps::{OnFailure, StepConfig, StepsConfig};
+use self::yaml::{YamlNode, YamlValue};
+use crate::account::how_to_read;
+pub use crate::machine::SystemContext;
 
-#[cfg(test)]
-mod recorded;
+/// The configuration of the packaged service, which commands use by default.
+pub const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
+/// The choria.cfg of the packaged service.
+pub const PACKAGED_CHORIA_FILE: &str = "/etc/quartermaster/choria.cfg";
+
+#[derive(Debug)]
+pub struct Loaded {
+    /// `None` if a file can't be read or has no valid identity. Otherwise present even if there are errors; invalid values are
+    /// replaced by defaults, so that the files it refers to can be checked, too.
+    pub config: Option<Config>,
+    pub faults: Faults,
+}
+
+impl Loaded {
+    /// Returns the configuration if there are no errors.
+    ///
+    /// # Errors
+    /// All errors and warnings.
+    pub fn usable(self) -> Result<(Config, Faults), Faults> {
+        match self.config {
+            Some(config) if self.faults.may_start() => Ok((config, self.faults)),
+            _ => Err(self.faults),
+        }
+    }
+}
+
+/// Reads the YAML file and choria.cfg (by default the standard one) with the files it includes.
+pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
+    let choria = choria.map_or_else(|| choria_cfg::default_path(system), Path::to_owned);
+    let mut faults = Faults::of(yaml, &choria);
+    let config = read_yaml(yaml, &mut faults);
+    let cfg = choria_cfg::read(&choria, system, &mut faults);
+    let config = config.zip(cfg).and_then(|(mut config, cfg)| {
+        config.yaml_file = system.absolute(yaml);
+        config.choria_file = system.absolute(&choria);
+        let has_identity = network::complete(&mut config, cfg, system, &mut faults);
+        config.complete(system, &mut faults);
+        has_identity.then_some(config)
+    });
+    faults.sort();
+    Loaded { config, faults }
+}
+
+/// Loads a file of which only `providers` and `steps` are used. The other settings of a provisioner may be missing or invalid.
+pub fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
+    let mut faults = Faults::of(yaml, Path::new(""));
+    let mut config = read_yaml(yaml, &mut faults);
+    if let Some(config) = &mut config {
+        config.yaml_file = system.absolute(yaml);
+        config.complete_steps(&mut faults);
+    }
+    let concerns_steps = |fault: &Fault| {
+        let key = fault.key.as_deref().unwrap_or_default();
+        let section = key.split('.').next().unwrap_or_default();
+        let is_known = KEYS.iter().any(|known| known.path == section);
+        !is_known || key.starts_with("providers") || key.starts_with("steps")
+    };
+    let mut faults = faults.only(concerns_steps);
+    faults.sort();
+    Loaded { config, faults }
+}
+
+impl Config {
+    /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of choria.cfg, the
+    /// identity and the paths of both files.
+    pub fn redacted(&self) -> serde_json::Value {
+        let others = json!({
+            "choria_config": self.choria.show(),
+            "identity": self.identity,
+            "files": [self.yaml_file, self.choria_file],
+        });
+        let mut config = self.show();
+        // The arguments of these programs can contain secrets.
+        let providers = config.get_mut("providers").and_then(serde_json::Value::as_object_mut);
+        for provider in providers.into_iter().flat_map(|all| all.values_mut()) {
+            let words = provider.get_mut("wrapper").and_then(serde_json::Value::as_array_mut);
+            for word in words.into_iter().flatten().skip(1) {
+                *word = "[redacted]".into();
+            }
+        }
+        let shown = [config, others].into_iter().filter_map(|part| part.as_object().cloned());
+        serde_json::Value::Object(shown.flatten().collect())
+    }
+}
+
+/// Reads the YAML file without checks across keys. Returns `None` and adds an error if it isn't a map.
+fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
+    let refuse = |faults: &mut Faults, what: String, place, help: &str| {
+        faults.about_file(Severity::Error, file, place, what, help);
+        None
+    };
+    let bytes = match std::fs::read(file) {
+        Ok(bytes) => bytes,
+        Err(error) => {
+            let help = how_to_read(file).unwrap_or_else(|| "name the YAML file with --config".to_owned());
+            return refuse(faults, format!("it cannot be read: {error}"), None, &help);
+        }
+    };
+    let Ok(text) = String::from_utf8(bytes) else {
+        return refuse(faults, "it is not UTF-8".to_owned(), None, "save it as UTF-8");
+    };
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    faults.add_text(file, text);
+    let document = match yaml::parse(text) {
+        Ok(document) => document,
+        Err(error) => {
+            let help = "indent with spaces, and close all quotes and brackets";
+            return refuse(faults, error.what, Some(error.place), help);
+        }
+    };
+    let root = match document.root {
+        None | Some(YamlNode { value: YamlValue::Null, .. }) => {
+            let help = "`quartermaster check --print-default` prints a commented file to start with";
+            return refuse(faults, "the file is empty".to_owned(), None, help);
+        }
+        Some(YamlNode { place, value }) if !matches!(value, YamlValue::Map(_)) => {
+            let what = format!("the file must be a map but is {}", value.kind());
+            return refuse(faults, what, Some(place), "write `key: value` lines");
+        }
+        Some(root) => root,
+    };
+    if document.second.is_some() {
+        let what = "a second document begins here; it is ignored";
+        faults.about_file(Severity::Warning, file, document.second, what, "keep one document in the file");
+    }
+    read_root(root, faults)
+}
+
+/// Reads the map at the top level of the YAML file.
+fn read_root(root: YamlNode, faults: &mut Faults) -> Option<Config> {
+    // Needed before the first unknown key is reported.
+    faults.strict = matches!(&root.value, YamlValue::Map(entries)
+        if entries.iter().any(|(key, node)| key.text == "strict" && node.value == YamlValue::Bool(true)));
+    Config::read("", root, faults)
+}

@@ -11,7 +11,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use super::choria_cfg::ChoriaCfg;
 use super::fault::Faults;
 use super::keys::Config;
-use super::system::SystemContext;
+use crate::machine::SystemContext;
 
 #[derive(Debug, Clone)]
 pub struct BrokerConfig {
@@ -49,7 +49,7 @@ const MIN_V1_TTL: u32 = 30;
 const SRV_SERVICES: [&str; 2] = ["_mcollective-server._tcp", "_x-puppet-mcollective._tcp"];
 const PUPPET_SSL_DIR: &str = "/etc/puppetlabs/puppet/ssl";
 
-struct Check<'a, 'e> {
+struct NetworkCheck<'a, 'e> {
     cfg: &'a ChoriaCfg,
     system: &'a SystemContext<'e>,
     faults: &'a mut Faults,
@@ -62,7 +62,7 @@ pub(super) fn complete(
     system: &SystemContext<'_>,
     faults: &mut Faults,
 ) -> bool {
-    let mut check = Check { cfg: &cfg, system, faults };
+    let mut check = NetworkCheck { cfg: &cfg, system, faults };
     check.refuse_federation();
     check.refuse_credentials();
     let identity = check.identity();
@@ -83,7 +83,7 @@ impl Config {
     }
 }
 
-impl Check<'_, '_> {
+impl NetworkCheck<'_, '_> {
     fn refuse_federation(&mut self) {
         const KEY: &str = "plugin.choria.federation.collectives";
         let from_env = self.system.variable("CHORIA_FED_COLLECTIVE");
@@ -117,14 +117,10 @@ impl Check<'_, '_> {
                 self.system.names.full_name().unwrap_or(hostname)
             }
         });
-        match Identity::parse(&text) {
-            Ok(identity) => Some(identity),
-            Err(error) => {
-                let help = "set `identity` to the full name of this machine";
-                self.faults.error("identity", error.to_string(), help);
-                None
-            }
-        }
+        let help = "set `identity` to the full name of this machine";
+        Identity::parse(&text)
+            .inspect_err(|error| self.faults.error("identity", error.to_string(), help))
+            .ok()
     }
 
     /// The name in a protocol 1 caller ID. Puppet uses the user name even for root (`always_user`).
@@ -279,10 +275,8 @@ impl Check<'_, '_> {
         if self.cfg.boolean("plugin.choria.use_srv") == Some(false) {
             return Servers::List(vec![fallback]);
         }
-        let configured = match self.system.env.get("CHORIA_SRV_DOMAIN") {
-            Some(domain) => Some(domain),
-            None => self.cfg.text("plugin.choria.srv_domain").map(str::to_owned),
-        };
+        let from_file = self.cfg.text("plugin.choria.srv_domain").map(str::to_owned);
+        let configured = self.system.env.get("CHORIA_SRV_DOMAIN").or(from_file);
         let domain = configured.filter(|domain| !domain.is_empty()).or_else(|| self.system.names.domain());
         if domain.is_none() {
             let what = "it is not set and the domain of this machine is unknown, so only nats://puppet:4222 is tried";

@@ -223,11 +223,8 @@ impl SettingType for MemorySize {
         let unit = UNITS.into_iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, bytes)));
         let (number, unit) = unit.unwrap_or((&text, 1));
         let bytes = number.trim().parse::<u64>().ok().and_then(|number| number.checked_mul(unit));
-        if bytes.is_none() {
-            let what = format!("{text:?} is not a valid size");
-            faults.error(key, what, "use a number of bytes, or a size such as 512M or 2G");
-        }
-        bytes.map(Self)
+        let help = "use a number of bytes, or a size such as 512M or 2G";
+        bytes.map(Self).or_else(|| faults.reject(key, format!("{text:?} is not a valid size"), help))
     }
 
     fn show(&self) -> Json {

@@ -66,15 +66,9 @@ impl SettingType for Percent {
             YamlValue::Text(text) => text.strip_suffix('%').and_then(|number| number.trim().parse().ok()),
             _ => None,
         };
-        let number = number.filter(|number| *number <= 100);
-        if number.is_none() {
-            faults.error(
-                key,
-                "it is not a percentage",
-                "use a whole number from 0% to 100%, with the percent sign",
-            );
-        }
-        number.map(Self)
+        let help = "use a whole number from 0% to 100%, with the percent sign";
+        let percent = number.filter(|number| *number <= 100).map(Self);
+        percent.or_else(|| faults.reject(key, "it is not a percentage", help))
     }
 
     fn show(&self) -> Json {
@@ -89,14 +83,8 @@ impl SettingType for [Percent; 2] {
         let range = Self::try_from(Vec::read(key, node, faults)?).ok();
         let range =
             range.filter(|[first, last]| Percent(0) < *first && first <= last && *last < Percent(100));
-        if range.is_none() {
-            faults.error(
-                key,
-                "it is not a range between 1% and 99%",
-                "write its start and end, such as [50%, 80%]",
-            );
-        }
-        range
+        let help = "write its start and end, such as [50%, 80%]";
+        range.or_else(|| faults.reject(key, "it is not a range between 1% and 99%", help))
     }
 
     fn show(&self) -> Json {

@@ -15,7 +15,7 @@ use super::sections::{
     default_deny_list,
 };
 use super::setting::Choice as _;
-use super::system::SystemContext;
+use crate::machine::SystemContext;
 
 const IN_FLIGHT_PER_WORKER: usize = 32;
 /// Leaves room for the rest of the subject.

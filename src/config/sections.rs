@@ -130,18 +130,16 @@ impl SettingType for Brokers {
         let text = text(key, node, faults)?;
         if text.contains('@') {
             faults.hide(place);
-            faults.error(
+            return faults.reject(
                 key,
                 "it must not contain a user or password",
                 "use the keys `user` and `password` of the same section",
             );
-            return None;
         }
-        let brokers = Self::parse(&text);
-        if let Err(error) = &brokers {
-            faults.error(key, error.to_string(), "use nats://host:port or tls://host:port");
+        match Self::parse(&text) {
+            Ok(brokers) => Some(brokers),
+            Err(error) => faults.reject(key, error.to_string(), "use nats://host:port or tls://host:port"),
         }
-        brokers.ok()
     }
 
     fn show(&self) -> Json {
@@ -203,11 +201,8 @@ impl SettingType for ListenAddress {
         let on_loopback = || Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port()?));
         let ip = || text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().ok();
         let address = text.parse().ok().or_else(on_loopback).or_else(|| Some(SocketAddr::new(ip()?, 0)));
-        if address.is_none() {
-            let what = format!("{text:?} is not a valid address");
-            faults.error(key, what, "for example 127.0.0.1:9090 or [::1]:9090");
-        }
-        address.map(Self::At)
+        let help = "for example 127.0.0.1:9090 or [::1]:9090";
+        address.map(Self::At).or_else(|| faults.reject(key, format!("{text:?} is not a valid address"), help))
     }
 
     fn show(&self) -> Json {
@@ -291,13 +286,7 @@ impl SettingType for LogLevel {
     }
 
     fn show(&self) -> Json {
-        match self {
-            Self::Debug => "debug",
-            Self::Info => "info",
-            Self::Warn => "warn",
-            Self::Error => "error",
-        }
-        .into()
+        format!("{self:?}").to_lowercase().into()
     }
 }
 
@@ -316,8 +305,11 @@ impl SettingType for HelperCommand {
         let mut words = match shell::split(&text(key, node, faults)?) {
             Ok(words) => words.into_iter(),
             Err(error) => {
-                faults.error(key, error.to_string(), "close the quote, or escape it with a backslash");
-                return None;
+                return faults.reject(
+                    key,
+                    error.to_string(),
+                    "close the quote, or escape it with a backslash",
+                );
             }
         };
         let program = words.next().filter(|program| !program.is_empty());
@@ -364,8 +356,7 @@ impl SettingType for Regex {
                 let reason = error.source.to_string();
                 let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
                 let what = format!("the pattern {pattern:?} is not a valid regular expression: {reason}");
-                faults.error(key, what, "correct or remove it");
-                None
+                faults.reject(key, what, "correct or remove it")
             }
         }
     }
@@ -410,11 +401,8 @@ impl SettingType for ProgramDigest {
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let digest = Self::parse(&text(key, node, faults)?);
-        if digest.is_none() {
-            let help = "use the 64 hexadecimal digits that `quartermaster provider lock` prints";
-            faults.error(key, "it is not a SHA-256 digest", help);
-        }
-        digest
+        let help = "use the 64 hexadecimal digits that `quartermaster provider lock` prints";
+        digest.or_else(|| faults.reject(key, "it is not a SHA-256 digest", help))
     }
 
     fn show(&self) -> Json {

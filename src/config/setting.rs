@@ -89,49 +89,51 @@ macro_rules! section {
     (
         $name:ident: $( $(#[doc = $doc:literal])+ $key:ident $(, in $range:expr)? $(, example $example:literal)?; )+
     ) => {
-        impl $crate::config::setting::SettingType for $name {
-            const KIND: &'static str = "";
+        // The block keeps these imports local.
+        const _: () = {
+            use $crate::config::setting::{KeyDefinition, Map, SettingType, add_key, join};
+            use $crate::config::{Faults, yaml::YamlNode};
 
-            fn read(
-                key: &str,
-                node: $crate::config::yaml::YamlNode,
-                faults: &mut $crate::config::Faults,
-            ) -> Option<Self> {
-                let mut map = $crate::config::setting::Map::open(key, node, faults)?;
-                let mut section = Self::default();
-                $(
-                    let value = map.read(stringify!($key));
+            impl SettingType for $name {
+                const KIND: &'static str = "";
+
+                fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+                    let mut map = Map::open(key, node, faults)?;
+                    let mut section = Self::default();
                     $(
-                        let value = value
-                            .filter(|value| map.is_within(stringify!($key), value, &section.$key, &($range)));
-                    )?
-                    if let Some(value) = value {
-                        section.$key = value;
-                    }
-                )+
-                map.close(&[$( stringify!($key) ),+]);
-                Some(section)
-            }
+                        let value = map.read(stringify!($key));
+                        $(
+                            let value = value
+                                .filter(|value| map.is_within(stringify!($key), value, &section.$key, &($range)));
+                        )?
+                        if let Some(value) = value {
+                            section.$key = value;
+                        }
+                    )+
+                    map.close(&[$( stringify!($key) ),+]);
+                    Some(section)
+                }
 
-            fn show(&self) -> serde_json::Value {
-                let keys = [$( (stringify!($key), $crate::config::setting::SettingType::show(&self.$key)) ),+];
-                keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
-            }
+                fn show(&self) -> serde_json::Value {
+                    let keys = [$( (stringify!($key), self.$key.show()) ),+];
+                    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+                }
 
-            fn keys(path: &str, keys: &mut Vec<$crate::config::setting::KeyDefinition>) {
-                let unset = Self::default();
-                $(
-                    $crate::config::setting::add_key(
-                        keys,
-                        $crate::config::setting::join(path, stringify!($key)),
-                        concat!($( $doc ),+),
-                        String::new() $( + &$crate::config::setting::range_text(&unset.$key, &($range)) )?,
-                        &unset.$key,
-                        concat!("" $(, $example)?),
-                    );
-                )+
+                fn keys(path: &str, keys: &mut Vec<KeyDefinition>) {
+                    let unset = Self::default();
+                    $(
+                        add_key(
+                            keys,
+                            join(path, stringify!($key)),
+                            concat!($( $doc ),+),
+                            String::new() $( + &$crate::config::setting::range_text(&unset.$key, &($range)) )?,
+                            &unset.$key,
+                            concat!("" $(, $example)?),
+                        );
+                    )+
+                }
             }
-        }
+        };
     };
 }
 pub(super) use section;
@@ -158,26 +160,28 @@ macro_rules! choices {
         choices! { $( $name { $($word => $value),+ } )+ }
     };
     ($( $name:ident { $first:literal => $variant:ident $(, $word:literal => $other:ident)* } )+) => {$(
-        impl $crate::config::setting::Choice for $name {
-            const WORDS: &'static [(&'static str, Self)] =
-                &[($first, Self::$variant) $(, ($word, Self::$other))*];
-        }
+        // The block keeps these imports local.
+        const _: () = {
+            use $crate::config::setting::{Choice, SettingType, read_choice};
+            use $crate::config::{Faults, yaml::YamlNode};
 
-        impl $crate::config::setting::SettingType for $name {
-            const KIND: &'static str = concat!("`", $first, "`" $(, " or `", $word, "`")*);
-
-            fn read(
-                key: &str,
-                node: $crate::config::yaml::YamlNode,
-                faults: &mut $crate::config::Faults,
-            ) -> Option<Self> {
-                $crate::config::setting::read_choice(key, node, faults)
+            impl Choice for $name {
+                const WORDS: &'static [(&'static str, Self)] =
+                    &[($first, Self::$variant) $(, ($word, Self::$other))*];
             }
 
-            fn show(&self) -> serde_json::Value {
-                $crate::config::setting::Choice::word(*self).into()
+            impl SettingType for $name {
+                const KIND: &'static str = concat!("`", $first, "`" $(, " or `", $word, "`")*);
+
+                fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+                    read_choice(key, node, faults)
+                }
+
+                fn show(&self) -> serde_json::Value {
+                    self.word().into()
+                }
             }
-        }
+        };
     )+};
 }
 pub(super) use choices;
@@ -229,8 +233,7 @@ impl<'f> Map<'f> {
             YamlValue::Map(entries) => Some(Self { path: path.to_owned(), entries, faults }),
             other => {
                 let what = format!("it must be a map but is {}", other.kind());
-                faults.error(path, what, "write its keys on the following lines, indented with spaces");
-                None
+                faults.reject(path, what, "write its keys on the following lines, indented with spaces")
             }
         }
     }
@@ -362,6 +365,5 @@ pub fn wrong<T>(key: &str, value: &YamlValue, wanted: &str, help: &str, faults: 
         YamlValue::Text(value) => format!(" ({:?})", value.chars().take(40).collect::<String>()),
         YamlValue::Null | YamlValue::List(_) | YamlValue::Map(_) => String::new(),
     };
-    faults.error(key, format!("it must be {wanted} but is {}{found}", value.kind()), help);
-    None
+    faults.reject(key, format!("it must be {wanted} but is {}{found}", value.kind()), help)
 }

@@ -10,7 +10,7 @@ use super::providers::ProviderConfig;
 use super::setting::{choices, section};
 
 /// Maximum number of steps in total.
-const MOST: usize = 64;
+const MAX_STEPS: usize = 64;
 
 section! {
     /// The steps of a cycle, checked as far as possible without the providers' schemas.
@@ -81,9 +81,9 @@ impl StepsConfig {
                 [name, provider, action].iter().all(|value| !value.is_empty())
             });
         }
-        if self.all().count() > MOST {
+        if self.all().count() > MAX_STEPS {
             let help = "combine several steps in one action of a provider";
-            faults.error("steps", format!("there are more than {MOST} steps"), help);
+            faults.error("steps", format!("there are more than {MAX_STEPS} steps"), help);
         }
     }
 }

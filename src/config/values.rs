@@ -111,8 +111,7 @@ impl SettingType for SecretString {
             // Without the value.
             other => {
                 let what = format!("it must be text but is {}", other.kind());
-                faults.error(key, what, "put the value in quotes");
-                None
+                faults.reject(key, what, "put the value in quotes")
             }
         }
     }
@@ -150,8 +149,7 @@ impl SettingType for Duration {
             Ok(duration) => Some(duration),
             Err(error) => {
                 let what = format!("it is not a valid duration: {error}");
-                faults.error(key, what, "for example 90s, 10m, 1h30m, 2w or 1y");
-                None
+                faults.reject(key, what, "for example 90s, 10m, 1h30m, 2w or 1y")
             }
         }
     }
@@ -197,14 +195,10 @@ impl<T: SettingType> SettingType for Vec<T> {
         let YamlValue::List(items) = node.value else {
             return wrong(key, &node.value, "a list", "start each entry on its own line with `- `", faults);
         };
-        let each = items.into_iter().enumerate();
-        Some(
-            each.filter_map(|(index, item)| {
-                let place = item.place;
-                read_entry(&format!("{key}[{index}]"), place, item, faults)
-            })
-            .collect(),
-        )
+        let read = |(index, item): (usize, YamlNode)| {
+            read_entry(&format!("{key}[{index}]"), item.place, item, faults)
+        };
+        Some(items.into_iter().enumerate().filter_map(read).collect())
     }
 
     fn show(&self) -> Json {
@@ -336,8 +330,7 @@ impl SettingType for HiddenMembers {
         if !matches!(node.value, YamlValue::Map(_)) {
             // Without the value.
             let what = format!("it must be a map but is {}", node.value.kind());
-            faults.error(key, what, "write its keys on the following lines, indented with spaces");
-            return None;
+            return faults.reject(key, what, "write its keys on the following lines, indented with spaces");
         }
         Members::read(key, node, faults).map(Self)
     }

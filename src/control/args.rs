@@ -1,16 +1,23 @@
-//! The command line of the commands that talk to running instances. The commands of verbs are generated from their rows.
+//! The command line of the commands that talk to running instances, generated from the verbs, and shell completion for the names of
+//! servers and instances.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, Resettable};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
-use clap_complete::ArgValueCompleter;
+use clap_complete::{ArgValueCompleter, CompletionCandidate};
+use quartermaster_proto::choria::Identity;
+use serde_json::Value;
 
-use super::complete;
+use super::ask::Instances;
+use super::route;
 use crate::config::parse_duration;
+use crate::machine;
 use crate::operate::{FieldKind, RequestField, RequestFields, VERBS, Verb, find_verb};
+use crate::telemetry::plain_text;
 
 /// Options of all these commands.
 #[derive(Debug, Clone, clap::Args)]
@@ -50,7 +57,7 @@ pub struct AccessArgs {
     #[arg(long, value_name = "SUBJECT")]
     pub prefix: Option<String>,
     /// Only this instance, by its identity [default: all]
-    #[arg(long, value_name = "NAME", help_heading = Resettable::Reset, add = ArgValueCompleter::new(complete::instances))]
+    #[arg(long, value_name = "NAME", help_heading = Resettable::Reset, add = ArgValueCompleter::new(complete_instances))]
     pub instance: Option<String>,
     /// Timeout for the connection, and for responses
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
@@ -72,7 +79,7 @@ fn time(text: &str) -> Result<Duration, String> {
 #[derive(Debug, Clone, clap::Args)]
 pub struct WatchArgs {
     /// Name of the host [default: show what instances are doing]
-    #[arg(add = ArgValueCompleter::new(complete::servers))]
+    #[arg(add = ArgValueCompleter::new(complete_servers))]
     pub name: Option<String>,
     /// Time between two looks
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = time)]
@@ -146,7 +153,7 @@ fn argument(field: &'static RequestField) -> Arg {
     let arg = Arg::new(name).required(field.is_required).value_name(field.value_name.as_str());
     let arg = arg.help(field.description.trim_end_matches('.'));
     if name == "name" {
-        return arg.add(ArgValueCompleter::new(complete::servers));
+        return arg.add(ArgValueCompleter::new(complete_servers));
     }
     let arg = match &field.kind {
         FieldKind::Choice(values) => {
@@ -155,7 +162,7 @@ fn argument(field: &'static RequestField) -> Arg {
         FieldKind::Number { .. } => arg.value_parser(number),
         FieldKind::Text { .. } => arg,
         FieldKind::Flag => arg.value_name(Resettable::Reset).action(ArgAction::SetTrue),
-        FieldKind::List => return arg.num_args(1..).add(ArgValueCompleter::new(complete::servers)),
+        FieldKind::List => return arg.num_args(1..).add(ArgValueCompleter::new(complete_servers)),
     };
     match name {
         "who" => {
@@ -173,4 +180,74 @@ fn argument(field: &'static RequestField) -> Arg {
 /// Accepts a number, which [`RequestField::value`] reads later.
 fn number(text: &str) -> Result<String, std::num::ParseIntError> {
     text.parse::<u64>().map(|_| text.to_owned())
+}
+
+/// Timeout for connecting to the broker, and again for the responses.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of names to request from each instance.
+const MAX_COMPLETIONS: usize = 200;
+
+/// Completes the name of a server.
+fn complete_servers(current: &OsStr) -> Vec<CompletionCandidate> {
+    let bodies = query_instances("hosts", with_text(current.to_str().unwrap_or_default()));
+    let hosts = bodies.iter().filter_map(|body| body.get("hosts")?.as_array()).flatten();
+    let named = hosts.filter_map(|host| Some((host.get("identity")?.as_str()?, host.get("state")?.as_str())));
+    candidates(current, named)
+}
+
+/// Completes the name of an instance.
+fn complete_instances(current: &OsStr) -> Vec<CompletionCandidate> {
+    let bodies = query_instances("ping", RequestFields::new());
+    let named = bodies
+        .iter()
+        .filter_map(|body| Some((body.get("instance")?.as_str()?, body.get("role").and_then(Value::as_str))));
+    candidates(current, named)
+}
+
+/// Returns the known server whose name is most similar to an unknown name.
+pub(super) async fn similar_host(name: &str, instances: &Instances<'_>) -> Option<String> {
+    let prefix = name.split('.').next().unwrap_or(name);
+    let replies = instances.ask("hosts", with_text(prefix)).await.ok()?;
+    let pages = replies.bodies().filter_map(|body| body.get("hosts")?.as_array());
+    let names = pages.flatten().filter_map(|host| host.get("identity")?.as_str());
+    let near = names.max_by(|a, b| strsim::jaro_winkler(a, name).total_cmp(&strsim::jaro_winkler(b, name)));
+    near.map(|near| plain_text(near, false))
+}
+
+/// A request for hosts whose name contains this text.
+fn with_text(text: &str) -> RequestFields {
+    [("text".to_owned(), text.into()), ("most".to_owned(), MAX_COMPLETIONS.into())].into_iter().collect()
+}
+
+/// Returns the names that start with the current word, with their states as descriptions.
+fn candidates<'a>(
+    current: &OsStr,
+    named: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+) -> Vec<CompletionCandidate> {
+    let Some(prefix) = current.to_str() else { return Vec::new() };
+    let candidate = |(name, state): (&str, Option<&str>)| {
+        CompletionCandidate::new(name).help(state.map(|state| state.to_owned().into()))
+    };
+    // The shell inserts the name unquoted, so only offer valid identities.
+    let is_offered = |(name, _): &(&str, _)| name.starts_with(prefix) && Identity::parse(name).is_ok();
+    named.filter(is_offered).map(candidate).collect()
+}
+
+/// Queries all instances, using the connection options that are already on the command line. Returns nothing if the
+/// broker can't be reached in time.
+fn query_instances(verb: &'static str, fields: RequestFields) -> Vec<Value> {
+    let words = std::env::args_os().skip_while(|word| word != "--").skip(1);
+    let command = VerbCommand::augment_subcommands(clap::Command::new("quartermaster"))
+        .subcommand(WatchArgs::augment_args(clap::Command::new("watch")));
+    let matches = command.ignore_errors(true).try_get_matches_from(words).ok();
+    let access =
+        matches.as_ref().and_then(|matches| AccessArgs::from_arg_matches(matches.subcommand()?.1).ok());
+    let Some(mut access) = access else { return Vec::new() };
+    (access.timeout, access.instance) = (COMPLETION_TIMEOUT, None);
+    let Ok((route, prefix)) = route(&access, &machine::system_context()) else { return Vec::new() };
+    let replies = actix_rt::System::new().block_on(async {
+        let instances = Instances::connect(&access, &route, prefix).await.ok()?;
+        instances.ask(verb, fields).await.ok()
+    });
+    replies.into_iter().flat_map(|replies| replies.replies).filter_map(|reply| reply.body.ok()).collect()
 }

@@ -3,13 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use async_nats::{Client, Message, StatusCode};
+use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::args::AccessArgs;
 use super::service::{ErrorBody, ErrorReply};
+use crate::app::{ControlClient, Route};
+use crate::operate::RequestFields;
 
+/// Hosts per request, few enough for the default message size limit of brokers.
+const PAGE: usize = 500;
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete.
 const QUIET: Duration = Duration::from_millis(300);
 /// Maximum number of replies, far above any real number of instances.
@@ -66,59 +71,117 @@ impl AskFault {
     }
 }
 
-/// Sends a request to one instance, or to all, and collects the replies. A request to all instances is accompanied by a ping, which
-/// shows which instances exist. So slow instances are waited for, and those that don't reply are reported.
-pub async fn ask(
-    client: &Client,
-    prefix: &str,
-    verb: &str,
-    instance: Option<&str>,
-    body: &Value,
-    limit: Duration,
-) -> Result<InstanceReplies, AskFault> {
-    let subject = match instance {
-        Some(instance) => format!("{prefix}.{verb}.{instance}"),
-        None => format!("{prefix}.{verb}"),
-    };
-    let (inbox, ping_inbox) = (client.new_inbox(), client.new_inbox());
-    let mut messages = client.subscribe(inbox.clone()).await.map_err(AskFault::broker)?;
-    let mut pings = client.subscribe(ping_inbox.clone()).await.map_err(AskFault::broker)?;
-    client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(AskFault::broker)?;
-    if instance.is_none() && verb != "ping" {
-        let ping = format!("{prefix}.ping");
-        client.publish_with_reply(ping, ping_inbox, "{}".into()).await.map_err(AskFault::broker)?;
-    }
-    client.flush().await.map_err(AskFault::broker)?;
+/// A connection to running instances.
+pub(super) struct Instances<'a> {
+    access: &'a AccessArgs,
+    prefix: String,
+    pub client: ControlClient,
+}
 
-    let (end, mut last) = (Instant::now() + limit, Instant::now());
-    let mut replies: Vec<InstanceReply> = Vec::new();
-    let mut present: BTreeSet<String> = BTreeSet::new();
-    loop {
-        let is_complete = !replies.is_empty() && present.iter().all(|name| has_replied(&replies, name));
-        let until = if is_complete { end.min(last + QUIET) } else { end };
-        tokio::select! {
-            () = tokio::time::sleep_until(until) => break,
-            Some(message) = messages.next() => {
-                if message.status == Some(StatusCode::NO_RESPONDERS) {
-                    return Err(AskFault::Nobody("no instance is running with this prefix or name"));
+impl<'a> Instances<'a> {
+    /// Connects. Requires a running actix system. The error is a message for users.
+    pub async fn connect(access: &'a AccessArgs, route: &Route, prefix: String) -> Result<Self, String> {
+        Ok(Self { access, prefix, client: ControlClient::open(route, access.timeout).await? })
+    }
+
+    /// Sends a request to the instances that the options select. If one of them knows a host, the others' `unknown_host` errors are
+    /// removed.
+    pub async fn ask(&self, verb: &'static str, fields: RequestFields) -> Result<InstanceReplies, AskFault> {
+        let mut replies = self.request(self.access.instance.as_deref(), verb, fields).await?;
+        if replies.bodies().next().is_some() {
+            replies.replies.retain(|reply| !reply.is_unknown_host());
+        }
+        Ok(replies)
+    }
+
+    /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is accompanied by a ping, which
+    /// shows which instances exist. So slow instances are waited for, and those that don't reply are reported.
+    async fn request(
+        &self,
+        instance: Option<&str>,
+        verb: &str,
+        fields: RequestFields,
+    ) -> Result<InstanceReplies, AskFault> {
+        let disconnected = || AskFault::Broker("the connection was lost".to_owned());
+        let client = self.client.client().ok_or_else(disconnected)?;
+        let (prefix, body) = (&self.prefix, Value::from(fields));
+        let subject = match instance {
+            Some(instance) => format!("{prefix}.{verb}.{instance}"),
+            None => format!("{prefix}.{verb}"),
+        };
+        let (inbox, ping_inbox) = (client.new_inbox(), client.new_inbox());
+        let mut messages = client.subscribe(inbox.clone()).await.map_err(AskFault::broker)?;
+        let mut pings = client.subscribe(ping_inbox.clone()).await.map_err(AskFault::broker)?;
+        client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(AskFault::broker)?;
+        if instance.is_none() && verb != "ping" {
+            let ping = format!("{prefix}.ping");
+            client.publish_with_reply(ping, ping_inbox, "{}".into()).await.map_err(AskFault::broker)?;
+        }
+        client.flush().await.map_err(AskFault::broker)?;
+
+        let (end, mut last) = (Instant::now() + self.access.timeout, Instant::now());
+        let mut replies: Vec<InstanceReply> = Vec::new();
+        let mut present: BTreeSet<String> = BTreeSet::new();
+        loop {
+            let is_complete = !replies.is_empty() && present.iter().all(|name| has_replied(&replies, name));
+            let until = if is_complete { end.min(last + QUIET) } else { end };
+            tokio::select! {
+                () = tokio::time::sleep_until(until) => break,
+                Some(message) = messages.next() => {
+                    if message.status == Some(StatusCode::NO_RESPONDERS) {
+                        return Err(AskFault::Nobody("no instance is running with this prefix or name"));
+                    }
+                    replies.extend(read(&message));
                 }
-                replies.extend(read(&message));
+                Some(message) = pings.next() => present.extend(read(&message).map(|reply| reply.instance)),
+                else => return Err(disconnected()),
             }
-            Some(message) = pings.next() => present.extend(read(&message).map(|reply| reply.instance)),
-            else => return Err(AskFault::Broker("the connection was lost".to_owned())),
+            last = Instant::now();
+            // A request to one instance has one reply.
+            if (instance.is_some() && !replies.is_empty()) || replies.len() >= MAX_REPLIES {
+                break;
+            }
         }
-        last = Instant::now();
-        // A request to one instance has one reply.
-        if (instance.is_some() && !replies.is_empty()) || replies.len() >= MAX_REPLIES {
-            break;
+        replies.sort_by(|a, b| a.instance.cmp(&b.instance));
+        let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
+        if replies.is_empty() && silent.is_empty() {
+            return Err(AskFault::Nobody("no response in time"));
         }
+        Ok(InstanceReplies { replies, silent })
     }
-    replies.sort_by(|a, b| a.instance.cmp(&b.instance));
-    let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
-    if replies.is_empty() && silent.is_empty() {
-        return Err(AskFault::Nobody("no response in time"));
+
+    /// Lists the hosts of every instance, page by page.
+    pub async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
+        let most = fields.get("most").and_then(Value::as_u64).unwrap_or(100);
+        let wanted = if most == 0 { usize::MAX } else { usize::try_from(most).unwrap_or(usize::MAX) };
+        fields.insert("most".to_owned(), wanted.min(PAGE).into());
+        let mut replies = self.ask("hosts", fields.clone()).await?;
+        for reply in &mut replies.replies {
+            let Ok(body) = &mut reply.body else { continue };
+            loop {
+                let left = wanted.saturating_sub(listed(body).len());
+                let Some(next) = body.get("next").filter(|next| !next.is_null() && left > 0) else { break };
+                fields.insert("after".to_owned(), next.clone());
+                fields.insert("most".to_owned(), left.min(PAGE).into());
+                let more = self.request(Some(&reply.instance), "hosts", fields.clone()).await;
+                let more = more.ok().and_then(|replies| replies.replies.into_iter().next()?.body.ok());
+                let Some(mut more) = more else {
+                    replies.silent.push(reply.instance.clone());
+                    break;
+                };
+                let hosts = [listed(body), listed(&more)].concat();
+                if let Some(more) = more.as_object_mut() {
+                    more.insert("hosts".to_owned(), hosts.into());
+                }
+                *body = more;
+            }
+        }
+        Ok(replies)
     }
-    Ok(InstanceReplies { replies, silent })
+}
+
+fn listed(page: &Value) -> &[Value] {
+    page.get("hosts").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {

@@ -1,19 +1,227 @@
-//! Control over NATS: the micro service `quartermaster` and the commands that use it.
+//! Control over NATS: runs the commands that talk to running instances, once or repeatedly (`watch`).
 //!
-//! `service` offers the verbs of `src/operate/verbs.rs` as endpoints. `args` makes commands of them, `command` runs these, `ask`
-//! sends requests and collects the replies, `show` prints them, and `complete` provides shell completion.
+//! `service` offers the verbs of `src/operate/verbs.rs` as endpoints. `args` makes commands of them, `ask` sends requests and collects
+//! the replies, and `show` formats them.
 
 mod args;
 mod ask;
-mod command;
-mod complete;
 mod service;
 mod show;
 #[cfg(test)]
 mod tests;
-mod watch;
 
-pub use args::{AccessArgs, VerbCommand, WatchArgs};
-pub use command::run;
-pub use service::{ControlResponder, ErrorBody, ErrorReply, SERVICE, endpoints};
-pub use watch::watch;
+use std::io::IsTerminal as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use quartermaster_actors::service::EndpointKind;
+use secrecy::SecretString;
+use serde_json::Value;
+
+use self::args::similar_host;
+pub use self::args::{AccessArgs, VerbCommand, WatchArgs};
+use self::ask::{InstanceReplies, InstanceReply, Instances};
+pub use self::service::{ControlResponder, ErrorBody, ErrorReply, SERVICE, endpoints};
+use crate::app::Route;
+use crate::check::{Style, render};
+use crate::cli::out::{Out, say};
+use crate::config::{Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, load};
+use crate::exit::Exit;
+use crate::operate::RequestFields;
+
+/// Connects, runs `action`, and closes the connection.
+fn connected(
+    access: &AccessArgs,
+    system: &SystemContext<'_>,
+    out: &mut Out,
+    action: impl AsyncFnOnce(&Instances<'_>, &mut Out) -> Exit,
+) -> Exit {
+    let (route, prefix) = match route(access, system) {
+        Ok(found) => found,
+        Err((exit, why)) => {
+            say(&why);
+            return exit;
+        }
+    };
+    actix_rt::System::new().block_on(async {
+        let instances = match Instances::connect(access, &route, prefix).await {
+            Ok(instances) => instances,
+            Err(why) => return failed(access, &why, out),
+        };
+        let exit = action(&instances, out).await;
+        instances.client.close().await;
+        exit
+    })
+}
+
+/// Sends the request of a command to running instances and prints their replies.
+pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+    let VerbCommand { verb, fields, access } = command;
+    let mut fields = fields.clone();
+    if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
+        fields.insert("who".to_owned(), user(system).into());
+    }
+    let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
+    connected(access, system, out, async |instances, out| {
+        let replies = match verb.name {
+            "hosts" => instances.hosts(fields).await,
+            name => instances.ask(name, fields).await,
+        };
+        let replies = match replies {
+            Ok(replies) => replies,
+            Err(fault) => return failed(access, &fault.to_string(), out),
+        };
+        print(access, verb.name, &replies, out);
+        if !access.json
+            && replies.replies.iter().any(InstanceReply::is_unknown_host)
+            && let Some(host) = host
+            && let Some(similar) = similar_host(&host, instances).await
+        {
+            say(&format!("did you mean `{similar}`?\n"));
+        }
+        if replies.is_success() { Exit::Success } else { Exit::Failure }
+    })
+}
+
+fn print(access: &AccessArgs, verb: &str, replies: &InstanceReplies, out: &mut Out) {
+    if access.json {
+        out.text(&format!("{}\n", show::json(replies)));
+        return;
+    }
+    out.text(&show::text(verb, replies));
+    for line in show::problems(replies) {
+        say(&format!("{line}\n"));
+    }
+}
+
+fn failed(access: &AccessArgs, why: &str, out: &mut Out) -> Exit {
+    if access.json {
+        out.text(&format!("{}\n", show::json_failure(why)));
+    } else {
+        say(&format!("error: {why}\n"));
+    }
+    Exit::Failure
+}
+
+/// The current user and host name.
+fn user(system: &SystemContext<'_>) -> String {
+    let user =
+        ["USER", "LOGNAME"].iter().find_map(|name| system.env.get(name)).filter(|name| !name.is_empty());
+    let user = user.unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()));
+    format!("{user}@{}", system.names.hostname())
+}
+
+/// Determines how to connect, and the prefix of the subjects. Returns the exit code and a message if the options are invalid.
+fn route(access: &AccessArgs, system: &SystemContext<'_>) -> Result<(Route, String), (Exit, String)> {
+    let named = |default: &str| access.prefix.clone().unwrap_or_else(|| default.to_owned());
+    if let Some(list) = &access.server {
+        let brokers = Brokers::parse(list);
+        let brokers = brokers.map_err(|error| (Exit::Usage, format!("error: --server: {error}\n")))?;
+        let control = ControlConfig { server: Some(brokers), ..login(access)? };
+        return Ok((Route::Server(Box::new(control)), named("quartermaster")));
+    }
+    let packaged = Path::new(PACKAGED_FILE);
+    let (file, choria) = match &access.config {
+        Some(file) => (file.as_path(), access.choria_config.as_deref()),
+        None if packaged.exists() => (packaged, Some(Path::new(PACKAGED_CHORIA_FILE))),
+        None => {
+            let why = format!("error: {PACKAGED_FILE} does not exist: use --server or --config\n");
+            return Err((Exit::Usage, why));
+        }
+    };
+    match load(file, choria, system).usable() {
+        Ok((config, _)) => {
+            let prefix = named(&config.control.subject_prefix);
+            Ok((Route::Instance(Arc::new(config)), prefix))
+        }
+        Err(faults) => {
+            let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
+            Err((Exit::Failure, render(&faults, style)))
+        }
+    }
+}
+
+fn login(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
+    let unreadable = |file: &Path, error: &std::io::Error| {
+        (Exit::Failure, format!("error: failed to read `{}`: {error}\n", file.display()))
+    };
+    let password = match &access.password_file {
+        None => None,
+        Some(file) => match std::fs::read_to_string(file) {
+            Ok(text) => Some(SecretString::from(text.trim_end_matches(['\r', '\n']))),
+            Err(error) => return Err(unreadable(file, &error)),
+        },
+    };
+    for file in [&access.creds, &access.tls_ca, &access.tls_cert, &access.tls_key].into_iter().flatten() {
+        std::fs::File::open(file).map_err(|error| unreadable(file, &error))?;
+    }
+    Ok(ControlConfig {
+        credentials: access.creds.clone(),
+        user: access.user.clone(),
+        password,
+        certificate: access.tls_cert.clone(),
+        key: access.tls_key.clone(),
+        ca: access.tls_ca.clone(),
+        ..ControlConfig::default()
+    })
+}
+
+/// Moves the cursor to the upper left corner and clears everything below it.
+const REDRAW: &str = "\x1b[H\x1b[J";
+const CLEAR: &str = "\x1b[2J";
+
+pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+    connected(&args.access, system, out, async |instances, out| {
+        let redraws = std::io::stdout().is_terminal() && !args.access.json;
+        if redraws {
+            out.text(CLEAR);
+        }
+        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        loop {
+            tokio::select! {
+                _ = &mut interrupt => return Exit::Success,
+                () = print_replies(args, instances, redraws, out) => {}
+            }
+            if out.is_closed() {
+                return Exit::Success;
+            }
+            tokio::select! {
+                _ = &mut interrupt => return Exit::Success,
+                () = tokio::time::sleep(args.every) => {}
+            }
+        }
+    })
+}
+
+async fn print_replies(args: &WatchArgs, instances: &Instances<'_>, redraws: bool, out: &mut Out) {
+    let (verb, fields) = match &args.name {
+        Some(name) => ("host", RequestFields::from_iter([("name".to_owned(), name.as_str().into())])),
+        None => ("status", RequestFields::new()),
+    };
+    let shown = match instances.ask(verb, fields).await {
+        Ok(replies) if args.access.json => show::json(&replies),
+        Err(fault) if args.access.json => show::json_failure(&fault.to_string()),
+        Ok(mut replies) => {
+            keep_newest_attempt(&mut replies);
+            format!("{}{}", show::text(verb, &replies), show::problems(&replies).join("\n"))
+        }
+        Err(fault) => format!("{fault}\n"),
+    };
+    let now = crate::operate::rfc3339(crate::clock::now().seconds());
+    out.text(&match (args.access.json, redraws) {
+        (true, _) => format!("{shown}\n"),
+        (false, true) => format!("{REDRAW}{now}   Ctrl-C ends\n{shown}"),
+        (false, false) => format!("{now}\n{shown}\n"),
+    });
+}
+
+/// Only keeps the newest attempt, because all of them wouldn't fit on a terminal.
+fn keep_newest_attempt(replies: &mut InstanceReplies) {
+    for report in replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok()) {
+        let is_running = report.get("running").is_some_and(|running| !running.is_null());
+        if let Some(history) = report.get_mut("history").and_then(Value::as_array_mut) {
+            let surplus = history.len().saturating_sub(usize::from(!is_running));
+            history.drain(..surplus);
+        }
+    }
+}

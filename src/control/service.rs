@@ -71,10 +71,10 @@ pub fn endpoints(prefix: &str, instance: &str) -> Vec<Endpoint> {
 }
 
 /// Handles requests for one instance. Until it has an [`Operator`], it replies that the instance is busy.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct ControlResponder {
     instance: Arc<str>,
-    operator: Arc<OnceLock<Operator>>,
+    operator: Arc<OnceLock<Arc<Operator>>>,
 }
 
 impl ControlResponder {
@@ -82,7 +82,7 @@ impl ControlResponder {
         Self { instance: instance.into(), operator: Arc::new(OnceLock::new()) }
     }
 
-    pub fn open(&self, operator: Operator) {
+    pub fn open(&self, operator: Arc<Operator>) {
         // Fails if it is already set, which can only be to the same instance's operator.
         let _ = self.operator.set(operator);
     }

@@ -54,7 +54,7 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
         "status" => each(replies, status),
         "hosts" => hosts(replies),
         "host" => each(replies, host),
-        "config" => each(replies, configuration),
+        "config" => each(replies, |ConfigReply { instance, config }| format!("{instance}:\n{config:#}\n")),
         _ => each(replies, change),
     }
 }
@@ -305,10 +305,6 @@ fn attempt(out: &mut String, attempt: &AttemptRecord) {
             let _ = writeln!(out, "  | {line}");
         }
     }
-}
-
-fn configuration(ConfigReply { instance, config }: &ConfigReply) -> String {
-    format!("{instance}:\n{config:#}\n")
 }
 
 fn change(report: &ChangeReport) -> String {

@@ -6,14 +6,13 @@ use quartermaster_actors::supervise::{Overseer, OverseerSettings};
 use serde_json::Value;
 
 use super::*;
-use crate::operate::Operator;
 use crate::operate::tests::parts;
 
 /// A responder with an operator whose actors aren't running.
 fn responder() -> ControlResponder {
     let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), Arc::new(|_| {}));
     let responder = ControlResponder::new("prov1.example.net");
-    responder.open(Operator::new(parts(overseer)));
+    responder.open(Arc::new(parts(overseer)));
     responder
 }
 

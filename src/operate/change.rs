@@ -1,16 +1,32 @@
-//! Who requests a change and why, and its result.
+//! Changes by operators: who requests them and why, their result, and the audit log, which records each in a file and publishes it
+//! on a subject, independently of each other.
 
+use std::fs::OpenOptions;
+use std::io;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::ReprovisionPlan;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::Semaphore;
 use utoipa::ToSchema;
 
-use super::OperateError;
-use super::report::RunStateView;
+use super::report::{RunStateView, run_state_view};
 use super::verb::bad;
+use super::{OperateError, Operator, RequestFields, rfc3339};
 
 /// Maximum length of the requester's name, in characters.
 pub const MAX_WHO: usize = 200;
+
+/// How long a change waits for the previous one.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a change was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,19 +58,20 @@ pub struct Reason {
 }
 
 impl Reason {
-    /// Fails if a text is missing or contains a control character. The schema limits their length.
-    pub fn new(who: &str, why: &str) -> Result<Self, OperateError> {
-        Ok(Self { who: line("/who", who)?, why: line("/why", why)? })
+    /// Removes its fields from a request. Fails if one is missing or contains a control character. The schema limits their length.
+    pub fn take_from(fields: &mut RequestFields) -> Result<Self, OperateError> {
+        Ok(Self { who: take_line(fields, "who")?, why: take_line(fields, "why")? })
     }
 }
 
-fn line(at: &str, text: &str) -> Result<String, OperateError> {
-    let text = text.trim();
+fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateError> {
+    let (at, value) = (format!("/{name}"), fields.remove(name).unwrap_or_default());
+    let text = value.as_str().unwrap_or_default().trim();
     if text.is_empty() {
-        return bad(at, "it is required, because every change is logged with a name and a reason");
+        return bad(&at, "it is required, because every change is logged with a name and a reason");
     }
     if text.chars().any(char::is_control) {
-        return bad(at, "it contains a line break or another control character");
+        return bad(&at, "it contains a line break or another control character");
     }
     Ok(text.to_owned())
 }
@@ -98,6 +115,70 @@ pub struct ChangeReport {
     pub in_flight: usize,
 }
 
+impl Operator {
+    /// Waits for the previous change, makes this one, and logs and audits the result.
+    pub(super) async fn run_change(
+        &self,
+        verb: &'static str,
+        fields: &RequestFields,
+        Reason { who, why }: Reason,
+        via: Via,
+        changing: impl Future<Output = Result<impl Into<ChangeEffect>, OperateError>>,
+    ) -> Result<ChangeReport, OperateError> {
+        let done: Result<ChangeEffect, _> =
+            match tokio::time::timeout(LOCK_TIMEOUT, self.change_lock.lock()).await {
+                Ok(_guard) => changing.await.map(Into::into),
+                Err(_) => Err(OperateError::Busy),
+            };
+        let outcome = match done {
+            Ok(ChangeEffect { changed: true, .. }) => "done",
+            Ok(_) => "nothing_to_do",
+            // Not recorded: an invalid request may contain anything, and changed nothing.
+            Err(error @ OperateError::BadInput { .. }) => return Err(error),
+            Err(ref error) => error.code(),
+        };
+        let [host, cause] = selected_hosts(fields);
+        let (id, via) = (uuid::Uuid::new_v4().to_string(), via.as_str());
+        let run_state = run_state_view(&self.control.state()).says;
+        tracing::info!(
+            component = "control",
+            host,
+            cause,
+            who,
+            why,
+            via,
+            outcome,
+            id,
+            "{who} requested {verb}: {outcome}; now {run_state}"
+        );
+        let (instance, site) = (self.instance.clone(), self.site.clone());
+        let time = rfc3339(crate::clock::now().seconds());
+        let record =
+            AuditRecord { time, id, instance, site, via, verb, host, cause, who, why, outcome, run_state };
+        self.audit.record(&record).await;
+        let ChangeEffect { changed, retried, reprovision } = done?;
+        Ok(ChangeReport {
+            instance: record.instance,
+            verb: verb.to_owned(),
+            host: record.host,
+            retried,
+            reprovision,
+            changed,
+            run_state: run_state_view(&self.control.state()),
+            in_flight: self.fleet.snapshot().counts.provisioning,
+        })
+    }
+}
+
+/// The hosts that a change is about: their names, and the cause by which they are selected.
+fn selected_hosts(fields: &RequestFields) -> [Option<String>; 2] {
+    let text = |name| Some(fields.get(name)?.as_str()?.to_owned());
+    let names = fields.get("names").and_then(Value::as_array);
+    let names = names.map(|names| names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "));
+    let expiry = text("expires_within").map(|time| format!("expires within {}", time.escape_debug()));
+    [text("name").or(names), text("cause").or(expiry)]
+}
+
 /// Describes the result of retrying all servers that fail with one cause, without a final period.
 pub fn retry_summary(retried: RetriedHosts) -> String {
     let RetriedHosts { hosts, undecided, unfinished } = retried;
@@ -115,4 +196,109 @@ pub fn retry_summary(retried: RetriedHosts) -> String {
     let repeat =
         if unfinished { "; there may be more, because the instance was too busy: try again" } else { "" };
     format!("{tried}{decide}{repeat}")
+}
+
+/// File name in `state_dir`.
+const FILE: &str = "audit.log";
+/// Only the owner and the group can read the file.
+const MODE: u32 = 0o640;
+/// Maximum number of records being published at a time. Further records are not published, and a warning is logged.
+const MAX_PUBLISHING: usize = 64;
+/// How long a change waits for its record to be written. After that, writing continues in the background.
+const WRITE_LIMIT: Duration = Duration::from_secs(2);
+
+/// Audit record of a requested change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+pub struct AuditRecord {
+    /// Time of the record, in RFC 3339 format and UTC.
+    pub time: String,
+    /// Unique ID of the record, the same in the audit file and in the published message.
+    pub id: String,
+    /// Identity of the instance.
+    pub instance: String,
+    /// Site of the instance. May be empty.
+    pub site: String,
+    /// How the change was requested: `message` (control service) or `web`.
+    pub via: &'static str,
+    /// Requested change, such as `pause`.
+    pub verb: &'static str,
+    /// Names of the hosts to change, separated by spaces. Missing if the request names none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Failure cause or time until expiry, if the hosts are selected by it. Missing for other changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// Person or program that requested the change.
+    pub who: String,
+    /// Reason for the change.
+    pub why: String,
+    /// `done`, `nothing_to_do` or an error code.
+    pub outcome: &'static str,
+    /// Run state after the change, as text.
+    pub run_state: String,
+}
+
+/// Publishes a record, encoded as JSON.
+pub type AuditPublisher = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+
+/// Writes and publishes audit records.
+pub struct Audit {
+    file: Option<PathBuf>,
+    publisher: Option<AuditPublisher>,
+    permits: Arc<Semaphore>,
+}
+
+impl Audit {
+    /// Without `state_dir`, no file is written. Without a publisher, nothing is published.
+    pub fn new(state_dir: Option<&Path>, publisher: Option<AuditPublisher>) -> Self {
+        let file = state_dir.map(|dir| dir.join(FILE));
+        Self { file, publisher, permits: Arc::new(Semaphore::new(MAX_PUBLISHING)) }
+    }
+
+    /// Writes and publishes a record. Errors are only logged, so that a full disk doesn't prevent a change.
+    pub async fn record(&self, record: &AuditRecord) {
+        let Ok(json) = serde_json::to_vec(record) else { return };
+        let id = record.id.as_str();
+        if let Some(publisher) = &self.publisher {
+            self.publish(publisher, Bytes::from(json.clone()), id);
+        }
+        if let Some(file) = self.file.clone() {
+            let path = file.display().to_string();
+            let write = tokio::task::spawn_blocking(move || append(&file, json));
+            let why = match tokio::time::timeout(WRITE_LIMIT, write).await {
+                Ok(Ok(Ok(()))) => return,
+                Ok(Ok(Err(error))) => error.to_string(),
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("it took longer than {WRITE_LIMIT:?}"),
+            };
+            tracing::error!(component = "control", id, "A change could not be written to {path}: {why}");
+        }
+    }
+
+    fn publish(&self, publisher: &AuditPublisher, json: Bytes, id: &str) {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+            tracing::warn!(component = "control", id, "A change was not published: too many are being sent");
+            return;
+        };
+        let (publishing, id) = (publisher(json), id.to_owned());
+        tokio::spawn(async move {
+            if let Err(error) = publishing.await {
+                tracing::warn!(component = "control", id, "A change could not be published: {error}");
+            }
+            drop(permit);
+        });
+    }
+
+    /// Waits until all records are published, for `limit` at most.
+    pub async fn settled(&self, limit: Duration) {
+        let all = u32::try_from(MAX_PUBLISHING).unwrap_or(u32::MAX);
+        // Ignore the timeout: a broker that can't be reached must not delay the stop.
+        drop(tokio::time::timeout(limit, self.permits.acquire_many(all)).await);
+    }
+}
+
+/// Appends a line. Opens the file each time, so that log rotation needs no signal.
+fn append(path: &Path, mut line: Vec<u8>) -> io::Result<()> {
+    line.push(b'\n');
+    OpenOptions::new().append(true).create(true).mode(MODE).open(path)?.write_all(&line)
 }

@@ -1,9 +1,7 @@
 //! The operations that an instance offers to operators. `verbs.rs` defines each of them once; the control service, the commands,
 //! the HTTP API and the web page are generated from it. Every change requires a name and a reason, and is logged and audited here.
-mod audit;
+
 mod change;
-mod error;
-mod operator;
 mod report;
 mod schema;
 #[cfg(test)]
@@ -11,11 +9,177 @@ pub(crate) mod tests;
 mod verb;
 mod verbs;
 
-pub use audit::{Audit, AuditPublisher};
-pub use change::{ChangeReport, MAX_WHO, Via, retry_summary};
-pub use error::OperateError;
-pub use operator::{About, Operator, OperatorParts};
-pub use report::{ClusterView, StatusReport, claims_view, election_view, rfc3339};
-pub use schema::{FieldKind, RequestField, TypeSchema};
-pub use verb::{Button, ButtonPlace, RequestFields, Verb, VerbFuture, read_fields};
-pub use verbs::{ConfigReply, HostReport, HostsReport, StatusReply, VERBS, find_verb};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quartermaster_actors::control::ControlHandle;
+use quartermaster_actors::fleet::FleetHandle;
+use quartermaster_actors::journal::JournalHandle;
+use quartermaster_actors::link::LinkSnapshot;
+use quartermaster_actors::rollout::Rollout;
+use quartermaster_actors::supervise::{AskError, OverseerHandle, SendRefused};
+use serde_json::Value;
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+pub use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub use self::report::{ClusterView, StatusReport, claims_view, election_view, rfc3339};
+use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
+pub use self::schema::{FieldKind, RequestField, TypeSchema};
+pub use self::verb::{Button, ButtonPlace, RequestFields, Verb, VerbFuture, read_fields};
+pub use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, VERBS, find_verb};
+
+/// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few seconds; the watchdog waits
+/// longer before it ends the process.
+const SILENT_LIMIT: Duration = Duration::from_secs(30);
+
+/// One instance, as its operators see it.
+pub struct Operator {
+    pub instance: String,
+    /// May be empty.
+    pub site: String,
+    /// `off`, `election` or `shared`.
+    pub cluster_mode: &'static str,
+    /// The active configuration without secrets.
+    pub config: Value,
+    pub control: ControlHandle,
+    pub fleet: FleetHandle,
+    pub journal: JournalHandle,
+    pub rollout: Arc<Rollout>,
+    /// Starts a discovery.
+    pub start_discovery: Arc<dyn Fn() -> Result<(), SendRefused> + Send + Sync>,
+    /// Returns the current state of the broker link.
+    pub link: Arc<dyn Fn() -> LinkSnapshot + Send + Sync>,
+    pub cluster: Arc<dyn Fn() -> ClusterView + Send + Sync>,
+    /// The supervisor, for the state of every actor and its heartbeat.
+    pub overseer: OverseerHandle,
+    /// Returns current warnings for the operator.
+    pub warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    pub audit: Audit,
+    pub started: Instant,
+    /// Serializes changes, so that a report only shows the effect of its own change.
+    pub change_lock: Mutex<()>,
+    /// Cancelled when an operator requests a drain.
+    pub drain: CancellationToken,
+}
+
+impl Operator {
+    /// Live means that the supervisor makes progress.
+    pub fn health(&self) -> HealthView {
+        let silent = self.overseer.heartbeat().silent_for();
+        let mut reasons = Vec::new();
+        if silent > SILENT_LIMIT {
+            reasons.push(format!("the main supervisor has not responded for {} s", silent.as_secs()));
+        }
+        HealthView { live: reasons.is_empty(), reasons }
+    }
+
+    /// Ready means live, connected to the broker and not draining. An instance can be ready as leader, on standby or paused.
+    pub fn ready(&self) -> ReadyView {
+        report::readiness(&self.health(), &self.control.state(), &(self.link)().state, (self.cluster)())
+    }
+
+    /// The complete status, taken from published snapshots without waiting for an actor.
+    pub fn status(&self) -> StatusReport {
+        let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
+        let cluster = cluster();
+        StatusReport {
+            instance: self.instance.clone(),
+            site: self.site.clone(),
+            cluster: self.cluster_mode.to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime_seconds: started.elapsed().as_secs(),
+            ready: self.ready(),
+            warnings: [warnings(), rollout.warnings()].concat(),
+            rollout: rollout.view(),
+            run_state: run_state_view(&self.control.state()),
+            link: report::link_view(link()),
+            election: cluster.election,
+            claims: cluster.claims,
+            fleet: fleet_view(&fleet.snapshot()),
+            actors: overseer.snapshot().children.into_iter().map(report::actor_view).collect(),
+        }
+    }
+}
+
+/// Why a request of an operator failed. [`OperateError::code`] is stable, so programs can rely on it.
+#[derive(Debug, thiserror::Error)]
+pub enum OperateError {
+    #[error("{at}: {what}")]
+    BadInput {
+        /// The invalid part as a JSON pointer such as `/who`; empty for the whole request.
+        at: String,
+        /// What is wrong, and what is valid.
+        what: String,
+    },
+    /// This instance doesn't know the host.
+    #[error("unknown host `{name}`")]
+    UnknownHost { name: String },
+    /// The host may be configured already and will restart soon, so it can't be dropped now.
+    #[error("`{name}` is between configure and restart: try again in a moment")]
+    Committed { name: String },
+    /// The current run state doesn't allow this.
+    #[error("not possible while this instance is {state}")]
+    NotNow {
+        /// The run state as text.
+        state: String,
+    },
+    /// The queue of the responsible actor is full.
+    #[error("too many requests at the moment: try again")]
+    Busy,
+    /// The responsible actor isn't running or doesn't respond.
+    #[error("the responsible part of this instance does not respond")]
+    Unavailable(#[source] AskError),
+    /// The responsible actor isn't running, so it didn't get the message.
+    #[error("the responsible part of this instance is not running")]
+    Unheard(#[source] SendRefused),
+}
+
+impl OperateError {
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::BadInput { .. } => "bad_input",
+            Self::UnknownHost { .. } => "unknown_host",
+            Self::Committed { .. } => "committed",
+            Self::NotNow { .. } => "not_now",
+            Self::Busy => "busy",
+            Self::Unavailable(_) | Self::Unheard(_) => "unavailable",
+        }
+    }
+
+    pub const fn status(&self) -> u16 {
+        match self {
+            Self::BadInput { .. } => 400,
+            Self::UnknownHost { .. } => 404,
+            Self::Committed { .. } | Self::NotNow { .. } => 409,
+            Self::Busy => 429,
+            Self::Unavailable(_) | Self::Unheard(_) => 503,
+        }
+    }
+
+    /// The invalid part of the request as a JSON pointer; `None` unless the request is invalid.
+    pub fn at(&self) -> Option<&str> {
+        match self {
+            Self::BadInput { at, .. } => Some(at),
+            _ => None,
+        }
+    }
+}
+
+impl From<AskError> for OperateError {
+    fn from(error: AskError) -> Self {
+        match error {
+            AskError::Full { .. } => Self::Busy,
+            other => Self::Unavailable(other),
+        }
+    }
+}
+
+impl From<SendRefused> for OperateError {
+    fn from(error: SendRefused) -> Self {
+        match error {
+            SendRefused::Full { .. } => Self::Busy,
+            other @ SendRefused::Down { .. } => Self::Unheard(other),
+        }
+    }
+}

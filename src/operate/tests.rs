@@ -18,13 +18,15 @@ use super::*;
 const SOON: Duration = Duration::from_secs(20);
 
 /// Parts of an operator for which no actor is running.
-pub fn parts(overseer: OverseerHandle) -> OperatorParts {
+pub fn parts(overseer: OverseerHandle) -> Operator {
     let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("lab").unwrap());
     let state = Arc::new(watch::Sender::new(RunState::working()));
     let control = ControlHandle::new(state, recorder.clone(), journal.clone());
-    OperatorParts {
+    Operator {
         rollout: Rollout::new(RolloutSettings::for_tests(control.clone(), journal.clone(), recorder)),
-        about: About { instance: "prov1.example.net".to_owned(), site: "lab".to_owned(), cluster: "off" },
+        instance: "prov1.example.net".to_owned(),
+        site: "lab".to_owned(),
+        cluster_mode: "off",
         config: json!({"workers": 2}),
         control,
         fleet: FleetHandle::new(Slot::new("fleet", 1), watch::channel(FleetSnapshot::default()).1),
@@ -38,6 +40,8 @@ pub fn parts(overseer: OverseerHandle) -> OperatorParts {
         warnings: Arc::new(Vec::new),
         audit: Audit::new(None, None),
         started: Instant::now(),
+        change_lock: tokio::sync::Mutex::default(),
+        drain: tokio_util::sync::CancellationToken::new(),
     }
 }
 
@@ -59,7 +63,7 @@ pub fn link(state: LinkState) -> LinkSnapshot {
 
 /// An operator with an audit file and subject that the test can read.
 struct Bench {
-    operator: Operator,
+    operator: Arc<Operator>,
     overseer: OverseerHandle,
     folder: tempfile::TempDir,
     published: Arc<Mutex<Vec<Bytes>>>,
@@ -80,7 +84,7 @@ impl Bench {
         };
         let looks = Arc::new(Mutex::new(0));
         let counted = Arc::clone(&looks);
-        let operator = Operator::new(OperatorParts {
+        let operator = Arc::new(Operator {
             start_discovery: Arc::new(move || {
                 *counted.lock().unwrap() += 1;
                 Ok::<(), SendRefused>(())
@@ -153,7 +157,7 @@ async fn a_drain_is_heard_by_who_waits_for_it() {
     let bench = Bench::new();
     let waiting = tokio::spawn({
         let operator = bench.operator.clone();
-        async move { operator.drain_requested().await }
+        async move { operator.drain.cancelled().await }
     });
     assert_eq!(bench.change("drain", "ann", "x").await.unwrap()["run_state"]["draining"], true);
     tokio::time::timeout(SOON, waiting).await.unwrap().unwrap();
@@ -167,7 +171,7 @@ async fn every_change_is_in_the_file_and_on_the_subject_with_its_outcome() {
     bench.change("discover", "bob", "x").await.unwrap_err();
     bench.change("resume", "ann", "done").await.unwrap();
     bench.change("resume", "ann", "done").await.unwrap();
-    bench.operator.settled(SOON).await;
+    bench.operator.audit.settled(SOON).await;
     let audited = bench.audited();
     let outcomes: Vec<_> =
         audited.iter().map(|line| (line["verb"].as_str(), line["outcome"].as_str())).collect();

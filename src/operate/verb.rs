@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::future::ready;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -24,7 +25,7 @@ pub type RequestFields = Map<String, Value>;
 /// The response as JSON.
 pub type VerbFuture = BoxFuture<'static, Result<Bytes, OperateError>>;
 
-type Run = Box<dyn Fn(Operator, RequestFields, Via) -> VerbFuture + Send + Sync>;
+type Run = Box<dyn Fn(Arc<Operator>, RequestFields, Via) -> VerbFuture + Send + Sync>;
 
 /// An operation that instances offer to operators. The endpoint of the control service, the command, the HTTP routes with their
 /// documentation and the button on the web page are generated from it.
@@ -99,15 +100,6 @@ pub fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError> {
     }
 }
 
-/// The hosts that a change is about: their names, and the cause by which they are selected.
-fn audited(fields: &RequestFields) -> [Option<String>; 2] {
-    let text = |name| Some(fields.get(name)?.as_str()?.to_owned());
-    let names = fields.get("names").and_then(Value::as_array);
-    let names = names.map(|names| names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "));
-    let expiry = text("expires_within").map(|time| format!("expires within {}", time.escape_debug()));
-    [text("name").or(names), text("cause").or(expiry)]
-}
-
 fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, OperateError> {
     serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
 }
@@ -122,14 +114,14 @@ impl Verb {
         name: &'static str,
         about: &'static str,
         routes: &'static [&'static str],
-        run: impl Fn(Operator, Q) -> F + Copy + Send + Sync + 'static,
+        run: impl Fn(Arc<Operator>, Q) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
         Q: DeserializeOwned + ToSchema + Send + 'static,
         R: Serialize + ToSchema,
         F: Future<Output = Result<R, OperateError>> + Send + 'static,
     {
-        let run = move |operator: Operator, fields: RequestFields, _: Via| -> VerbFuture {
+        let run = move |operator: Arc<Operator>, fields: RequestFields, _: Via| -> VerbFuture {
             Box::pin(async move { encoded(&run(operator, typed(fields)?).await?) })
         };
         let schemas = [TypeSchema::of::<Q>(), TypeSchema::of::<R>()];
@@ -142,23 +134,18 @@ impl Verb {
         about: &'static str,
         routes: &'static [&'static str],
         button: Option<Button>,
-        run: impl Fn(Operator, Q, Reason) -> F + Copy + Send + Sync + 'static,
+        run: impl Fn(Arc<Operator>, Q, Reason) -> F + Copy + Send + Sync + 'static,
     ) -> Self
     where
         Q: DeserializeOwned + ToSchema + Send + 'static,
         E: Into<ChangeEffect>,
         F: Future<Output = Result<E, OperateError>> + Send + 'static,
     {
-        let run = move |operator: Operator, mut fields: RequestFields, via| -> VerbFuture {
+        let run = move |operator: Arc<Operator>, mut fields: RequestFields, via| -> VerbFuture {
             Box::pin(async move {
-                let mut text =
-                    |name: &str| fields.remove(name).and_then(|value| value.as_str().map(str::to_owned));
-                let (who, why) = (text("who").unwrap_or_default(), text("why").unwrap_or_default());
-                let reason = Reason::new(&who, &why)?;
-                let [host, cause] = audited(&fields);
-                let changing = run(operator.clone(), typed(fields)?, reason.clone());
-                let changing = async { changing.await.map(Into::into) };
-                encoded(&operator.run_change(name, [host, cause], &reason, via, changing).await?)
+                let reason = Reason::take_from(&mut fields)?;
+                let changing = run(Arc::clone(&operator), typed(fields.clone())?, reason.clone());
+                encoded(&operator.run_change(name, &fields, reason, via, changing).await?)
             })
         };
         let request = TypeSchema::of::<Q>().and(TypeSchema::of::<Reason>());
@@ -195,9 +182,9 @@ impl Verb {
     }
 
     /// Checks a request and handles it. The caller has checked permissions.
-    pub fn run(&self, operator: &Operator, mut fields: RequestFields, via: Via) -> VerbFuture {
+    pub fn run(&self, operator: &Arc<Operator>, mut fields: RequestFields, via: Via) -> VerbFuture {
         match self.check(&mut fields) {
-            Ok(()) => (self.run)(operator.clone(), fields, via),
+            Ok(()) => (self.run)(Arc::clone(operator), fields, via),
             Err(error) => Box::pin(ready(Err(error))),
         }
     }

@@ -2,6 +2,7 @@
 //! endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -228,14 +229,13 @@ pub struct HostReport {
     pub history: Vec<AttemptRecord>,
 }
 
-async fn ping(operator: Operator, _: NoFields) -> Result<PingReply, OperateError> {
-    let about = operator.about();
-    let (instance, site) = (about.instance.clone(), about.site.clone());
+async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, OperateError> {
+    let (instance, site) = (operator.instance.clone(), operator.site.clone());
     Ok(PingReply { instance, site, version: env!("CARGO_PKG_VERSION"), role: operator.ready().role })
 }
 
-async fn status(operator: Operator, _: NoFields) -> Result<StatusReply, OperateError> {
-    let asked = tokio::time::timeout(OVERVIEW_LIMIT, operator.parts().fleet.overview());
+async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
+    let asked = tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview());
     let mut overview = asked.await.ok().and_then(Result::ok);
     for group in overview.iter_mut().flat_map(|overview| &mut overview.failures) {
         without_output(&mut group.example);
@@ -243,29 +243,29 @@ async fn status(operator: Operator, _: NoFields) -> Result<StatusReply, OperateE
     Ok(StatusReply { status: operator.status(), overview })
 }
 
-async fn overview(operator: Operator, _: NoFields) -> Result<FleetOverview, OperateError> {
-    Ok(operator.parts().fleet.overview().await?)
+async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
+    Ok(operator.fleet.overview().await?)
 }
 
-async fn config(operator: Operator, _: NoFields) -> Result<ConfigReply, OperateError> {
-    let (instance, config) = (operator.about().instance.clone(), operator.parts().config.clone());
+async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, OperateError> {
+    let (instance, config) = (operator.instance.clone(), operator.config.clone());
     Ok(ConfigReply { instance, config })
 }
 
-async fn hosts(operator: Operator, query: HostQuery) -> Result<HostsReport, OperateError> {
-    let fleet = &operator.parts().fleet;
+async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
+    let fleet = &operator.fleet;
     let mut page = match &query.expires_within {
         Some(time) => fleet.hosts_among(expiring(&operator, time)?, query).await?,
         None => fleet.hosts(query).await?,
     };
     page.hosts.iter_mut().for_each(without_output);
-    Ok(HostsReport { instance: operator.about().instance.clone(), page })
+    Ok(HostsReport { instance: operator.instance.clone(), page })
 }
 
 fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
     let within =
         crate::config::parse_duration(time).or_else(|error| bad("/expires_within", error.to_string()))?;
-    Ok(operator.parts().rollout.expiring(within))
+    Ok(operator.rollout.expiring(within))
 }
 
 /// Removes helper output, which could make a list of hosts too large for the broker. `host` returns it for a single host.
@@ -275,16 +275,16 @@ fn without_output(host: &mut HostView) {
     }
 }
 
-async fn host(operator: Operator, HostName { name }: HostName) -> Result<HostReport, OperateError> {
+async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<HostReport, OperateError> {
     let identity = identity(&name)?;
-    let fleet = &operator.parts().fleet;
+    let fleet = &operator.fleet;
     let now = fleet.host(identity.clone()).await?;
     let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
-    let history = operator.parts().journal.history(&identity);
+    let history = operator.journal.history(&identity);
     if now.is_none() && history.is_empty() {
         return Err(OperateError::UnknownHost { name });
     }
-    Ok(HostReport { instance: operator.about().instance.clone(), host: name, now, running, history })
+    Ok(HostReport { instance: operator.instance.clone(), host: name, now, running, history })
 }
 
 fn identity(name: &str) -> Result<Identity, OperateError> {
@@ -293,49 +293,53 @@ fn identity(name: &str) -> Result<Identity, OperateError> {
 
 /// Starts no new hosts, helpers or discoveries; cycles end at their next safe point. Pausing a paused instance replaces the name and
 /// the reason.
-async fn pause(operator: Operator, _: NoFields, reason: Reason) -> Result<bool, OperateError> {
+async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<bool, OperateError> {
     let Reason { who, why } = reason;
-    if operator.run_state().paused.is_some_and(|by| by.who == who && by.why == why) {
+    if operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why) {
         return Ok(false);
     }
-    operator.parts().control.pause(who, why, crate::clock::now().seconds()).await;
+    operator.control.pause(who, why, crate::clock::now().seconds()).await;
     Ok(true)
 }
 
-async fn resume(operator: Operator, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let paused = operator.run_state().paused.is_some();
-    let resumed = operator.parts().rollout.resume().await;
+async fn resume(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
+    let paused = operator.control.state().paused.is_some();
+    let resumed = operator.rollout.resume().await;
     resumed.map_err(|error| OperateError::NotNow { state: format!("unable to use JetStream: {error}") })?;
-    operator.parts().control.resume().await;
+    operator.control.resume().await;
     Ok(paused)
 }
 
-async fn flip(operator: Operator, none: NoFields, reason: Reason) -> Result<bool, OperateError> {
-    if operator.run_state().paused.is_some() {
+async fn flip(operator: Arc<Operator>, none: NoFields, reason: Reason) -> Result<bool, OperateError> {
+    if operator.control.state().paused.is_some() {
         resume(operator, none, reason).await
     } else {
         pause(operator, none, reason).await
     }
 }
 
-async fn drain(operator: Operator, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let before = operator.run_state().draining;
-    operator.parts().control.drain();
-    operator.request_drain();
+async fn drain(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
+    let before = operator.control.state().draining;
+    operator.control.drain();
+    operator.drain.cancel();
     Ok(!before)
 }
 
-async fn discover(operator: Operator, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let state = operator.run_state();
+async fn discover(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
+    let state = operator.control.state();
     if !state.admits() {
         return Err(OperateError::NotNow { state: run_state_view(&state).says });
     }
-    (operator.parts().start_discovery)()?;
+    (operator.start_discovery)()?;
     Ok(true)
 }
 
-async fn retry(operator: Operator, request: RetryRequest, _: Reason) -> Result<ChangeEffect, OperateError> {
-    let fleet = &operator.parts().fleet;
+async fn retry(
+    operator: Arc<Operator>,
+    request: RetryRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let fleet = &operator.fleet;
     match (request.name, request.cause) {
         (Some(name), None) => {
             let known = fleet.retry(identity(&name)?).await?;
@@ -360,12 +364,12 @@ async fn retry(operator: Operator, request: RetryRequest, _: Reason) -> Result<C
 }
 
 async fn reprovision(
-    operator: Operator,
+    operator: Arc<Operator>,
     request: ReprovisionRequest,
     _: Reason,
 ) -> Result<ChangeEffect, OperateError> {
     let ReprovisionRequest { names, expires_within, dry_run, cancel } = request;
-    let rollout = &operator.parts().rollout;
+    let rollout = &operator.rollout;
     let hosts = match (names.is_empty(), expires_within, cancel) {
         (false, None, false) => {
             let hosts: Result<_, _> = names.iter().map(|name| Identity::parse(name)).collect();
@@ -381,8 +385,12 @@ async fn reprovision(
     Ok(ChangeEffect { reprovision, ..changed.into() })
 }
 
-async fn forget(operator: Operator, HostName { name }: HostName, _: Reason) -> Result<bool, OperateError> {
-    match operator.parts().fleet.forget(identity(&name)?).await? {
+async fn forget(
+    operator: Arc<Operator>,
+    HostName { name }: HostName,
+    _: Reason,
+) -> Result<bool, OperateError> {
+    match operator.fleet.forget(identity(&name)?).await? {
         ForgetOutcome::Forgotten => Ok(true),
         ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
         ForgetOutcome::Committed => Err(OperateError::Committed { name }),

@@ -1,7 +1,8 @@
-//! Formats `tracing` events as log lines.
+//! Formats `tracing` events as log lines. Values are escaped, so that text from hosts, helpers or brokers can't forge lines or fields.
 
 use std::collections::HashMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
+use std::fmt::Write as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,9 +18,8 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
 use super::LogFormat;
-use super::escape::{json_text, plain_text};
-use super::journald::priority_prefix;
 use super::sink::Sink;
+use super::sink::priority_prefix;
 use crate::config::LogLevel;
 
 const TIME: &[BorrowedFormatItem<'_>] =
@@ -135,12 +135,8 @@ impl LogFields {
 
 impl Visit for LogFields {
     fn record_f64(&mut self, field: &Field, value: f64) {
-        let value = if value.is_finite() {
-            FieldValue::Bare(value.to_string())
-        } else {
-            FieldValue::Text(value.to_string())
-        };
-        self.set(field.name(), value);
+        let kind = if value.is_finite() { FieldValue::Bare } else { FieldValue::Text };
+        self.set(field.name(), kind(value.to_string()));
     }
     fn record_i64(&mut self, field: &Field, value: i64) {
         self.set(field.name(), FieldValue::Bare(value.to_string()));
@@ -287,9 +283,9 @@ fn text_line(time: &str, level: Level, component: &str, fields: &LogFields) -> S
 }
 
 /// Burst size for each kind of line. It is large because thousands of servers may start together.
-const AT_ONCE: u32 = 5000;
+const BURST: u32 = 5000;
 /// After a burst, one line of the same kind is allowed per interval.
-const EVERY: Duration = Duration::from_millis(50);
+const REFILL_EVERY: Duration = Duration::from_millis(50);
 
 /// A rate limit for each kind of line, which is one place in the source code.
 #[derive(Debug, Default)]
@@ -297,7 +293,7 @@ struct LineLimit(Mutex<HashMap<Identifier, LineKind>>);
 
 #[derive(Debug)]
 struct LineKind {
-    /// When a full burst of [`AT_ONCE`] lines is allowed again.
+    /// When a full burst of [`BURST`] lines is allowed again.
     full: Instant,
     left_out: u64,
 }
@@ -307,12 +303,67 @@ impl LineLimit {
     fn admit(&self, kind: Identifier, now: Instant) -> Option<u64> {
         let mut kinds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let kind = kinds.entry(kind).or_insert(LineKind { full: now, left_out: 0 });
-        let full = kind.full.max(now) + EVERY;
-        if full > now + EVERY * AT_ONCE {
+        let full = kind.full.max(now) + REFILL_EVERY;
+        if full > now + REFILL_EVERY * BURST {
             kind.left_out += 1;
             return None;
         }
         kind.full = full;
         Some(std::mem::take(&mut kind.left_out))
     }
+}
+
+/// Maximum length of a value in a log line, in bytes. Longer values are truncated.
+const MAX_VALUE: usize = 8 * 1024;
+
+/// True for characters that could end a line, move the cursor or reorder text: control characters, line separators and
+/// bidirectional marks.
+fn is_harmful(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
+}
+
+/// Truncates `text` and returns the number of removed bytes.
+fn bounded(text: &str) -> (&str, usize) {
+    let end = text.floor_char_boundary(MAX_VALUE);
+    (text.get(..end).unwrap_or_default(), text.len().saturating_sub(end))
+}
+
+/// Escapes `text` for a text line. With `quote`, it is quoted if it is empty or contains spaces, quotes, backslashes or `=`.
+pub fn plain_text(text: &str, quote: bool) -> String {
+    let (shown, _) = bounded(text);
+    let quote =
+        quote && (shown.is_empty() || shown.contains([' ', '"', '=', '\\']) || shown.contains(is_harmful));
+    escaped(text, quote, |c| format!("\\u{{{:x}}}", c as u32))
+}
+
+/// Formats `text` as a JSON string with quotes.
+pub fn json_text(text: &str) -> String {
+    // All harmful characters are below U+10000, so four digits are enough.
+    escaped(text, true, |c| format!("\\u{:04x}", c as u32))
+}
+
+fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
+    let (shown, hidden) = bounded(text);
+    let mut out = String::with_capacity(shown.len().saturating_add(2));
+    if quote {
+        out.push('"');
+    }
+    for c in shown.chars() {
+        match c {
+            '\n' => out.push_str("\\n"),
+            '\r' => out.push_str("\\r"),
+            '\t' => out.push_str("\\t"),
+            '"' | '\\' if quote => out.extend(['\\', c]),
+            c if is_harmful(c) => out.push_str(&escape(c)),
+            c => out.push(c),
+        }
+    }
+    if hidden > 0 {
+        let _ = write!(out, "… ({hidden} bytes more)");
+    }
+    if quote {
+        out.push('"');
+    }
+    out
 }

@@ -1,11 +1,16 @@
-//! Targets for log lines.
+//! Targets for log lines: a file, and the systemd journal, which adds the time itself and reads the priority from a prefix.
 
 use std::fs::{File, Metadata, OpenOptions};
-use std::io::{self, Write as _};
+use std::io;
+use std::io::Write as _;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use rustix::fs::fstat;
+use tracing::Level;
 
 /// Writes one line, including its line feed, with a single write. After an error, the line is lost and logging continues.
 pub type Sink = Arc<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
@@ -16,7 +21,7 @@ const MODE: u32 = 0o640;
 const LOOSE: u32 = 0o027;
 
 /// Time between two checks whether the path still refers to the open file.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// A log file in append mode. It supports log rotation by copying and truncating, and by renaming, which is detected with or
 /// without a signal.
@@ -31,7 +36,7 @@ struct OpenLogFile {
     file: File,
     /// Device and inode.
     place: (u64, u64),
-    looked: Instant,
+    checked: Instant,
     /// The file was moved away, and no new one could be opened.
     is_orphan: bool,
 }
@@ -40,15 +45,15 @@ impl OpenLogFile {
     fn at(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).create(true).mode(MODE).open(path)?;
         let place = place(&file.metadata()?);
-        Ok(Self { file, place, looked: Instant::now(), is_orphan: false })
+        Ok(Self { file, place, checked: Instant::now(), is_orphan: false })
     }
 
     /// Opens the path again if it no longer refers to the open file.
     fn follow(&mut self, path: &Path) {
-        if self.looked.elapsed() < LOOK_EVERY {
+        if self.checked.elapsed() < CHECK_EVERY {
             return;
         }
-        self.looked = Instant::now();
+        self.checked = Instant::now();
         if std::fs::metadata(path).is_ok_and(|now| place(&now) == self.place) {
             return;
         }
@@ -87,24 +92,90 @@ impl LogFile {
     /// The file can't be opened. The old one stays in use.
     pub fn reopen(&self) -> io::Result<()> {
         let fresh = OpenLogFile::at(&self.path)?;
-        *self.held() = fresh;
+        *self.lock() = fresh;
         Ok(())
     }
 
     /// The mode of the file if it grants more than 0640.
     pub fn loose_mode(&self) -> Option<u32> {
-        let metadata = self.held().file.metadata().ok()?;
+        let metadata = self.lock().file.metadata().ok()?;
         let mode = metadata.permissions().mode() & 0o7777;
         (metadata.is_file() && mode & LOOSE != 0).then_some(mode)
     }
 
     pub fn line(&self, line: &str) -> io::Result<()> {
-        let mut open = self.held();
+        let mut open = self.lock();
         open.follow(&self.path);
         open.file.write_all(line.as_bytes())
     }
 
-    fn held(&self) -> MutexGuard<'_, OpenLogFile> {
+    fn lock(&self) -> MutexGuard<'_, OpenLogFile> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// systemd sets this variable to the device and inode of the stream that is connected to the journal, separated by a colon.
+const STREAM: &str = "JOURNAL_STREAM";
+
+/// True if this descriptor is connected to the systemd journal.
+pub fn is_journal(descriptor: impl AsFd) -> bool {
+    std::env::var(STREAM).is_ok_and(|stream| is_stream(descriptor, &stream))
+}
+
+fn is_stream(descriptor: impl AsFd, stream: &str) -> bool {
+    fstat(descriptor).is_ok_and(|about| stream == format!("{}:{}", about.st_dev, about.st_ino))
+}
+
+/// The priority prefix for this level, see sd-daemon(3).
+pub(super) const fn priority_prefix(level: Level) -> &'static str {
+    match level {
+        Level::ERROR => "<3>",
+        Level::WARN => "<4>",
+        Level::INFO => "<6>",
+        Level::DEBUG | Level::TRACE => "<7>",
+    }
+}
+
+/// Adds a priority prefix to each line that starts like an error or warning.
+pub fn with_priorities(text: &str) -> String {
+    text.split_inclusive('\n')
+        .map(|line| match line {
+            // `error: …`, or `file:line:column: error: …`.
+            line if line.starts_with("error") || line.contains(": error: ") => {
+                format!("{}{line}", priority_prefix(Level::ERROR))
+            }
+            line if line.starts_with("warning") => format!("{}{line}", priority_prefix(Level::WARN)),
+            line => line.to_owned(),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+
+    #[test]
+    fn only_the_stream_that_is_named_is_the_journal() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let about = file.as_file().metadata().unwrap();
+        let named = format!("{}:{}", about.dev(), about.ino());
+        assert!(is_stream(file.as_file(), &named));
+        assert!(is_stream(File::open(file.path()).unwrap(), &named));
+        let other = tempfile::tempfile().unwrap();
+        assert!(!is_stream(&other, &named));
+        assert!(!is_stream(file.as_file(), "") && !is_stream(file.as_file(), &format!("{named}0")));
+    }
+
+    #[test]
+    fn what_is_said_has_the_priority_of_its_first_word() {
+        assert_eq!(
+            with_priorities(
+                "error: no\nc.yaml:1:9: error: `helper`: no\nwarning: so so\nquartermaster 1.0\n"
+            ),
+            "<3>error: no\n<3>c.yaml:1:9: error: `helper`: no\n<4>warning: so so\nquartermaster 1.0\n"
+        );
     }
 }

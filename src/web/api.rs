@@ -3,15 +3,14 @@
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, Route, web};
 use quartermaster_actors::service::EndpointKind;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
-use super::openapi;
-use super::responses::{denied, error, json, uncached};
-use super::site::WebSite;
-use crate::operate::{OperateError, RequestFields, VERBS, Verb, read_fields};
+use super::WebSite;
+use super::routes::{ErrorView, denied, error, json, uncached};
+use crate::operate::{OperateError, RequestFields, TypeSchema, VERBS, Verb, read_fields};
 
 /// The beginning of all paths.
-pub(super) const BASE: &str = "/api/v1";
+const BASE: &str = "/api/v1";
 
 pub(super) struct ApiRoute {
     pub method: Method,
@@ -24,12 +23,11 @@ pub(super) fn routes() -> Vec<ApiRoute> {
     let served = |verb: &'static Verb, path: &str| ApiRoute {
         method: if verb.kind == EndpointKind::Command { Method::POST } else { Method::GET },
         path: format!("{BASE}{path}"),
-        route: web::route().to(move |site: web::Data<WebSite>, request: HttpRequest, body: web::Bytes| {
+        route: web::to(move |site: web::Data<WebSite>, request: HttpRequest, body: web::Bytes| {
             handle(verb, site, request, body)
         }),
     };
-    let document =
-        ApiRoute { method: Method::GET, path: openapi::PATH.to_owned(), route: web::route().to(document) };
+    let document = ApiRoute { method: Method::GET, path: DOCUMENT_PATH.to_owned(), route: web::to(document) };
     let verbs = VERBS.iter().flat_map(|verb| verb.routes.iter().map(move |path| served(verb, path)));
     verbs.chain([document]).collect()
 }
@@ -81,7 +79,115 @@ fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFiel
 
 async fn document(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.check_host(&request) {
-        Ok(()) => json(StatusCode::OK, &openapi::document()),
+        Ok(()) => json(StatusCode::OK, &openapi()),
         Err(refusal) => denied(&refusal),
     }
+}
+
+/// Where the document is served.
+const DOCUMENT_PATH: &str = "/api/v1/openapi.json";
+
+const ABOUT: &str = "State and control of one Quartermaster instance. Changes require the admin token as `Authorization: Bearer`; \
+                     reading requires the read token or the admin token if a read token is configured. Requests with a host name \
+                     that is not allowed get status 421.";
+
+/// Error responses of all operations, and of changes.
+const ERRORS: [(&str, &str); 5] = [
+    ("400", "Invalid request"),
+    ("401", "The token is missing or wrong"),
+    ("404", "Unknown host"),
+    ("429", "Too many requests"),
+    ("503", "The responsible part of the instance does not respond"),
+];
+const CHANGE_ERRORS: [(&str, &str); 2] = [
+    ("403", "Changes are disabled, or not allowed with this token"),
+    ("409", "Not possible in the current state"),
+];
+
+fn openapi() -> Value {
+    let error = TypeSchema::of::<ErrorView>();
+    let mut schemas = error.definitions;
+    schemas.insert("Error".to_owned(), error.schema);
+    let own = json!({"get": {
+        "operationId": "openapi",
+        "summary": "Show this document",
+        "tags": ["watch"],
+        "responses": {"200": response("The OpenAPI document of this API", &json!({"type": "object"}))},
+    }});
+    let mut paths = Map::from_iter([(DOCUMENT_PATH.to_owned(), own)]);
+    for verb in VERBS.iter() {
+        for route in verb.routes {
+            let method = if verb.kind == EndpointKind::Command { "post" } else { "get" };
+            paths.insert(format!("{BASE}{route}"), json!({method: operation(verb, route)}));
+            schemas.extend(verb.request.definitions.clone());
+            schemas.extend(verb.response.definitions.clone());
+        }
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Quartermaster",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": ABOUT,
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "tags": [
+            {"name": "watch", "description": "Read-only requests"},
+            {"name": "change", "description": "Changes; logged and audited with name and reason"},
+        ],
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {"admin": {"type": "http", "scheme": "bearer"}},
+        },
+    })
+}
+
+fn operation(verb: &Verb, route: &str) -> Value {
+    let changes = verb.kind == EndpointKind::Command;
+    let mut id = verb.name.to_owned();
+    let mut body = verb.request.clone();
+    let mut parameters = Vec::new();
+    for field in &verb.fields {
+        let in_path = route.contains(&format!("{{{}}}", field.name));
+        if in_path || verb.one_of.contains(&field.name.as_str()) {
+            body = body.without(&field.name);
+        }
+        if changes && !in_path {
+            continue;
+        }
+        if in_path {
+            id = format!("{id}_by_{}", field.name);
+        }
+        parameters.push(json!({
+            "name": field.name,
+            "in": if in_path { "path" } else { "query" },
+            "required": in_path || field.is_required,
+            "description": field.description,
+            "schema": verb.request.schema.pointer(&format!("/properties/{}", field.name)),
+        }));
+    }
+    let more = if changes { CHANGE_ERRORS.as_slice() } else { &[] };
+    let errors = ERRORS.iter().chain(more);
+    let error = json!({"$ref": "#/components/schemas/Error"});
+    let mut responses: Map<String, Value> =
+        errors.map(|(status, about)| ((*status).to_owned(), response(about, &error))).collect();
+    responses.insert("200".to_owned(), response(verb.about, &verb.response.schema));
+    let mut operation = json!({
+        "operationId": id,
+        "summary": verb.about,
+        "tags": [if changes { "change" } else { "watch" }],
+        "parameters": parameters,
+        "responses": responses,
+    });
+    if let Some(operation) = operation.as_object_mut().filter(|_| changes) {
+        operation.insert("security".to_owned(), json!([{"admin": []}]));
+        let body = json!({"required": true, "content": {"application/json": {"schema": body.schema}}});
+        operation.insert("requestBody".to_owned(), body);
+    }
+    operation
+}
+
+fn response(about: &str, schema: &Value) -> Value {
+    json!({"description": about, "content": {"application/json": {"schema": schema}}})
 }

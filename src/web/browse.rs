@@ -8,13 +8,13 @@ use quartermaster_actors::text;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::format::in_url;
-use super::guard::{Denied, Visitor};
+use super::WebSite;
+use super::access::{Denied, Visitor};
 use super::html::Html;
+use super::html::in_url;
+use super::live::{FleetParameters, HostsParameters, LiveView};
 use super::pages::{self, PageKind, Shell, parts};
-use super::responses::{html, uncached};
-use super::site::WebSite;
-use super::view::{FleetParameters, HostsParameters, LiveView};
+use super::routes::{html, uncached};
 use crate::operate::{ButtonPlace, ChangeReport, OperateError, RequestFields, Verb, find_verb};
 
 #[derive(Debug, Default, Deserialize)]
@@ -48,11 +48,12 @@ pub(super) async fn overview(
     };
     let parameters = parameters.map(web::Query::into_inner).unwrap_or_default();
     let range = parameters.range();
-    let data = site.live.data().await;
+    let data = site.page_data().await;
     let mut all = parts(&data, visitor.admin().is_some());
     all.extend(LiveView::Fleet(range).parts(&site).await);
     let content = pages::overview(&all, &visitor, range, parameters.retried());
-    let shell = Shell { data: Some(&data), place: PageKind::Fleet, ..empty_shell(&site, &visitor) };
+    let has_login = site.access.has_login();
+    let shell = Shell { place: PageKind::Fleet, title: "", data: Some(&data), visitor: &visitor, has_login };
     html(StatusCode::OK, shell.page(&all, &content))
 }
 
@@ -62,24 +63,22 @@ pub(super) async fn hosts(
     request: HttpRequest,
     parameters: Option<web::Query<HostsParameters>>,
 ) -> HttpResponse {
-    let visitor = match site.access.reader(&request).await {
-        Ok(visitor) => visitor,
+    let visit = match site.access.reader(&request).await {
+        Ok(visitor) => Visit { site: &site, visitor },
         Err(denied) => return refusal_page(&site, &denied),
     };
     let query = parameters.ok_or("invalid query").and_then(|parameters| parameters.into_inner().query());
     let query = match query {
         Ok(query) => query,
-        Err(what) => {
-            return message_page(&site, &visitor, StatusCode::BAD_REQUEST, "Invalid request", what).await;
-        }
+        Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", what).await,
     };
     match site.state.ask("hosts", &query).await {
         Ok(found) => {
-            let failures = site.live.data().await.overview.failures;
-            let content = pages::hosts(&query, &failures, &pages::list(&query, &found), &visitor);
-            page(&site, &visitor, StatusCode::OK, PageKind::Hosts, "Servers", &content).await
+            let failures = site.page_data().await.overview.failures;
+            let content = pages::hosts(&query, &failures, &pages::list(&query, &found), &visit.visitor);
+            visit.page(StatusCode::OK, PageKind::Hosts, "Servers", &content).await
         }
-        Err(error) => error_page(&site, &visitor, &error).await,
+        Err(error) => visit.error(&error).await,
     }
 }
 
@@ -90,22 +89,22 @@ pub(super) async fn host(
     name: web::Path<String>,
     parameters: Option<web::Query<HostParameters>>,
 ) -> HttpResponse {
-    let visitor = match site.access.reader(&request).await {
-        Ok(visitor) => visitor,
+    let visit = match site.access.reader(&request).await {
+        Ok(visitor) => Visit { site: &site, visitor },
         Err(denied) => return refusal_page(&site, &denied),
     };
     let name = name.into_inner();
     let done = parameters.and_then(|parameters| done(find_verb(&parameters.done)?));
     match site.state.ask("host", &json!({"name": name})).await {
         Ok(report) => {
-            let content = pages::host(&report, &pages::host_parts(&report), &visitor, done);
-            page(&site, &visitor, StatusCode::OK, PageKind::Host, &name, &content).await
+            let content = pages::host(&report, &pages::host_parts(&report), &visit.visitor, done);
+            visit.page(StatusCode::OK, PageKind::Host, &name, &content).await
         }
         // It was just forgotten.
         Err(OperateError::UnknownHost { .. }) if done.is_some() => {
-            message_page(&site, &visitor, StatusCode::OK, &name, done.unwrap_or_default()).await
+            visit.message(StatusCode::OK, &name, done.unwrap_or_default()).await
         }
-        Err(error) => error_page(&site, &visitor, &error).await,
+        Err(error) => visit.error(&error).await,
     }
 }
 
@@ -121,7 +120,7 @@ fn done(verb: &Verb) -> Option<&'static str> {
 pub(super) async fn login_page(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.visitor(&request) {
         Ok(visitor) if visitor.session.is_some() => redirect("/"),
-        Ok(visitor) => login_form(&site, &visitor, StatusCode::OK, None, ""),
+        Ok(_) => login_form(StatusCode::OK, None, ""),
         Err(denied) => refusal_page(&site, &denied),
     }
 }
@@ -134,15 +133,14 @@ pub(super) async fn login(
 ) -> HttpResponse {
     let Some(web::Form(LoginForm { who, token })) = form else { return invalid_form() };
     let who = quartermaster_proto::text::escape_bounded(who.trim(), crate::operate::MAX_WHO);
-    let visitor = Visitor::default();
     if who.is_empty() {
         let wrong = "enter your name: every change is logged with it";
-        return login_form(&site, &visitor, StatusCode::BAD_REQUEST, Some(wrong), "");
+        return login_form(StatusCode::BAD_REQUEST, Some(wrong), "");
     }
     match site.access.login(&request, &token, &who).await {
         Ok(cookie) => redirect_with_cookie(&cookie),
         Err(denied @ (Denied::WrongToken | Denied::Closed | Denied::Unusable)) => {
-            login_form(&site, &visitor, denied.status(), Some(denied.sentence()), &who)
+            login_form(denied.status(), Some(denied.message()), &who)
         }
         Err(denied) => refusal_page(&site, &denied),
     }
@@ -199,10 +197,7 @@ pub(super) async fn change(
             redirect(&format!("/?retried={hosts}&undecided={undecided}{more}"))
         }
         Ok(_) => redirect("/"),
-        Err(error) => {
-            let visitor = Visitor { session: Some(session) };
-            error_page(&site, &visitor, &error).await
-        }
+        Err(error) => Visit { site: &site, visitor: Visitor { session: Some(session) } }.error(&error).await,
     }
 }
 
@@ -220,61 +215,49 @@ fn redirect_with_cookie(cookie: &str) -> HttpResponse {
 }
 
 fn invalid_form() -> HttpResponse {
-    super::responses::plain(StatusCode::BAD_REQUEST, "invalid form")
+    super::routes::plain(StatusCode::BAD_REQUEST, "invalid form")
 }
 
-fn empty_shell<'a>(site: &WebSite, visitor: &'a Visitor) -> Shell<'a> {
-    Shell { place: PageKind::Elsewhere, title: "", data: None, visitor, has_login: site.access.has_login() }
+/// A request for a page by a visitor who may read.
+struct Visit<'a> {
+    site: &'a WebSite,
+    visitor: Visitor,
 }
 
-/// A page with the status of the fleet in its header.
-async fn page(
-    site: &WebSite,
-    visitor: &Visitor,
-    status: StatusCode,
-    place: PageKind,
-    title: &str,
-    content: &Html,
-) -> HttpResponse {
-    let data = site.live.data().await;
-    let all = parts(&data, visitor.admin().is_some());
-    let shell = Shell { data: Some(&data), place, title, ..empty_shell(site, visitor) };
-    html(status, shell.page(&all, content))
+impl Visit<'_> {
+    /// A page with the status of the fleet in its header.
+    async fn page(&self, status: StatusCode, place: PageKind, title: &str, content: &Html) -> HttpResponse {
+        let Self { site, visitor } = self;
+        let data = site.page_data().await;
+        let shell = Shell { place, title, data: Some(&data), visitor, has_login: site.access.has_login() };
+        html(status, shell.page(&parts(&data, visitor.admin().is_some()), content))
+    }
+
+    async fn message(&self, status: StatusCode, title: &str, what: &str) -> HttpResponse {
+        self.page(status, PageKind::Other, title, &pages::message(title, what)).await
+    }
+
+    async fn error(&self, error: &OperateError) -> HttpResponse {
+        let status = StatusCode::from(error);
+        let title = if status == StatusCode::NOT_FOUND { "Unknown server" } else { "Not done" };
+        self.message(status, title, &text::chain(error)).await
+    }
 }
 
-async fn message_page(
-    site: &WebSite,
-    visitor: &Visitor,
-    status: StatusCode,
-    title: &str,
-    what: &str,
-) -> HttpResponse {
-    page(site, visitor, status, PageKind::Elsewhere, title, &pages::message(title, what)).await
+/// A page that shows nothing about the fleet or the visitor.
+fn public_page(status: StatusCode, title: &str, content: &Html) -> HttpResponse {
+    let visitor = &Visitor::default();
+    let shell = Shell { place: PageKind::Other, title, data: None, visitor, has_login: false };
+    html(status, shell.page(&[], content))
 }
 
-async fn error_page(site: &WebSite, visitor: &Visitor, error: &OperateError) -> HttpResponse {
-    let status = StatusCode::from(error);
-    let title = if status == StatusCode::NOT_FOUND { "Unknown server" } else { "Not done" };
-    message_page(site, visitor, status, title, &text::chain(error)).await
+fn login_form(status: StatusCode, error: Option<&str>, who: &str) -> HttpResponse {
+    public_page(status, "Log in", &pages::login(error, who))
 }
 
-fn login_form(
-    site: &WebSite,
-    visitor: &Visitor,
-    status: StatusCode,
-    wrong: Option<&str>,
-    who: &str,
-) -> HttpResponse {
-    let shell = Shell { title: "Log in", ..empty_shell(site, visitor) };
-    html(status, shell.page(&[], &pages::login(wrong, who)))
-}
-
-/// A refusal for browsers. Shows nothing about the fleet.
 fn refusal_page(site: &WebSite, denied: &Denied) -> HttpResponse {
     if matches!(denied, Denied::NoToken) && site.access.has_login() {
         return redirect("/login");
     }
-    let visitor = Visitor::default();
-    let shell = Shell { title: "Refused", ..empty_shell(site, &visitor) };
-    html(denied.status(), shell.page(&[], &pages::message("Refused", denied.sentence())))
+    public_page(denied.status(), "Refused", &pages::message("Refused", denied.message()))
 }

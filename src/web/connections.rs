@@ -28,7 +28,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::responses;
+use super::routes::headers;
 
 /// Maximum number of concurrent requests per listener. The next one replaces the oldest.
 pub(super) const MAX_REQUESTS: usize = 256;
@@ -67,7 +67,7 @@ async fn serve(
     tls: Option<TlsAcceptor>,
     routes: impl FnOnce(&mut ServiceConfig) + 'static,
 ) {
-    let app = App::new().wrap(from_fn(limit_body)).wrap(responses::headers()).configure(routes);
+    let app = App::new().wrap(from_fn(limit_body)).wrap(headers()).configure(routes);
     let http = HttpServiceBuilder::<Stream, _>::default()
         .keep_alive(KeepAlive::Disabled)
         .client_request_timeout(HEAD_LIMIT)

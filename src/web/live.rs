@@ -1,15 +1,28 @@
-//! The content of live pages, rendered once for all viewers: at regular intervals and immediately when the run state changes.
+//! Live pages. Shared parts are rendered once for all viewers, at regular intervals and when the run state changes. `/events/…`
+//! sends the changed parts of the page at `/…` as server-sent events.
 
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::fleet::FleetOverview;
-use tokio::sync::{Semaphore, watch};
+use actix_web::http::StatusCode;
+use actix_web::http::header::RETRY_AFTER;
+use actix_web::{HttpRequest, HttpResponse, web};
+use bytes::Bytes;
+use futures::Stream;
+use quartermaster_actors::control::RunStateReceiver;
+use quartermaster_actors::fleet::{FleetOverview, HostQuery, HostState, RetriedHosts};
+use serde::Deserialize;
+use serde_json::json;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::connections::CONNECTION_LIMIT;
 use super::html::Html;
-use super::pages::{self, PageData, parts, title};
+use super::pages;
+use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
-use super::site::{WebState, lock};
+use super::routes::{plain, uncached};
+use super::{WebSite, lock};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
@@ -19,18 +32,14 @@ const OVERVIEW_MAX_AGE: Duration = Duration::from_millis(900);
 /// Maximum number of open live pages.
 pub(super) const MAX_VIEWERS: usize = 64;
 
-/// A rendered part of a page, with the ID of its HTML element.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LivePart {
-    pub id: &'static str,
-    /// The HTML for users who can only read.
-    pub reader: Arc<str>,
-    /// The HTML for users who can make changes.
-    pub admin: Arc<str>,
+/// All shared parts at one time, each with the ID of its HTML element.
+#[derive(Default)]
+struct Frame {
+    /// For users who can only read.
+    reader: Vec<(&'static str, Arc<str>)>,
+    /// For users who can make changes.
+    admin: Vec<(&'static str, Arc<str>)>,
 }
-
-/// All parts at one time.
-pub(super) type Frame = Arc<[LivePart]>;
 
 #[derive(Debug, Default)]
 struct LastOverview {
@@ -38,57 +47,46 @@ struct LastOverview {
     updated: Option<Instant>,
 }
 
-#[derive(Debug)]
 pub(super) struct LivePages {
-    state: WebState,
     rates: Mutex<Rates>,
     overview: Mutex<LastOverview>,
     frames: watch::Sender<Frame>,
     /// One permit for each live page that can still be opened.
-    pub viewers: Arc<Semaphore>,
+    viewers: Arc<Semaphore>,
 }
 
 impl LivePages {
-    pub fn new(state: WebState) -> Self {
+    pub fn new() -> Self {
         Self {
-            state,
             rates: Mutex::default(),
             overview: Mutex::default(),
-            frames: watch::Sender::new(Arc::new([])),
+            frames: watch::Sender::new(Frame::default()),
             viewers: Arc::new(Semaphore::new(MAX_VIEWERS)),
         }
     }
+}
 
-    /// Subscribes to new frames. The first one is only rendered when [`LivePages::publish`] is called.
-    pub fn subscribe(&self) -> watch::Receiver<Frame> {
-        self.frames.subscribe()
-    }
-
+impl WebSite {
     /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for nothing else.
-    pub async fn data(&self) -> PageData {
+    pub async fn page_data(&self) -> PageData {
         let fresh = self.refresh_overview().await;
         PageData {
             status: self.state.operator.status(),
-            rate: lock(&self.rates).now(),
-            overview: lock(&self.overview).view.clone(),
+            rate: lock(&self.live.rates).now(),
+            overview: lock(&self.live.overview).view.clone(),
             overview_is_fresh: fresh,
             now: crate::clock::now(),
         }
     }
 
-    /// Renders the chart for this range.
-    pub fn chart(&self, range: Range) -> Html {
-        pages::chart(range, &lock(&self.rates).of(range))
-    }
-
     /// Updates the overview. Returns false if the old one has to be used.
     async fn refresh_overview(&self) -> bool {
-        if lock(&self.overview).updated.is_some_and(|updated| updated.elapsed() < OVERVIEW_MAX_AGE) {
+        if lock(&self.live.overview).updated.is_some_and(|updated| updated.elapsed() < OVERVIEW_MAX_AGE) {
             return true;
         }
         match tokio::time::timeout(OVERVIEW_LIMIT, self.state.ask("overview", &())).await {
             Ok(Ok(view)) => {
-                *lock(&self.overview) = LastOverview { view, updated: Some(Instant::now()) };
+                *lock(&self.live.overview) = LastOverview { view, updated: Some(Instant::now()) };
                 true
             }
             Ok(Err(error)) => {
@@ -102,49 +100,272 @@ impl LivePages {
     fn sample(&self) {
         let fleet = self.state.operator.status().fleet;
         let (now, wall) = (Instant::now(), crate::clock::now());
-        lock(&self.rates).sample(fleet.provisioned_total, fleet.failed_total, now, wall);
+        lock(&self.live.rates).sample(fleet.provisioned_total, fleet.failed_total, now, wall);
     }
 
     /// Renders and publishes a frame: after a sample, after a change of the run state, or for a new viewer.
-    pub async fn publish(&self) {
-        let data = self.data().await;
-        let mut frame: Vec<LivePart> = parts(&data, false)
-            .into_iter()
-            .zip(parts(&data, true))
-            .map(|((id, reader), (_, admin))| LivePart {
-                id,
-                reader: reader.as_str().into(),
-                admin: admin.as_str().into(),
-            })
-            .collect();
-        let title: Arc<str> = title(&data).as_str().into();
-        frame.push(LivePart { id: "title", reader: Arc::clone(&title), admin: title });
-        self.frames.send_replace(frame.into());
+    async fn publish(&self) {
+        let data = self.page_data().await;
+        let render = |admin| {
+            let parts = parts(&data, admin).into_iter().chain([("title", title(&data))]);
+            parts.map(|(id, html)| (id, html.as_str().into())).collect()
+        };
+        self.live.frames.send_replace(Frame { reader: render(false), admin: render(true) });
+    }
+}
+
+/// Keeps the live pages up to date until the site is dropped.
+pub(super) async fn keep_updated(site: Weak<WebSite>, mut run_state: RunStateReceiver) {
+    let mut tick = tokio::time::interval(SAMPLE_EVERY);
+    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    loop {
+        let is_tick = tokio::select! {
+            _ = tick.tick() => true,
+            Ok(()) = run_state.changed() => false,
+        };
+        let Some(site) = site.upgrade() else { return };
+        if is_tick {
+            site.sample();
+        }
+        if site.live.viewers.available_permits() < MAX_VIEWERS {
+            site.publish().await;
+        }
+    }
+}
+
+/// Query parameters of `/`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct FleetParameters {
+    range: String,
+    retried: Option<usize>,
+    undecided: usize,
+    unfinished: bool,
+}
+
+impl FleetParameters {
+    pub fn range(&self) -> Range {
+        Range::parse(&self.range).unwrap_or(Range::HOUR)
     }
 
-    /// Keeps the live pages up to date until all other references are dropped.
-    pub async fn keep(live: Arc<Self>) {
-        let mut run_state = live.state.operator.watch_run_state();
-        let watched = Arc::downgrade(&live);
-        drop(live);
-        let mut tick = tokio::time::interval(SAMPLE_EVERY);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-        let mut writer_lives = true;
-        loop {
-            let sampled = tokio::select! {
-                _ = tick.tick() => true,
-                changed = run_state.changed(), if writer_lives => {
-                    writer_lives = changed.is_ok();
-                    false
-                }
-            };
-            let Some(live) = watched.upgrade() else { return };
-            if sampled {
-                live.sample();
+    /// The result of a retry, which the redirect passes on.
+    pub fn retried(&self) -> Option<RetriedHosts> {
+        let Self { undecided, unfinished, .. } = *self;
+        self.retried.map(|hosts| RetriedHosts { hosts, undecided, unfinished })
+    }
+}
+
+/// Query parameters of `/hosts`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct HostsParameters {
+    q: String,
+    state: String,
+    cause: String,
+    expires: String,
+    after: String,
+}
+
+impl HostsParameters {
+    /// The search with these parameters. Forms send empty ones, too. The error is a message for users.
+    pub fn query(self) -> Result<HostQuery, &'static str> {
+        let Self { q, state, cause, expires, after } = self;
+        let given = |text: String| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
+        let state =
+            given(state).map(|state| HostState::from_name(&state).ok_or("unknown state")).transpose()?;
+        Ok(HostQuery {
+            state,
+            cause: given(cause),
+            text: given(q),
+            expires_within: given(expires),
+            after: given(after),
+            ..HostQuery::default()
+        })
+    }
+}
+
+/// The content of a live page.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum LiveView {
+    /// The fleet, with a chart of this range.
+    Fleet(Range),
+    Hosts(HostQuery),
+    Host(String),
+}
+
+impl LiveView {
+    /// Whether the page contains this shared part.
+    pub fn has(&self, part: &str) -> bool {
+        matches!(self, Self::Fleet(_)) || ["state", "notices"].contains(&part)
+    }
+
+    /// Renders the parts that only this view has. Empty if the fleet doesn't respond.
+    pub async fn parts(&self, site: &WebSite) -> Vec<Part> {
+        let found = match self {
+            Self::Fleet(range) => {
+                Ok(vec![("chart", pages::chart(*range, &lock(&site.live.rates).of(*range)))])
             }
-            if live.viewers.available_permits() < MAX_VIEWERS {
-                live.publish().await;
+            Self::Hosts(query) => {
+                site.state.ask("hosts", query).await.map(|found| pages::list(query, &found))
+            }
+            Self::Host(name) => {
+                let report = site.state.ask("host", &json!({"name": name})).await;
+                report.map(|report| pages::host_parts(&report))
+            }
+        };
+        match found {
+            Ok(parts) => parts,
+            Err(error) if error.status() == 404 => {
+                vec![("now", Html::of("<p class=\"calm\">This server is no longer known.</p>\n", &[]))]
+            }
+            Err(error) => {
+                tracing::debug!(component = "web", "could not update a live page: {error}");
+                Vec::new()
             }
         }
+    }
+}
+
+/// An event is sent at least this often, so that both sides detect a broken connection.
+const BEAT_EVERY: Duration = Duration::from_secs(10);
+/// A stream ends after this time, before its connection reaches its time limit, and the browser opens a new one. This also ends
+/// the streams of users whose permission was revoked.
+const STREAM_LIMIT: Duration = CONNECTION_LIMIT.saturating_sub(BEAT_EVERY.saturating_mul(2));
+
+struct Watcher {
+    site: web::Data<WebSite>,
+    view: LiveView,
+    frames: watch::Receiver<Frame>,
+    admin: bool,
+    sent: BTreeMap<&'static str, Arc<str>>,
+    until: Instant,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// `/events/`
+pub(super) async fn fleet(
+    site: web::Data<WebSite>,
+    request: HttpRequest,
+    parameters: web::Query<FleetParameters>,
+) -> HttpResponse {
+    events(site, &request, LiveView::Fleet(parameters.range()))
+}
+
+/// `/events/hosts`
+pub(super) async fn hosts(
+    site: web::Data<WebSite>,
+    request: HttpRequest,
+    parameters: web::Query<HostsParameters>,
+) -> HttpResponse {
+    match parameters.into_inner().query() {
+        Ok(query) => events(site, &request, LiveView::Hosts(query)),
+        Err(why) => plain(StatusCode::BAD_REQUEST, why),
+    }
+}
+
+/// `/events/hosts/{name}`
+pub(super) async fn host(
+    site: web::Data<WebSite>,
+    request: HttpRequest,
+    name: web::Path<String>,
+) -> HttpResponse {
+    events(site, &request, LiveView::Host(name.into_inner()))
+}
+
+fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> HttpResponse {
+    let visitor = match site.access.watcher(request) {
+        Ok(visitor) => visitor,
+        Err(denied) => return plain(denied.status(), denied.message()),
+    };
+    let Ok(permit) = Arc::clone(&site.live.viewers).try_acquire_owned() else {
+        let mut busy = plain(StatusCode::SERVICE_UNAVAILABLE, "too many open live pages: try again later");
+        busy.headers_mut().insert(RETRY_AFTER, actix_web::http::header::HeaderValue::from_static("30"));
+        return busy;
+    };
+    let watcher = Watcher {
+        frames: site.live.frames.subscribe(),
+        admin: visitor.admin().is_some(),
+        sent: BTreeMap::new(),
+        until: Instant::now() + STREAM_LIMIT,
+        _permit: permit,
+        view,
+        site,
+    };
+    uncached(StatusCode::OK)
+        .content_type("text/event-stream")
+        .insert_header(("x-accel-buffering", "no"))
+        .streaming(stream(watcher))
+}
+
+fn stream(watcher: Watcher) -> impl Stream<Item = Result<Bytes, actix_web::Error>> {
+    futures::stream::unfold(watcher, |mut watcher| async move {
+        let message = watcher.next().await?;
+        Some((Ok(message), watcher))
+    })
+}
+
+impl Watcher {
+    /// The next message; `None` at the end of the stream.
+    async fn next(&mut self) -> Option<Bytes> {
+        if self.sent.is_empty() {
+            self.site.publish().await;
+        } else {
+            let changed = tokio::time::timeout(BEAT_EVERY, self.frames.changed()).await;
+            if matches!(changed, Ok(Err(_))) {
+                return None;
+            }
+        }
+        if Instant::now() >= self.until {
+            return None;
+        }
+        let shared = {
+            let frame = self.frames.borrow_and_update();
+            if self.admin { frame.admin.clone() } else { frame.reader.clone() }
+        };
+        let shared = shared.into_iter().filter(|(id, _)| self.view.has(id));
+        let own = self.view.parts(&self.site).await.into_iter().map(|(id, html)| (id, html.as_str().into()));
+        Some(message(shared.chain(own), &mut self.sent))
+    }
+}
+
+/// An event with the parts that have changed since the last one, or a heartbeat.
+fn message(
+    parts: impl Iterator<Item = (&'static str, Arc<str>)>,
+    sent: &mut BTreeMap<&'static str, Arc<str>>,
+) -> Bytes {
+    let mut changed = Vec::new();
+    for (id, html) in parts {
+        if sent.get(id) != Some(&html) {
+            sent.insert(id, html);
+            changed.push(id);
+        }
+    }
+    if changed.is_empty() {
+        return Bytes::from_static(b"event: beat\ndata: {}\n\n");
+    }
+    // JSON contains no raw line breaks, so it fits one `data` line. Serializing a map of strings can't fail.
+    let changed: BTreeMap<_, _> = changed.into_iter().filter_map(|id| Some((id, &**sent.get(id)?))).collect();
+    let data = serde_json::to_string(&changed).unwrap_or_else(|_| "{}".to_owned());
+    Bytes::from(format!("retry: 2000\nevent: parts\ndata: {data}\n\n"))
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    fn parts<'a>(all: &'a [(&'static str, &'a str)]) -> impl Iterator<Item = (&'static str, Arc<str>)> + 'a {
+        all.iter().map(|(id, html)| (*id, Arc::from(*html)))
+    }
+
+    #[test]
+    fn only_what_changed_is_sent_on_one_line_of_data() {
+        let mut sent = BTreeMap::new();
+        let first = message(parts(&[("a", "1\n2"), ("b", "x")]), &mut sent);
+        assert_eq!(first, "retry: 2000\nevent: parts\ndata: {\"a\":\"1\\n2\",\"b\":\"x\"}\n\n");
+        let second = message(parts(&[("a", "1\n2"), ("b", "y")]), &mut sent);
+        assert_eq!(second, "retry: 2000\nevent: parts\ndata: {\"b\":\"y\"}\n\n");
+        let third = message(parts(&[("a", "1\n2"), ("b", "y")]), &mut sent);
+        assert_eq!(third, "event: beat\ndata: {}\n\n");
     }
 }

@@ -1,26 +1,145 @@
 //! The web listener: metrics, health, web pages and API. It reads published snapshots and only waits for actors for a limited
 //! time. Pages for monitoring only wait for the metrics actor.
+
+mod access;
 mod api;
 mod browse;
 mod connections;
-mod events;
-mod format;
-mod guard;
 mod html;
 mod live;
-mod openapi;
 mod pages;
 mod rate;
-mod responses;
 mod routes;
-mod server;
-mod site;
+mod sessions;
 #[cfg(test)]
 mod tests;
-mod view;
 
-pub use connections::serve_http;
-pub use guard::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
-pub use responses::ErrorView;
-pub use server::{BoundWeb, WebError};
-pub use site::{RunVerb, WebState};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use actix_rt::Arbiter;
+use actix_web::web;
+use quartermaster_actors::metrics::MetricsHandle;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use self::access::AccessControl;
+pub use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
+pub use self::connections::serve_http;
+use self::live::LivePages;
+pub use self::routes::ErrorView;
+use crate::config::ListenAddress;
+use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, find_verb};
+
+/// Runs a verb of the instance.
+pub type RunVerb = Arc<dyn Fn(&'static Verb, RequestFields) -> VerbFuture + Send + Sync>;
+
+/// The parts of the instance that the web listener uses.
+pub struct WebState {
+    pub metrics: MetricsHandle,
+    /// Status, health and readiness, which need no waiting.
+    pub operator: Arc<Operator>,
+    /// Everything else.
+    pub run: RunVerb,
+    /// Tokens and allowed host names.
+    pub access: AccessSettings,
+}
+
+impl WebState {
+    /// Asks for what a page shows. Pages use the same requests and responses as all other clients.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        verb: &str,
+        request: &impl Serialize,
+    ) -> Result<T, OperateError> {
+        let wrong = |what: String| OperateError::BadInput { at: String::new(), what };
+        let verb = find_verb(verb).ok_or_else(|| wrong(format!("unknown request `{verb}`")))?;
+        let fields = match serde_json::to_value(request) {
+            Ok(Value::Object(fields)) => fields,
+            _ => RequestFields::new(),
+        };
+        let response = (self.run)(verb, fields).await?;
+        serde_json::from_slice(&response)
+            .map_err(|error| wrong(format!("could not read the response: {error}")))
+    }
+}
+
+/// The state shared by all request handlers.
+struct WebSite {
+    pub state: WebState,
+    pub access: AccessControl,
+    pub live: LivePages,
+}
+
+/// Locks a mutex even if it is poisoned. The data in this module is consistent after every statement, so a panic can't corrupt it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Why the web listener could not be started.
+#[derive(Debug, thiserror::Error)]
+pub enum WebError {
+    #[error("could not listen for web requests on {address}")]
+    Bind {
+        address: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+    #[error("could not use the certificate of the web listener")]
+    Tls(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("could not start the web server")]
+    Start(#[source] io::Error),
+}
+
+/// A bound listener that doesn't serve yet. New connections wait in its backlog.
+#[derive(Debug)]
+pub struct BoundWeb {
+    listeners: Vec<TcpListener>,
+    pub addresses: Vec<SocketAddr>,
+}
+
+impl BoundWeb {
+    /// Binds the addresses and logs them. With port 0, the system chooses a free port.
+    pub fn bind(listen: ListenAddress, tls: bool) -> Result<Self, WebError> {
+        let listeners = match listen {
+            ListenAddress::At(address) => vec![open(address)?],
+            ListenAddress::Everywhere { port } => everywhere(port)?,
+        };
+        let addresses: Vec<_> = listeners.iter().filter_map(|l| l.local_addr().ok()).collect();
+        let scheme = if tls { "https" } else { "http" };
+        for address in &addresses {
+            tracing::info!(component = "web", "Listening for web requests on {scheme}://{address}");
+        }
+        Ok(Self { listeners, addresses })
+    }
+
+    /// Starts to serve. Requires a running actix system. Stop the returned arbiter to end it.
+    pub fn serve(self, state: WebState, tls: Option<rustls::ServerConfig>) -> Result<Arbiter, WebError> {
+        let port = self.addresses.first().map_or(0, SocketAddr::port);
+        let access = AccessControl::new(state.access.clone(), port);
+        let site = web::Data::new(WebSite { state, access, live: LivePages::new() });
+        actix_rt::spawn(live::keep_updated(Arc::downgrade(&site), site.state.operator.control.subscribe()));
+        let routes = move |service: &mut web::ServiceConfig| {
+            service.app_data(site);
+            routes::configure(service);
+        };
+        serve_http(self.listeners, tls, routes).map_err(WebError::Start)
+    }
+}
+
+fn open(address: SocketAddr) -> Result<TcpListener, WebError> {
+    TcpListener::bind(address).map_err(|source| WebError::Bind { address, source })
+}
+
+/// Binds all addresses of the machine, like `monitor_port` of the Choria Provisioner. An IPv6 listener usually accepts IPv4 as
+/// well. If it doesn't, or without IPv6, this adds an IPv4 listener.
+fn everywhere(port: u16) -> Result<Vec<TcpListener>, WebError> {
+    let Ok(six) = open((Ipv6Addr::UNSPECIFIED, port).into()) else {
+        return Ok(vec![open((Ipv4Addr::UNSPECIFIED, port).into())?]);
+    };
+    let port = six.local_addr().map_or(port, |bound| bound.port());
+    let four = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port));
+    Ok(std::iter::once(six).chain(four.ok()).collect())
+}

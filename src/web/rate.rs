@@ -10,49 +10,28 @@ pub(super) const SAMPLE_EVERY: Duration = Duration::from_secs(2);
 const WINDOW: Duration = Duration::from_mins(1);
 
 /// A time range of the chart. Each has its own interval between points, which limits their number.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Range {
-    QuarterHour,
-    #[default]
-    Hour,
-    SixHours,
-    Day,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Range {
+    /// The name in URLs.
+    pub name: &'static str,
+    pub label: &'static str,
+    pub seconds: u64,
+    /// Seconds between two points, a multiple of [`SAMPLE_EVERY`].
+    pub step: u64,
+    /// Number of sections of the time axis.
+    pub sections: u64,
 }
 
 impl Range {
-    pub const ALL: [Self; 4] = [Self::QuarterHour, Self::Hour, Self::SixHours, Self::Day];
-
-    /// The name in URLs.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::QuarterHour => "15m",
-            Self::Hour => "1h",
-            Self::SixHours => "6h",
-            Self::Day => "24h",
-        }
-    }
+    pub const QUARTER_HOUR: Self = Self { name: "15m", label: "15 min", seconds: 900, step: 60, sections: 3 };
+    pub const HOUR: Self = Self { name: "1h", label: "1 h", seconds: 3600, step: 60, sections: 4 };
+    pub const SIX_HOURS: Self = Self { name: "6h", label: "6 h", seconds: 6 * 3600, step: 300, sections: 6 };
+    pub const DAY: Self = Self { name: "24h", label: "24 h", seconds: 24 * 3600, step: 900, sections: 4 };
+    pub const ALL: [Self; 4] = [Self::QUARTER_HOUR, Self::HOUR, Self::SIX_HOURS, Self::DAY];
 
     /// Finds a range by its name in URLs.
     pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|range| range.name() == name)
-    }
-
-    /// Seconds between two points, a multiple of [`SAMPLE_EVERY`].
-    pub const fn step(self) -> u64 {
-        match self {
-            Self::QuarterHour | Self::Hour => 60,
-            Self::SixHours => 300,
-            Self::Day => 900,
-        }
-    }
-
-    pub const fn seconds(self) -> u64 {
-        match self {
-            Self::QuarterHour => 15 * 60,
-            Self::Hour => 3600,
-            Self::SixHours => 6 * 3600,
-            Self::Day => 24 * 3600,
-        }
+        Self::ALL.into_iter().find(|range| range.name == name)
     }
 }
 
@@ -91,12 +70,12 @@ impl Rates {
         }
         for (range, samples) in Range::ALL.into_iter().zip(&mut self.ranges) {
             // Tolerate samples that are slightly early.
-            let due = Duration::from_secs(range.step()).saturating_sub(SAMPLE_EVERY / 2);
+            let due = Duration::from_secs(range.step).saturating_sub(SAMPLE_EVERY / 2);
             if samples.back().is_some_and(|last| age(last) < due) {
                 continue;
             }
             samples.push_back(sample);
-            let end = Duration::from_secs(range.seconds()).saturating_add(SAMPLE_EVERY);
+            let end = Duration::from_secs(range.seconds).saturating_add(SAMPLE_EVERY);
             while samples.front().is_some_and(|first| age(first) > end) {
                 samples.pop_front();
             }
@@ -158,7 +137,7 @@ mod tests {
     fn nothing_and_one_sample_are_no_rate() {
         for samples in [0, 1] {
             let rates = sampled((0..samples).map(|n| (n, n)));
-            assert_eq!((rates.now().provisioned, rates.of(Range::Hour)), (0, vec![]));
+            assert_eq!((rates.now().provisioned, rates.of(Range::HOUR)), (0, vec![]));
         }
     }
 
@@ -181,8 +160,8 @@ mod tests {
         for range in Range::ALL {
             let points = rates.of(range);
             let (first, last) = (points[0].unix, points[points.len() - 1].unix);
-            let told = u64::try_from(last - first).unwrap() + range.step();
-            assert_eq!(told, range.seconds(), "{range:?}");
+            let told = u64::try_from(last - first).unwrap() + range.step;
+            assert_eq!(told, range.seconds, "{range:?}");
             assert!(points.len() <= 96, "{}", points.len());
         }
         assert!(rates.recent.len() <= 31);
@@ -192,7 +171,7 @@ mod tests {
     fn the_rate_is_that_of_the_last_minute_and_the_range_shows_what_was_before() {
         let rates = sampled((0..=60).map(|n| (n * 100, 0)).chain((0..60).map(|_| (6000, 0))));
         assert_eq!(rates.now().provisioned, 0);
-        let points = rates.of(Range::QuarterHour);
+        let points = rates.of(Range::QUARTER_HOUR);
         assert_eq!((points[0].provisioned, points[points.len() - 1].provisioned), (3000, 0));
     }
 

@@ -1,14 +1,22 @@
-//! The routes, and the handlers for monitoring, assets and unknown paths.
+//! The routes, the responses and headers that their handlers share, and the handlers for monitoring, assets and unknown paths.
 
 use std::future::{Ready, ready};
 
-use actix_web::http::header::{ALLOW, CACHE_CONTROL, HeaderValue};
+use actix_web::http::header::{
+    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY, WWW_AUTHENTICATE,
+    X_CONTENT_TYPE_OPTIONS,
+};
 use actix_web::http::{Method, StatusCode};
-use actix_web::{HttpRequest, HttpResponse, Resource, web};
+use actix_web::middleware::DefaultHeaders;
+use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use super::responses::{json, plain, uncached};
-use super::site::WebSite;
-use super::{api, browse, events};
+use super::WebSite;
+use super::access::Denied;
+use super::html::Html;
+use super::{api, browse, live};
+use crate::operate::OperateError;
 
 /// The content type that Prometheus expects for version 0.0.4 of its text format.
 const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -23,28 +31,28 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
     service
         .app_data(web::FormConfig::default().limit(MAX_BODY))
         .app_data(web::PayloadConfig::new(MAX_BODY))
-        .service(page("/").route(web::route().to(browse::overview)))
-        .service(page("/hosts").route(web::route().to(browse::hosts)))
-        .service(page("/hosts/{name}").route(web::route().to(browse::host)))
+        .service(page("/").route(web::to(browse::overview)))
+        .service(page("/hosts").route(web::to(browse::hosts)))
+        .service(page("/hosts/{name}").route(web::to(browse::host)))
         .service(
             web::resource("/login")
                 .route(web::get().to(browse::login_page))
                 .route(web::head().to(browse::login_page))
                 .route(web::post().to(browse::login))
-                .route(web::route().to(|| wrong_method("GET, HEAD, POST"))),
+                .route(web::to(|| wrong_method("GET, HEAD, POST"))),
         )
-        .service(form("/logout").route(web::route().to(browse::logout)))
-        .service(form("/change").route(web::route().to(browse::change)))
-        .service(web::resource("/events/").route(web::get().to(events::fleet)))
-        .service(web::resource("/events/hosts").route(web::get().to(events::hosts)))
-        .service(web::resource("/events/hosts/{name}").route(web::get().to(events::host)))
-        .service(page("/app.css").route(web::route().to(|| asset("text/css; charset=utf-8", STYLE))))
-        .service(page("/app.js").route(web::route().to(|| asset("text/javascript; charset=utf-8", SCRIPT))))
-        .service(page("/icon.svg").route(web::route().to(|| asset("image/svg+xml", ICON))))
-        .service(page("/metrics").route(web::route().to(metrics)))
-        .service(page("/healthz").route(web::route().to(health)))
-        .service(page("/readyz").route(web::route().to(readiness)))
-        .default_service(web::route().to(unknown));
+        .service(form("/logout").route(web::to(browse::logout)))
+        .service(form("/change").route(web::to(browse::change)))
+        .service(web::resource("/events/").route(web::get().to(live::fleet)))
+        .service(web::resource("/events/hosts").route(web::get().to(live::hosts)))
+        .service(web::resource("/events/hosts/{name}").route(web::get().to(live::host)))
+        .service(page("/app.css").route(web::to(|| asset("text/css; charset=utf-8", STYLE))))
+        .service(page("/app.js").route(web::to(|| asset("text/javascript; charset=utf-8", SCRIPT))))
+        .service(page("/icon.svg").route(web::to(|| asset("image/svg+xml", ICON))))
+        .service(page("/metrics").route(web::to(metrics)))
+        .service(page("/healthz").route(web::to(health)))
+        .service(page("/readyz").route(web::to(readiness)))
+        .default_service(web::to(unknown));
     for api::ApiRoute { method, path, route } in api::routes() {
         let resource = if method == Method::POST { form(&path) } else { page(&path) };
         service.service(resource.route(route));
@@ -78,18 +86,18 @@ async fn metrics(site: web::Data<WebSite>) -> HttpResponse {
 }
 
 /// Status 200 or 503.
-fn good(good: bool) -> StatusCode {
+fn ok_or_unavailable(good: bool) -> StatusCode {
     if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 async fn health(site: web::Data<WebSite>) -> HttpResponse {
     let health = site.state.operator.health();
-    json(good(health.live), &health)
+    json(ok_or_unavailable(health.live), &health)
 }
 
 async fn readiness(site: web::Data<WebSite>) -> HttpResponse {
     let view = site.state.operator.ready();
-    json(good(view.ready), &view)
+    json(ok_or_unavailable(view.ready), &view)
 }
 
 fn wrong_method(allowed: &'static str) -> Ready<HttpResponse> {
@@ -101,4 +109,69 @@ fn wrong_method(allowed: &'static str) -> Ready<HttpResponse> {
 async fn unknown(request: HttpRequest) -> HttpResponse {
     tracing::debug!(component = "web", path_bytes = request.path().len(), "An unknown page was requested");
     plain(StatusCode::NOT_FOUND, "page not found; / lists the pages")
+}
+
+/// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup through one Trusted
+/// Types policy.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+                      trusted-types quartermaster";
+
+/// Error response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+pub struct ErrorView {
+    /// Stable error code for programs, such as `bad_input`.
+    pub code: String,
+    /// Error message.
+    pub error: String,
+}
+
+pub(super) fn headers() -> DefaultHeaders {
+    DefaultHeaders::new()
+        .add((X_CONTENT_TYPE_OPTIONS, "nosniff"))
+        .add((CONTENT_SECURITY_POLICY, POLICY))
+        .add((REFERRER_POLICY, "same-origin"))
+        .add(("x-frame-options", "DENY"))
+        .add(("cross-origin-opener-policy", "same-origin"))
+        .add(("cross-origin-resource-policy", "same-origin"))
+        .add(("permissions-policy", "camera=(), geolocation=(), microphone=(), payment=(), usb=()"))
+}
+
+/// A response that must not be cached.
+pub(super) fn uncached(status: StatusCode) -> HttpResponseBuilder {
+    let mut response = HttpResponse::build(status);
+    response.insert_header((CACHE_CONTROL, "no-store"));
+    response
+}
+
+pub(super) fn plain(status: StatusCode, text: &str) -> HttpResponse {
+    uncached(status).content_type("text/plain; charset=utf-8").body(format!("{text}\n"))
+}
+
+pub(super) fn json(status: StatusCode, view: &impl Serialize) -> HttpResponse {
+    uncached(status).json(view)
+}
+
+pub(super) fn html(status: StatusCode, page: Html) -> HttpResponse {
+    uncached(status).content_type("text/html; charset=utf-8").body(page.into_string())
+}
+
+/// An error response of the API.
+pub(super) fn error(status: StatusCode, code: &str, sentence: &str) -> HttpResponse {
+    json(status, &ErrorView { code: code.to_owned(), error: sentence.to_owned() })
+}
+
+/// The response to a request without permission.
+pub(super) fn denied(denied: &Denied) -> HttpResponse {
+    let mut refusal = error(denied.status(), denied.code(), denied.message());
+    if matches!(denied, Denied::NoToken | Denied::WrongToken) {
+        refusal.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    refusal
+}
+
+impl From<&OperateError> for StatusCode {
+    fn from(error: &OperateError) -> Self {
+        Self::from_u16(error.status()).unwrap_or(Self::INTERNAL_SERVER_ERROR)
+    }
 }

@@ -189,9 +189,9 @@ pub fn web_only_reads(tree: &Tree) -> Vec<Offence> {
 }
 
 pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
-    let rule = "src/app.rs is the one place that wires actors";
+    let rule = "src/app is the one place that wires actors";
     // `helper test` needs only the helper runner, without the other actors.
-    let wiring = ["src/app.rs", "src/app/", "src/helper_test/"];
+    let wiring = ["src/app/", "src/helper_test/"];
     let agents = ["Overseer", "ChildSpec", "Keeper", "Runner", "Controller", "Discoverer", "BrokerLink"];
     names(tree, "src/", rule, |file, path| {
         let last = path.rsplit("::").next().unwrap_or(path);

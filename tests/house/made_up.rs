@@ -139,11 +139,11 @@ fn fakes_in_shipped_code_offend() {
         &[
             ("actors/src/host/actor.rs", "use crate::testing::FakeLink;"),
             ("actors/src/host/tests.rs", "use crate::testing::FakeLink;"),
-            ("src/app.rs", "use quartermaster_actors::testing::FakeLink;"),
+            ("src/app/mod.rs", "use quartermaster_actors::testing::FakeLink;"),
         ],
         &[
             "actors/src/host/actor.rs:1 crate::testing::FakeLink",
-            "src/app.rs:1 quartermaster_actors::testing::FakeLink",
+            "src/app/mod.rs:1 quartermaster_actors::testing::FakeLink",
         ],
     );
 }
@@ -183,7 +183,7 @@ fn wiring_outside_the_app_offends() {
     check(
         dependencies::one_place_wires,
         &[
-            ("src/app.rs", "use quartermaster_actors::supervise::Overseer;"),
+            ("src/app/mod.rs", "use quartermaster_actors::supervise::Overseer;"),
             ("src/web/state.rs", "use quartermaster_actors::supervise::{Overseer, OverseerHandle};"),
         ],
         &["src/web/state.rs:1 quartermaster_actors::supervise::Overseer"],

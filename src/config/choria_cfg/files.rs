@@ -1,12 +1,11 @@
-//! Finds and reads the files that make up choria.cfg.
+//! Finds the files that make up choria.cfg, and parses their lines.
 
 use std::path::{Path, PathBuf};
 
-use super::super::fault::{Faults, SECRET_KEYS, Severity};
-use super::super::system::SystemContext;
-use super::settings::{ChoriaCfg, SETTINGS};
-use super::syntax::{CfgLine, parse_lines};
+use super::super::fault::{Faults, SECRET_KEYS, Severity, TextPosition};
+use super::{ChoriaCfg, SETTINGS};
 use crate::account::how_to_read;
+use crate::machine::SystemContext;
 
 /// The default path: the first existing file in the home directory, then in the system's folders. If there is none, a path that
 /// doesn't exist.
@@ -24,123 +23,120 @@ pub fn default_path(system: &SystemContext<'_>) -> PathBuf {
 /// can't be read.
 pub fn read(main: &Path, system: &SystemContext<'_>, faults: &mut Faults) -> Option<ChoriaCfg> {
     let main = system.absolute(main);
-    let mut cfg = ChoriaCfg::default();
-    if !read_one(&mut cfg, &main, "", true, system, faults) {
+    let mut reader = CfgReader { cfg: ChoriaCfg::default(), system, faults };
+    if !reader.read_file(&main, "", true) {
         return None;
     }
-    read_plugins(&mut cfg, &main, system, faults);
+    reader.read_plugins(&main);
     let mut folders: Vec<&Path> = system.cwd.ancestors().collect();
     folders.reverse();
     for project in folders.into_iter().map(|folder| folder.join("choria.conf")).filter(|file| file.exists()) {
-        read_one(&mut cfg, &project, "", true, system, faults);
+        reader.read_file(&project, "", true);
     }
-    Some(cfg)
+    Some(reader.cfg)
 }
 
-fn read_plugins(cfg: &mut ChoriaCfg, main: &Path, system: &SystemContext<'_>, faults: &mut Faults) {
-    let Some(folder) = main.parent().map(|parent| parent.join("plugin.d")).filter(|folder| folder.is_dir())
-    else {
-        return;
-    };
-    // Compares strings instead of path components, like the Choria Provisioner.
-    let main_text = main.to_string_lossy();
-    if let Some(home) = system.home().filter(|home| main_text.starts_with(home.as_str())) {
-        faults.about_file(
-            Severity::Warning,
-            &folder,
-            None,
-            format!("it is ignored, because {main_text} is in the home folder {home}"),
-            "move the settings to the main file",
-        );
-        return;
-    }
-    let mut names: Vec<String> = match std::fs::read_dir(&folder) {
-        Ok(entries) => {
-            entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
-        }
-        Err(error) => {
-            faults.about_file(
-                Severity::Error,
+struct CfgReader<'a> {
+    cfg: ChoriaCfg,
+    system: &'a SystemContext<'a>,
+    faults: &'a mut Faults,
+}
+
+impl CfgReader<'_> {
+    fn read_plugins(&mut self, main: &Path) {
+        let Some(folder) =
+            main.parent().map(|parent| parent.join("plugin.d")).filter(|folder| folder.is_dir())
+        else {
+            return;
+        };
+        // Compares strings instead of path components, like the Choria Provisioner.
+        let main_text = main.to_string_lossy();
+        if let Some(home) = self.system.home().filter(|home| main_text.starts_with(home.as_str())) {
+            let what = format!("it is ignored, because {main_text} is in the home folder {home}");
+            self.faults.about_file(
+                Severity::Warning,
                 &folder,
                 None,
-                format!("it cannot be read: {error}"),
-                "make it readable",
+                what,
+                "move the settings to the main file",
             );
             return;
         }
-    };
-    names.sort();
-    for name in names {
-        let Some((plugin, ending)) = name.rsplit_once('.') else { continue };
-        if ending != "cfg" && ending != "conf" {
-            continue;
-        }
-        // Like the Choria Provisioner, open `NAME.cfg` even if the listed file is `NAME.conf`.
-        let file = folder.join(format!("{plugin}.cfg"));
-        if file.exists() {
-            read_one(cfg, &file, &format!("plugin.{plugin}."), name == "choria.cfg", system, faults);
-        } else {
-            faults.about_file(
-                Severity::Warning,
-                &folder.join(&name),
-                None,
-                "it is ignored: the name must end in .cfg",
-                "rename it",
-            );
+        let mut names: Vec<String> = match std::fs::read_dir(&folder) {
+            Ok(entries) => {
+                entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+            }
+            Err(error) => {
+                let what = format!("it cannot be read: {error}");
+                self.faults.about_file(Severity::Error, &folder, None, what, "make it readable");
+                return;
+            }
+        };
+        names.sort();
+        for name in names {
+            let Some((plugin, ending)) = name.rsplit_once('.') else { continue };
+            if ending != "cfg" && ending != "conf" {
+                continue;
+            }
+            // Like the Choria Provisioner, open `NAME.cfg` even if the listed file is `NAME.conf`.
+            let file = folder.join(format!("{plugin}.cfg"));
+            if file.exists() {
+                self.read_file(&file, &format!("plugin.{plugin}."), name == "choria.cfg");
+            } else {
+                let what = "it is ignored: the name must end in .cfg";
+                self.faults.about_file(Severity::Warning, &folder.join(&name), None, what, "rename it");
+            }
         }
     }
-}
 
-fn read_one(
-    cfg: &mut ChoriaCfg,
-    file: &Path,
-    prefix: &str,
-    typed: bool,
-    system: &SystemContext<'_>,
-    faults: &mut Faults,
-) -> bool {
-    let text = match std::fs::read(file) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) => {
-            let what = format!("it cannot be read: {error}");
-            let help = how_to_read(file).unwrap_or_else(|| "set the path with --choria-config".to_owned());
-            faults.about_file(Severity::Error, file, None, what, &help);
-            return false;
-        }
-    };
-    faults.add_text(file, &text);
-    for line in parse_lines(&text) {
-        match line {
-            CfgLine::Junk { text, place } => {
-                let what = if text.ends_with('=') {
-                    "the key has no value; the line is ignored"
-                } else {
-                    "the line does not have the form `key = value`; it is ignored"
-                };
-                faults.about_file(Severity::Warning, file, Some(place), what, "start comments with #");
+    /// Reads keys that begin with `prefix`. Their values only take effect if `applies` is set. Returns false if the file can't be read.
+    fn read_file(&mut self, file: &Path, prefix: &str, applies: bool) -> bool {
+        let Self { cfg, system, faults } = self;
+        let text = match std::fs::read(file) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+            Err(error) => {
+                let what = format!("it cannot be read: {error}");
+                let help =
+                    how_to_read(file).unwrap_or_else(|| "set the path with --choria-config".to_owned());
+                faults.about_file(Severity::Error, file, None, what, &help);
+                return false;
             }
-            CfgLine::Item { key, value, place, value_place } => {
-                let full = format!("{prefix}{key}");
-                let is_secret = SECRET_KEYS.contains(&full.as_str());
-                if is_secret {
-                    faults.mask(file, value_place);
+        };
+        faults.add_text(file, &text);
+        for line in parse_lines(&text) {
+            match line {
+                CfgLine::Junk { text, place } => {
+                    let what = if text.ends_with('=') {
+                        "the key has no value; the line is ignored"
+                    } else {
+                        "the line does not have the form `key = value`; it is ignored"
+                    };
+                    faults.about_file(Severity::Warning, file, Some(place), what, "start comments with #");
                 }
-                faults.add_place(&full, file, value_place);
-                if typed && let Err(what) = cfg.set(&full, value, system) {
-                    faults.warning(&full, what, "");
-                }
-                if let Some(near) = misspelt(&full) {
-                    faults.add_place(&full, file, place);
-                    let help = format!("did you mean `{near}`?");
-                    faults.warning(&full, "unknown key; it has no effect", &help);
-                } else if value.len() > 1 && value.starts_with('"') && value.ends_with('"') && !is_secret {
-                    let help = "remove them; values are written without quotes here";
-                    faults.warning(&full, "the quotes are part of the value", help);
+                CfgLine::Item { key, value, place, value_place } => {
+                    let full = format!("{prefix}{key}");
+                    let is_secret = SECRET_KEYS.contains(&full.as_str());
+                    if is_secret {
+                        faults.mask(file, value_place);
+                    }
+                    faults.add_place(&full, file, value_place);
+                    if applies && let Err(what) = cfg.set(&full, value, system) {
+                        faults.warning(&full, what, "");
+                    }
+                    if let Some(near) = misspelt(&full) {
+                        faults.add_place(&full, file, place);
+                        let help = format!("did you mean `{near}`?");
+                        faults.warning(&full, "unknown key; it has no effect", &help);
+                    } else if value.len() > 1 && value.starts_with('"') && value.ends_with('"') && !is_secret
+                    {
+                        let help = "remove them; values are written without quotes here";
+                        faults.warning(&full, "the quotes are part of the value", help);
+                    }
                 }
             }
         }
+        true
     }
-    true
 }
 
 /// A known key that differs from `key` by at most two edits.
@@ -150,4 +146,63 @@ fn misspelt(key: &str) -> Option<&'static str> {
         return None;
     }
     known.find(|name| strsim::damerau_levenshtein(name, key) <= 2)
+}
+
+/// A line that is neither blank nor a comment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CfgLine<'t> {
+    /// `key = value`.
+    Item {
+        key: &'t str,
+        /// The rest of the line, unchanged.
+        value: &'t str,
+        place: TextPosition,
+        value_place: TextPosition,
+    },
+    /// A line without a key and value, which is ignored.
+    Junk {
+        /// The trimmed line.
+        text: &'t str,
+        place: TextPosition,
+    },
+}
+
+/// White space removed around the `=`, like in the Choria Provisioner.
+const BLANKS: [char; 5] = [' ', '\t', '\n', '\u{c}', '\r'];
+
+/// Parses all lines that are neither blank nor comments.
+pub fn parse_lines(text: &str) -> impl Iterator<Item = CfgLine<'_>> {
+    let mut offset = 0_usize;
+    text.split('\n').enumerate().filter_map(move |(number, raw)| {
+        let start = offset;
+        offset = offset.saturating_add(raw.len()).saturating_add(1);
+        let line = raw.trim();
+        if line.is_empty() || line.starts_with('#') {
+            return None;
+        }
+        let at = |part: &str| {
+            // `part` is a slice of `raw`, so the difference of their addresses is its offset.
+            let before = (part.as_ptr() as usize).saturating_sub(raw.as_ptr() as usize);
+            let column = raw.get(..before).map_or(1, |text| text.chars().count().saturating_add(1));
+            TextPosition {
+                line: number.saturating_add(1),
+                column,
+                offset: start.saturating_add(before),
+                length: part.len(),
+            }
+        };
+        Some(match split_item(line) {
+            Some((key, value)) => CfgLine::Item { key, value, place: at(key), value_place: at(value) },
+            None => CfgLine::Junk { text: line, place: at(line) },
+        })
+    })
+}
+
+/// Splits at the first `=` after at least one character. The value must not be empty.
+fn split_item(line: &str) -> Option<(&str, &str)> {
+    let first = line.chars().next()?.len_utf8();
+    let equals = line.get(first..)?.find('=')?.saturating_add(first);
+    let key = line.get(..equals)?.trim_end_matches(BLANKS);
+    let value = line.get(equals.saturating_add(1)..)?.trim_start_matches(BLANKS);
+    (!value.is_empty()).then_some((key, value))
 }

@@ -1,15 +1,234 @@
-//! Reads choria.cfg, the client configuration of Choria, and the files that belong to it.
-//!
-//! `syntax` parses lines, `files` finds the files, and `settings` defines the keys.
+//! The supported keys of choria.cfg, the client configuration of Choria, and their values. Other keys have no effect.
 
 mod files;
-mod settings;
-mod syntax;
-
-pub use files::{default_path, read};
-pub use settings::{CfgKind, ChoriaCfg, SETTINGS};
 #[cfg(test)]
-pub use syntax::{CfgLine, parse_bool, parse_lines};
-
 #[cfg(test)]
 mod tests;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::Value as Json;
+
+pub use self::files::{CfgLine, default_path, parse_lines, read};
+use super::duration::{parse_cfg_duration, show_duration};
+use super::fault::SECRET_KEYS;
+use crate::machine::SystemContext;
+
+/// The type of a setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CfgKind {
+    /// A string, unchanged.
+    Text,
+    /// A string that is never shown.
+    Secret,
+    /// A path; a leading `~` is replaced by the home directory.
+    Path,
+    /// A boolean; invalid values count as false.
+    Bool,
+    /// An integer; lines with invalid values are ignored.
+    Int,
+    /// A duration; lines with invalid values are ignored.
+    Duration,
+    /// A comma-separated list; a later line replaces it completely.
+    List,
+}
+
+/// Defines the settings: description, name, type, and the environment variable that overrides the file.
+macro_rules! settings {
+    ($( $(#[doc = $doc:literal])+ $name:literal: $kind:ident $(, $variable:literal)?; )+) => {
+        /// All supported settings: name, type, environment variable and description.
+        pub const SETTINGS: &[(&str, CfgKind, Option<&str>, &str)] = &[$(
+            ($name, CfgKind::$kind, first(&[$($variable)?]), concat!($($doc),+).trim_ascii()),
+        )+];
+    };
+}
+
+const fn first(names: &[&'static str]) -> Option<&'static str> {
+    match names {
+        [name, ..] => Some(*name),
+        [] => None,
+    }
+}
+
+settings! {
+    /// Name of this instance. Default: the host name if it has two dots, otherwise the machine's full name.
+    "identity": Text;
+    /// Seconds for which a request is valid. Default: 60.
+    "ttl": Int;
+    /// Seconds for which a discovery waits for answers; also added to the timeout of every request. Default: 2.
+    "discovery_timeout": Int;
+    /// `file` or `puppet`: x509 certificates and protocol 1. `choria`: tokens and protocol 2. Default: `puppet`.
+    "plugin.security.provider": Text;
+    /// Client certificate for the provider `file`, which needs it.
+    "plugin.security.file.certificate": Path;
+    /// Its private key, also required.
+    "plugin.security.file.key": Path;
+    /// The certificate authorities that verify the broker, also required.
+    "plugin.security.file.ca": Path;
+    /// Client token for the provider `choria`, which needs it.
+    "plugin.security.choria.token_file": Path;
+    /// The seed that belongs to the token, also required.
+    "plugin.security.choria.seed_file": Path;
+    /// Client certificate for the provider `choria`. Set it together with `plugin.security.choria.key`.
+    "plugin.security.choria.certificate": Path;
+    /// Its private key.
+    "plugin.security.choria.key": Path;
+    /// The certificate authorities that verify the broker. **Set it**: without it, an impostor can get the password and the
+    /// token.
+    "plugin.security.choria.ca": Path;
+    /// Accepted, without effect.
+    "plugin.security.issuer.names": List;
+    /// Accepted, without effect.
+    "plugin.security.cipher_suites": List;
+    /// Accepted, without effect.
+    "plugin.security.ecc_curves": List;
+    /// Accepted, without effect.
+    "plugin.security.support_legacy_certificates": Bool;
+    /// Accepted, without effect.
+    "plugin.security.client_anon_tls": Bool;
+    /// Folder with the files for the provider `puppet`. Default: Puppet's.
+    "plugin.choria.ssldir": Path;
+    /// Brokers, each as `host:port`.
+    "plugin.choria.middleware_hosts": List;
+    /// Find brokers by SRV records if `plugin.choria.middleware_hosts` is not set; without records, `puppet:4222` is used.
+    /// Default: true.
+    "plugin.choria.use_srv": Bool;
+    /// Domain of these records. Default: this machine's.
+    "plugin.choria.srv_domain": Text, "CHORIA_SRV_DOMAIN";
+    /// Limit of one connection attempt, at most 120s. Default: 2s.
+    "plugin.choria.network.connect_timeout": Duration;
+    /// Not supported: if it is set, the instance does not start.
+    "plugin.choria.federation.collectives": List, "CHORIA_FED_COLLECTIVE";
+    /// User name at the broker if `broker_provisioning_password` is not set.
+    "plugin.nats.user": Text, "MCOLLECTIVE_NATS_USERNAME";
+    /// Password of that user.
+    "plugin.nats.pass": Secret, "MCOLLECTIVE_NATS_PASSWORD";
+    /// Not supported: if it is set, the instance does not start.
+    "plugin.nats.credentials": Text, "MCOLLECTIVE_NATS_CREDENTIALS";
+}
+
+/// The parsed value of a setting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CfgValue {
+    Text(String),
+    Bool(bool),
+    Int(i64),
+    Duration(Duration),
+    List(Vec<String>),
+}
+
+/// The supported settings from all files.
+#[derive(Default, Clone)]
+pub struct ChoriaCfg(BTreeMap<&'static str, CfgValue>);
+
+// Only shows keys, because the values include passwords.
+impl std::fmt::Debug for ChoriaCfg {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ChoriaCfg").field("keys", &self.0.keys()).finish_non_exhaustive()
+    }
+}
+
+impl ChoriaCfg {
+    /// Sets the value from one line. Ignores keys that aren't supported.
+    ///
+    /// # Errors
+    /// The value is invalid for this setting. The message says what is used instead, which is the same as in the Choria
+    /// Provisioner.
+    pub fn set(&mut self, key: &str, value: &str, system: &SystemContext<'_>) -> Result<(), String> {
+        let Some((name, kind, variable, _)) = SETTINGS.iter().find(|(name, ..)| *name == key) else {
+            return Ok(());
+        };
+        let value =
+            variable.and_then(|variable| system.env.get(variable)).unwrap_or_else(|| value.to_owned());
+        let mut result = Ok(());
+        let parsed = match kind {
+            CfgKind::Text | CfgKind::Secret => CfgValue::Text(value),
+            CfgKind::Path => CfgValue::Text(match (value.trim().strip_prefix('~'), system.home()) {
+                (None, _) => value.trim().to_owned(),
+                (Some(rest), Some(home)) => format!("{home}{rest}"),
+                (Some(_), None) => {
+                    result = Err("`~` cannot be expanded, because HOME is not set".to_owned());
+                    value
+                }
+            }),
+            CfgKind::Bool => CfgValue::Bool(parse_bool(&value).unwrap_or_else(|| {
+                result = Err(format!("{value:?} is neither yes nor no; no is used"));
+                false
+            })),
+            CfgKind::Int => match value.parse() {
+                Ok(number) => CfgValue::Int(number),
+                Err(_) => return Err(format!("{value:?} is not an integer; the line is ignored")),
+            },
+            CfgKind::Duration => match parse_cfg_duration(&value) {
+                Ok(duration) => CfgValue::Duration(duration),
+                Err(error) => {
+                    return Err(format!("{value:?} is not a duration: {error}; the line is ignored"));
+                }
+            },
+            CfgKind::List => CfgValue::List(value.split(',').map(|part| part.trim().to_owned()).collect()),
+        };
+        self.0.insert(name, parsed);
+        result
+    }
+
+    /// The supported settings that are set, without secrets.
+    pub fn show(&self) -> Json {
+        let shown = |(name, value): (&&str, &CfgValue)| {
+            let is_secret = SECRET_KEYS.contains(name);
+            let value: Json = match value {
+                _ if is_secret => "[redacted]".into(),
+                CfgValue::Text(text) => text.as_str().into(),
+                CfgValue::Bool(value) => (*value).into(),
+                CfgValue::Int(value) => (*value).into(),
+                CfgValue::Duration(value) => show_duration(*value).into(),
+                // An address can contain a login.
+                CfgValue::List(items) => items
+                    .iter()
+                    .map(|item| item.rsplit_once('@').map_or(item.as_str(), |(_, host)| host))
+                    .collect(),
+            };
+            ((*name).to_owned(), value)
+        };
+        self.0.iter().map(shown).collect()
+    }
+
+    /// A string or path; `None` if it is empty.
+    pub fn text(&self, key: &str) -> Option<&str> {
+        match self.0.get(key) {
+            Some(CfgValue::Text(text)) if !text.is_empty() => Some(text),
+            _ => None,
+        }
+    }
+
+    /// A path; `None` if it is empty.
+    pub fn path(&self, key: &str) -> Option<PathBuf> {
+        self.text(key).map(PathBuf::from)
+    }
+
+    pub fn boolean(&self, key: &str) -> Option<bool> {
+        if let Some(CfgValue::Bool(value)) = self.0.get(key) { Some(*value) } else { None }
+    }
+
+    pub fn int(&self, key: &str) -> Option<i64> {
+        if let Some(CfgValue::Int(value)) = self.0.get(key) { Some(*value) } else { None }
+    }
+
+    pub fn duration(&self, key: &str) -> Option<Duration> {
+        if let Some(CfgValue::Duration(value)) = self.0.get(key) { Some(*value) } else { None }
+    }
+
+    pub fn list(&self, key: &str) -> &[String] {
+        if let Some(CfgValue::List(items)) = self.0.get(key) { items } else { &[] }
+    }
+}
+
+/// Accepts `1`, `yes`, `true`, `y` and `t`, or `0`, `no`, `false`, `n` and `f`, ignoring case. `None` for anything else.
+fn parse_bool(text: &str) -> Option<bool> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "1" | "yes" | "true" | "y" | "t" => Some(true),
+        "0" | "no" | "false" | "n" | "f" => Some(false),
+        _ => None,
+    }
+}

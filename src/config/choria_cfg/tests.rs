@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::config::fault::Faults;
-use crate::config::system::{HostNames, SystemContext};
+use crate::machine::{HostNames, SystemContext};
 
 struct Nameless;
 

@@ -3,23 +3,13 @@
 
 use std::fmt::Write as _;
 
-use crate::web::format::{grouped, time_of_day};
 use crate::web::html::{Html, Show};
+use crate::web::html::{grouped, time_of_day};
 use crate::web::rate::{Range, Rate};
 
 /// Size of the plot area in SVG units.
 const WIDTH: u64 = 1000;
 const HEIGHT: u64 = 100;
-
-/// The label of a range, and the number of sections of its time axis.
-const fn range_label(range: Range) -> (&'static str, u32) {
-    match range {
-        Range::QuarterHour => ("15 min", 3),
-        Range::Hour => ("1 h", 4),
-        Range::SixHours => ("6 h", 6),
-        Range::Day => ("24 h", 4),
-    }
-}
 
 /// Links to the other ranges.
 pub(super) fn ranges(shown: Range) -> Html {
@@ -27,7 +17,7 @@ pub(super) fn ranges(shown: Range) -> Html {
         let current = if range == shown { "true" } else { "false" };
         Html::of(
             "<a href=\"/?range={}#rate-title\" aria-current=\"{}\">{}</a> ",
-            &[&range.name(), &current, &range_label(range).0],
+            &[&range.name, &current, &range.label],
         )
     });
     Html::of("<nav class=\"ranges\" aria-label=\"Time shown\">{}</nav>\n", &[&links.collect::<Html>()])
@@ -45,23 +35,22 @@ pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Html {
         let mut path = String::new();
         for rate in rates {
             let ago = u64::try_from(last.unix.saturating_sub(rate.unix)).unwrap_or_default();
-            let x = |ago: u64| WIDTH.saturating_sub(ago.saturating_mul(WIDTH) / range.seconds());
+            let x = |ago: u64| WIDTH.saturating_sub(ago.saturating_mul(WIDTH) / range.seconds);
             let y = HEIGHT.saturating_sub(of(rate).saturating_mul(HEIGHT) / top);
             // Writing to a string can't fail.
             let _ = match path.as_str() {
-                "" => write!(path, "M{} {y}H{}", x(ago + range.step()), x(ago)),
+                "" => write!(path, "M{} {y}H{}", x(ago + range.step), x(ago)),
                 _ => write!(path, "V{y}H{}", x(ago)),
             };
         }
         path
     };
-    let (name, parts) = range_label(range);
+    let parts = range.sections;
     let mut grid = format!("M0 0H{WIDTH}M0 {}H{WIDTH}M0 {HEIGHT}H{WIDTH}", HEIGHT / 2);
     let mut times = Html::default();
     for part in 0..=parts {
-        let (part, parts) = (u64::from(part), u64::from(parts));
         let _ = write!(grid, "M{} 0V{HEIGHT}", WIDTH * part / parts);
-        let ago = i64::try_from(range.seconds() * (parts - part) / parts).unwrap_or_default();
+        let ago = i64::try_from(range.seconds * (parts - part) / parts).unwrap_or_default();
         times.put("<span>{}</span>", &[&time_of_day(last.unix.saturating_sub(ago))]);
     }
     let rows = rates.iter().rev().map(|rate| {
@@ -73,7 +62,7 @@ pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Html {
     let values: [&dyn Show; 9] = [
         &grouped(top),
         &grouped(top / 2),
-        &name,
+        &range.label,
         &grouped(most),
         &grid,
         &line(|rate| rate.provisioned),
@@ -105,8 +94,7 @@ const BAR: usize = 1000;
 /// A bar with a section for each state, whose width is proportional to the count. Every section that isn't empty is visible.
 pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Html {
     let total = counts.iter().fold(0_usize, |sum, (_, count)| sum.saturating_add(*count));
-    let mut html = Html::default();
-    html.put(
+    let mut html = Html::of(
         "<svg class=\"bar\" viewBox=\"0 0 1000 10\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"{} servers by state\">",
         &[&total],
     );
@@ -156,7 +144,7 @@ mod tests {
     #[test]
     fn a_line_ends_now_and_begins_where_its_time_lies() {
         let now = 1_700_000_000;
-        let chart = chart(Range::Hour, &[rate(now - 1800, 0, 0), rate(now - 900, 50, 0), rate(now, 100, 25)]);
+        let chart = chart(Range::HOUR, &[rate(now - 1800, 0, 0), rate(now - 900, 50, 0), rate(now, 100, 25)]);
         let chart = chart.into_string();
         assert!(chart.contains("class=\"provisioned\" d=\"M484 100H500V50H750V0H1000\""), "{chart}");
         assert!(chart.contains("class=\"failed\" d=\"M484 100H500V100H750V75H1000\""), "{chart}");
@@ -167,7 +155,7 @@ mod tests {
 
     #[test]
     fn without_a_rate_it_says_so() {
-        assert!(chart(Range::Day, &[]).as_str().contains("begins after a minute"));
+        assert!(chart(Range::DAY, &[]).as_str().contains("begins after a minute"));
     }
 
     #[test]

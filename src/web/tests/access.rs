@@ -256,7 +256,7 @@ async fn a_token_that_was_replaced_ends_its_sessions_and_a_lost_one_lets_nobody_
     use std::sync::{Arc, Mutex};
     let token = Arc::new(Mutex::new(Some(ADMIN)));
     let read = Arc::clone(&token);
-    let source = crate::web::TokenSource::new(move || {
+    let source: crate::web::TokenSource = std::sync::Arc::new(move || {
         read.lock().unwrap().map(secrecy::SecretString::from).ok_or(crate::web::TokenFileError::NoFile)
     });
     let access = crate::web::AccessSettings { admin: Some(source), ..tokens(false, false) };

@@ -2,7 +2,7 @@
 
 use super::samples::FIRST_NAME;
 use super::support::*;
-use crate::web::format::in_url;
+use crate::web::html::in_url;
 
 /// Harmful markup and characters from the samples, which must not appear unescaped.
 const HARMFUL: [&str; 7] =

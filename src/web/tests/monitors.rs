@@ -184,16 +184,16 @@ fn an_address_that_is_taken_is_a_clear_error() {
 #[test]
 fn everywhere_answers_on_the_loopback_of_ipv4_too() {
     let bound = BoundWeb::bind(ListenAddress::Everywhere { port: 0 }, false).unwrap();
-    let port = bound.addresses()[0].port();
+    let port = bound.addresses[0].port();
     assert_ne!(port, 0);
-    assert!(bound.addresses().iter().all(|address| address.ip().is_unspecified() && address.port() == port));
+    assert!(bound.addresses.iter().all(|address| address.ip().is_unspecified() && address.port() == port));
     TcpStream::connect(("127.0.0.1", port)).unwrap();
 }
 
 #[test]
 fn a_port_taken_everywhere_is_a_clear_error() {
     let taken = BoundWeb::bind(ListenAddress::Everywhere { port: 0 }, false).unwrap();
-    let port = taken.addresses()[0].port();
+    let port = taken.addresses[0].port();
     let error = BoundWeb::bind(ListenAddress::Everywhere { port }, false).unwrap_err();
     assert!(matches!(error, WebError::Bind { .. }), "{error:?}");
 }

@@ -22,8 +22,8 @@ use tokio::sync::watch;
 use super::samples;
 use crate::config::ListenAddress;
 use crate::operate::{
-    ChangeReport, HostReport, HostsReport, OperateError, Operator, OperatorParts, RequestFields,
-    StatusReport, Verb, VerbFuture, Via, tests as operate,
+    ChangeReport, HostReport, HostsReport, OperateError, Operator, RequestFields, StatusReport, Verb,
+    VerbFuture, Via, tests as operate,
 };
 use crate::web::*;
 
@@ -85,7 +85,7 @@ pub struct FakeDesk {
 }
 
 impl FakeDesk {
-    fn run(&self, operator: &Operator, verb: &'static Verb, mut fields: RequestFields) -> VerbFuture {
+    fn run(&self, operator: &Arc<Operator>, verb: &'static Verb, mut fields: RequestFields) -> VerbFuture {
         let sample = verb.check(&mut fields).and_then(|()| match verb.name {
             "overview" if *self.is_silent.lock().unwrap() => {
                 Err(OperateError::Unavailable(AskError::Down { slot: "fleet" }))
@@ -168,7 +168,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
 
 /// Settings with or without an admin token and a read token.
 pub fn tokens(admin: bool, read: bool) -> AccessSettings {
-    let source = |token: &'static str| TokenSource::new(move || Ok(SecretString::from(token)));
+    let source = |token: &'static str| -> TokenSource { Arc::new(move || Ok(SecretString::from(token))) };
     AccessSettings {
         admin: admin.then(|| source(ADMIN)),
         read: read.then(|| source(READER)),
@@ -204,7 +204,7 @@ impl Site {
         let counts =
             Counts { waiting: 3, provisioning: 2, serving: 9, retrying: 1, failed: 1, ..Counts::default() };
         let (_, fleet) = watch::channel(FleetSnapshot { counts, ..FleetSnapshot::default() });
-        let operator = Operator::new(OperatorParts {
+        let operator = Arc::new(Operator {
             control,
             fleet: FleetHandle::new(Slot::new("fleet", 1), fleet),
             link: Arc::new(move || operate::link(link_read.lock().unwrap().clone())),
@@ -220,7 +220,7 @@ impl Site {
             access,
         };
         let bound = BoundWeb::bind(ListenAddress::At(([127, 0, 0, 1], 0).into()), false).unwrap();
-        let address = bound.addresses()[0];
+        let address = bound.addresses[0];
         let web = bound.serve(state, tls).unwrap();
         Self { address, run_state, link, metrics, overseer, desk, web }
     }

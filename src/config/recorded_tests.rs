@@ -7,9 +7,9 @@ use std::num::NonZeroUsize;
 use serde_json::{Value as Json, json};
 
 use super::setting::{SettingType as _, section};
-use super::system::SystemContext;
 use super::{Faults, choria_cfg, split, yaml};
 use crate::machine::MachineNames;
+use crate::machine::SystemContext;
 
 fn cases(text: &str) -> Vec<Json> {
     let cases: Vec<Json> = serde_json::from_str(text).unwrap();

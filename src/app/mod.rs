@@ -1,11 +1,8 @@
 //! Creates, connects, starts and stops all actors of an instance.
 
 mod build;
-mod client;
 mod cluster;
 mod connect;
-mod hints;
-mod options;
 pub(crate) mod providers;
 mod rollout;
 mod service;
@@ -13,33 +10,29 @@ pub(crate) mod settings;
 mod shutdown;
 pub(crate) mod steps;
 pub(crate) mod web;
-pub(crate) mod web_tls;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use actix_rt::Arbiter;
 use futures::future::join_all;
-use quartermaster_actors::discovery::StartDiscovery;
-use quartermaster_actors::fleet::FleetHandle;
-use quartermaster_actors::journal::JournalHandle;
-use quartermaster_actors::link::LinkHandle;
-use quartermaster_actors::supervise::{Overseer, OverseerHandle, Watchdog};
-use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
-use quartermaster_proto::choria::subject;
+use quartermaster_actors::fleet::{FleetHandle, HOST_PING_EVERY};
+use quartermaster_actors::link::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
+use quartermaster_actors::supervise::{Overseer, OverseerHandle, OverseerSettings, Watchdog};
+use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
+use quartermaster_proto::choria::{Generation, event, subject};
 
 pub use self::build::ActorSlots;
-use self::build::{AppParts, build};
-pub use self::client::{ControlClient, Route};
-pub use self::connect::{ConnectError, ConnectReport, connect_check};
-pub use self::options::{HeartbeatSettings, NetworkTimeouts, RunOptions};
+use self::build::AppParts;
+pub use self::connect::{ConnectError, ConnectReport, ControlClient, Route, connect_check};
 pub use self::shutdown::Signals;
 use self::shutdown::{Shutdown, ShutdownMode, fatal};
-use crate::config::{Choice as _, Config, LogTarget};
+use crate::config::{Config, LogTarget};
 use crate::exit::Exit;
-use crate::notify::{self, StatusReporter};
-use crate::operate::{About, Audit, AuditPublisher, Operator, OperatorParts};
+use crate::notify;
+use crate::notify::StatusReporter;
+use crate::operate::Operator;
 use crate::web::{BoundWeb, WebError};
 
 /// The component name in our lifecycle events; the Choria Provisioner uses the same.
@@ -102,11 +95,11 @@ pub struct App {
     parts: AppParts,
     overseer: OverseerHandle,
     log: LogTarget,
-    operator: Operator,
+    operator: Arc<Operator>,
     web: Option<Arbiter>,
     signals: Signals,
     _watchdog: Watchdog,
-    _pulse: Option<StatusReporter>,
+    _reporter: Option<StatusReporter>,
     _pid_file: Option<PidFile>,
 }
 
@@ -118,7 +111,7 @@ impl App {
         let bound =
             config.listen.map(|listen| BoundWeb::bind(listen, config.listen_tls.is_some())).transpose()?;
         let heartbeats = options.heartbeats;
-        let mut parts = build(config, options)?;
+        let mut parts = build::build(config, options)?;
         let recorder = parts.recorder.clone();
         let overseer = Overseer::launch(
             heartbeats.overseer,
@@ -138,8 +131,8 @@ impl App {
             },
         )
         .map_err(AppError::Watchdog)?;
-        let operator = operator(config, &parts, &overseer);
-        parts.service.open(&operator);
+        let operator = service::operator(config, &parts, &overseer);
+        parts.service.responder.open(Arc::clone(&operator));
         let web = match bound {
             Some(bound) => Some(web::serve(bound, config, parts.metrics.clone(), &operator)?),
             None => None,
@@ -156,7 +149,7 @@ impl App {
         );
         notify::ready();
         let status = operator.clone();
-        let pulse = StatusReporter::start(overseer.heartbeat(), move || status.status().to_line())
+        let reporter = StatusReporter::start(overseer.heartbeat(), move || status.status().to_line())
             .map_err(AppError::Watchdog)?;
         Ok(Self {
             parts,
@@ -166,14 +159,14 @@ impl App {
             web,
             signals,
             _watchdog: watchdog,
-            _pulse: pulse,
+            _reporter: reporter,
             _pid_file: pid_file,
         })
     }
 
     /// Runs until a signal, a drain or a fatal error ends the instance, then stops everything.
     pub async fn serve(self) -> Exit {
-        let Self { parts, overseer, log, operator, web, mut signals, _watchdog, _pulse, _pid_file } = self;
+        let Self { parts, overseer, log, operator, web, mut signals, _watchdog, _reporter, _pid_file } = self;
         let shutdown = Shutdown { parts: &parts, overseer: &overseer, operator: &operator, log: &log };
         let exit = match shutdown.wait(&mut signals).await {
             ShutdownMode::Orderly(exit) => exit,
@@ -192,7 +185,7 @@ impl App {
         if let Some(service) = &parts.service.handle {
             service.settled(STOP_WITHIN).await;
         }
-        operator.settled(STOP_WITHIN).await;
+        operator.audit.settled(STOP_WITHIN).await;
         if let Some(web) = web {
             web.stop();
         }
@@ -217,29 +210,14 @@ impl App {
         &self.parts.fleet
     }
 
-    /// The journal, for tests.
-    pub const fn journal(&self) -> &JournalHandle {
-        &self.parts.journal
-    }
-
     /// The supervisor of the actors, for tests.
     pub const fn overseer(&self) -> &OverseerHandle {
         &self.overseer
     }
 
-    /// The operator's interface to this instance.
-    pub const fn operator(&self) -> &Operator {
-        &self.operator
-    }
-
     /// The actors' slots, for tests.
     pub const fn slots(&self) -> &ActorSlots {
         &self.parts.slots
-    }
-
-    /// The broker link, for tests.
-    pub const fn link(&self) -> &LinkHandle {
-        &self.parts.link
     }
 }
 
@@ -260,43 +238,6 @@ impl Drop for PidFile {
             tracing::warn!("could not remove {}: {error}", self.0.display());
         }
     }
-}
-
-/// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
-fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Operator {
-    let (link, cluster) = (parts.link.clone(), parts.cluster.clone());
-    let discovery = parts.slots.discovery.clone();
-    Operator::new(OperatorParts {
-        about: About {
-            instance: config.identity.clone(),
-            site: config.site.clone(),
-            cluster: config.cluster.mode.word(),
-        },
-        config: config.redacted(),
-        control: parts.control.clone(),
-        fleet: parts.fleet.clone(),
-        journal: parts.journal.clone(),
-        rollout: Arc::clone(&parts.rollout),
-        start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
-        link: Arc::new(move || link.snapshot()),
-        cluster: Arc::new(move || cluster.view()),
-        overseer: overseer.clone(),
-        warnings: parts.service.warnings(),
-        audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, parts.service.link())),
-        started: Instant::now(),
-    })
-}
-
-/// Publishes audit records on `<prefix>.audit`; `None` if control is disabled.
-fn audit_publisher(config: &Config, link: &LinkHandle) -> Option<AuditPublisher> {
-    if !config.control.enabled {
-        return None;
-    }
-    let (link, subject) = (link.clone(), format!("{}.audit", config.control.subject_prefix));
-    Some(Arc::new(move |record| {
-        let (link, subject) = (link.clone(), subject.clone());
-        Box::pin(async move { link.publish(subject, record).await.map_err(|error| error.to_string()) })
-    }))
 }
 
 /// Publishes our startup event once connected, in the format of the Choria Provisioner.
@@ -320,4 +261,67 @@ fn announce(identity: &str, link: &LinkHandle) {
             tracing::warn!("could not publish the startup event: {error}");
         }
     });
+}
+
+/// Command line options of `run`, and settings that only tests change.
+#[derive(Debug, Clone, Default)]
+pub struct RunOptions {
+    /// `--pid`: the PID file, written after startup and removed at the end.
+    pub pid_file: Option<PathBuf>,
+    /// `--trace-wire`: the file that records the frames exchanged with providers.
+    pub trace_wire: Option<PathBuf>,
+    pub heartbeats: HeartbeatSettings,
+    pub network: NetworkTimeouts,
+}
+
+/// Heartbeat intervals of the actors. The defaults suit a busy machine; tests use shorter ones to detect a hang sooner.
+#[derive(Debug, Clone, Copy)]
+pub struct HeartbeatSettings {
+    pub overseer: OverseerSettings,
+    pub hosts_every: Duration,
+    /// Time between the watchdog's checks of the supervisor.
+    pub overseer_every: Duration,
+    /// Consecutive checks without progress of the supervisor before the process ends.
+    pub overseer_patience: u32,
+}
+
+impl Default for HeartbeatSettings {
+    fn default() -> Self {
+        Self {
+            overseer: OverseerSettings::default(),
+            hosts_every: HOST_PING_EVERY,
+            overseer_every: Duration::from_secs(10),
+            overseer_patience: 6,
+        }
+    }
+}
+
+/// Network timeouts that aren't configurable. Tests with many faults shorten them.
+#[derive(Debug, Clone, Copy)]
+pub struct NetworkTimeouts {
+    /// Time between pings on an idle connection.
+    pub ping_interval: Duration,
+    /// Factor for the backoff between connection attempts.
+    pub backoff_scale: f64,
+    /// Timeouts for replies of Choria agents.
+    pub deadlines: AgentDeadlines,
+    /// Additional time to wait for replies after the connection was lost.
+    pub lost_grace: Duration,
+}
+
+impl Default for NetworkTimeouts {
+    fn default() -> Self {
+        let LinkSettings { ping_interval, backoff_scale, deadlines, lost_grace, .. } =
+            LinkSettings::new(Servers::List(Vec::new()), "", Generation::V1);
+        Self { ping_interval, backoff_scale, deadlines, lost_grace }
+    }
+}
+
+impl NetworkTimeouts {
+    const fn apply_to(self, link: &mut LinkSettings) {
+        link.ping_interval = self.ping_interval;
+        link.backoff_scale = self.backoff_scale;
+        link.deadlines = self.deadlines;
+        link.lost_grace = self.lost_grace;
+    }
 }

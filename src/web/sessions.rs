@@ -6,22 +6,22 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 /// Maximum number of sessions. A new one replaces the one unused for longest.
-pub(in crate::web) const MAX_SESSIONS: usize = 64;
+pub(super) const MAX_SESSIONS: usize = 64;
 /// A session expires after being unused for this long.
-pub(in crate::web) const IDLE_LIMIT: Duration = Duration::from_mins(30);
+pub(super) const IDLE_LIMIT: Duration = Duration::from_mins(30);
 /// A session expires after this time even if it is used.
-pub(in crate::web) const AGE_LIMIT: Duration = Duration::from_hours(12);
+pub(super) const AGE_LIMIT: Duration = Duration::from_hours(12);
 
 /// The permission granted by a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::web) enum Right {
+pub(super) enum Right {
     Read,
     Admin,
 }
 
 /// The SHA-256 digest of a secret, for comparison in constant time.
 #[derive(Clone, Copy)]
-pub(in crate::web) struct SecretDigest([u8; 32]);
+pub(super) struct SecretDigest([u8; 32]);
 
 impl SecretDigest {
     pub fn of(secret: &[u8]) -> Self {
@@ -34,15 +34,8 @@ impl SecretDigest {
     }
 }
 
-/// Leaves out the digest.
-impl std::fmt::Debug for SecretDigest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SecretDigest")
-    }
-}
-
-#[derive(Debug, Clone)]
-pub(in crate::web) struct LoginSession {
+#[derive(Clone)]
+pub(super) struct LoginSession {
     /// Digest of the ID in the cookie.
     id: SecretDigest,
     /// The CSRF token in the session's forms.
@@ -56,8 +49,8 @@ pub(in crate::web) struct LoginSession {
     used: Instant,
 }
 
-#[derive(Debug, Default)]
-pub(in crate::web) struct Sessions {
+#[derive(Default)]
+pub(super) struct Sessions {
     list: Vec<LoginSession>,
 }
 

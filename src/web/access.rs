@@ -1,17 +1,17 @@
-//! Decides whether a request may read or make changes.
+//! Decides whether a request may read or make changes, by its token, session and origin.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use actix_web::HttpRequest;
+use actix_web::http::StatusCode;
 use actix_web::http::header::{AUTHORIZATION, AsHeaderName, COOKIE, HOST, ORIGIN};
-use secrecy::ExposeSecret as _;
+use secrecy::{ExposeSecret as _, SecretString};
 use subtle::ConstantTimeEq as _;
 
 use super::sessions::{LoginSession, Right, SecretDigest, Sessions};
-use super::token::TokenSource;
-use crate::web::site::lock;
+use crate::web::lock;
 
 /// Random bytes in a session ID and in a CSRF token.
 const RANDOM: usize = 32;
@@ -21,7 +21,7 @@ const WRONG_TOKEN_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::web) enum Denied {
+pub(super) enum Denied {
     /// The `Host` header contains a name that isn't allowed.
     Misdirected,
     NoToken,
@@ -38,7 +38,7 @@ pub(in crate::web) enum Denied {
 
 impl Denied {
     /// The message for users.
-    pub fn sentence(&self) -> &'static str {
+    pub fn message(&self) -> &'static str {
         match self {
             Self::Misdirected => {
                 "this host name is not allowed: use the address, or add the name to `web.names` in the configuration"
@@ -65,8 +65,7 @@ impl Denied {
         }
     }
 
-    pub const fn status(&self) -> actix_web::http::StatusCode {
-        use actix_web::http::StatusCode;
+    pub const fn status(&self) -> StatusCode {
         match self {
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::NoToken | Self::WrongToken => StatusCode::UNAUTHORIZED,
@@ -77,8 +76,8 @@ impl Denied {
 }
 
 /// The sender of a request that may read.
-#[derive(Debug, Clone, Default)]
-pub(in crate::web) struct Visitor {
+#[derive(Clone, Default)]
+pub(super) struct Visitor {
     /// The session, if the request has a valid session cookie.
     pub session: Option<LoginSession>,
 }
@@ -91,7 +90,7 @@ impl Visitor {
 }
 
 /// Tokens and allowed host names of the listener.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct AccessSettings {
     /// The token that allows changes; `None` disables changes.
     pub admin: Option<TokenSource>,
@@ -103,8 +102,7 @@ pub struct AccessSettings {
     pub tls: bool,
 }
 
-#[derive(Debug)]
-pub(in crate::web) struct AccessControl {
+pub(super) struct AccessControl {
     settings: AccessSettings,
     cookie: String,
     sessions: Mutex<Sessions>,
@@ -134,12 +132,8 @@ impl AccessControl {
     /// Starts without sessions. The port is part of the cookie name, because browsers share cookies between ports of the same
     /// host.
     pub fn new(settings: AccessSettings, port: u16) -> Self {
-        let cookie = if settings.tls {
-            format!("__Host-quartermaster-{port}")
-        } else {
-            format!("quartermaster-{port}")
-        };
-        Self { settings, cookie, sessions: Mutex::default() }
+        let prefix = if settings.tls { "__Host-" } else { "" };
+        Self { settings, cookie: format!("{prefix}quartermaster-{port}"), sessions: Mutex::default() }
     }
 
     pub const fn has_admin(&self) -> bool {
@@ -148,12 +142,7 @@ impl AccessControl {
 
     /// True if any token is configured.
     pub const fn has_login(&self) -> bool {
-        self.has_admin() || self.needs_login()
-    }
-
-    /// True if reading requires a token.
-    pub const fn needs_login(&self) -> bool {
-        self.settings.read.is_some()
+        self.has_admin() || self.settings.read.is_some()
     }
 
     /// Refuses unknown host names, which protects against DNS rebinding. With TLS, browsers already check the name against the
@@ -195,7 +184,11 @@ impl AccessControl {
     }
 
     fn if_reader(&self, visitor: Visitor) -> Result<Visitor, Denied> {
-        if self.needs_login() && visitor.session.is_none() { Err(Denied::NoToken) } else { Ok(visitor) }
+        if self.settings.read.is_some() && visitor.session.is_none() {
+            Err(Denied::NoToken)
+        } else {
+            Ok(visitor)
+        }
     }
 
     /// The session that sent a form, if it may make changes.
@@ -271,7 +264,7 @@ impl AccessControl {
 
     /// The permission granted by this token.
     async fn check_token(&self, request: &HttpRequest, token: &str) -> Result<Right, Denied> {
-        if self.settings.admin.is_none() && self.settings.read.is_none() {
+        if !self.has_login() {
             return Err(Denied::Closed);
         }
         let presented = SecretDigest::of(token.trim().as_bytes());
@@ -296,7 +289,7 @@ impl AccessControl {
             Right::Admin => (self.settings.admin.as_ref()?, "web.admin_token_file"),
             Right::Read => (self.settings.read.as_ref()?, "web.read_token_file"),
         };
-        match source.read() {
+        match source() {
             Ok(token) => Some(SecretDigest::of(token.expose_secret().as_bytes())),
             Err(error) => {
                 let error = quartermaster_actors::text::chain(&error);
@@ -346,8 +339,34 @@ fn is_allowed_host(host: &str, names: &[String]) -> bool {
         || names.iter().any(|name| host.eq_ignore_ascii_case(name))
 }
 
+/// Minimum length of a token. 16 random characters can't be guessed.
+pub const MIN_TOKEN: usize = 16;
+pub const MAX_TOKEN: usize = 1024;
+
+/// Why a token file can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenFileError {
+    #[error("it cannot be read")]
+    Unreadable(#[source] std::io::Error),
+    #[error("it is not a file")]
+    NoFile,
+    /// The file grants too many permissions: writing for the group, or any access for others.
+    #[error("everybody on this machine can read or change it (mode {mode:04o})")]
+    Open { mode: u32 },
+    /// The file doesn't contain a single line of visible ASCII characters.
+    #[error("it is not one line of visible ASCII characters")]
+    NoText,
+    /// The token is too short to be safe, or too long.
+    #[error("its token has {length} characters, but must have {MIN_TOKEN} to {MAX_TOKEN}")]
+    Length { length: usize },
+}
+
+/// Reads a token for each use, so that changes of its file take effect immediately.
+pub type TokenSource = Arc<dyn Fn() -> Result<SecretString, TokenFileError> + Send + Sync>;
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]
