@@ -1,10 +1,8 @@
 //! Reads template archives into memory, with limits. Nothing is unpacked to disk.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Read},
-    sync::Arc,
-};
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
 use quartermaster_proto::text::escape_bounded;
@@ -68,11 +66,9 @@ fn entries(unpacked: impl Read) -> Result<Templates, ArchiveError> {
 fn read_entries(archive: &mut tar::Archive<impl Read>) -> Result<Templates, ArchiveError> {
     let damaged = |error: io::Error| ArchiveError::Damaged(error.to_string());
     let mut templates = Templates::new();
-    let mut count = 0;
-    for entry in archive.entries().map_err(damaged)? {
+    for (index, entry) in archive.entries().map_err(damaged)?.enumerate() {
         let mut entry = entry.map_err(damaged)?;
-        count += 1;
-        if count > MAX_ENTRIES {
+        if index >= MAX_ENTRIES {
             return Err(ArchiveError::TooMany);
         }
         let raw = entry.path_bytes().into_owned();

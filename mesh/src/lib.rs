@@ -3,7 +3,7 @@
 //!
 //! It may depend on `proto`, async-nats, the file system and, of `actors`, only on `supervise` and `link`.
 //!
-//! Reading order for the client: [`template`], [`value`], [`archive`], [`check`] (validates a plan with its templates), and
+//! Reading order for the client: [`template`], [`archive`], [`check`] (validates a plan with its templates), and
 //! `client::module`, whose `Module::reconcile` is what happens to a module.
 
 pub mod archive;
@@ -21,10 +21,16 @@ pub mod rollout;
 pub mod sealed;
 pub mod service;
 pub mod template;
-pub mod value;
 pub mod vault;
 
 mod files;
 mod lines;
 mod peers;
 mod tasks;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks a mutex even after a panic: shared state outlives the tasks that use it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,24 +1,21 @@
 //! Checks modules, plans and templates without a broker, for their authors.
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, File},
-    io::{self, Read as _},
-    path::{Path, PathBuf},
-};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use quartermaster_proto::mesh::{
-    FieldError, Kind, key,
-    plan::{Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file},
-    registry::RegistryEntry,
+use quartermaster_proto::mesh::plan::{
+    Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,
 };
+use quartermaster_proto::mesh::registry::RegistryEntry;
+use quartermaster_proto::mesh::{FieldError, Kind, key};
 
-use crate::{
-    archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates},
-    check,
-    mesh::{plan_faults, plan_for, provision_faults},
-    template::Template,
-};
+use crate::archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates};
+use crate::check;
+use crate::mesh::{plan_faults, plan_for, provision_faults};
+use crate::template::Template;
 
 /// The file that declares a module.
 pub const MODULE: &str = "module.json";
@@ -28,11 +25,7 @@ const TEMPLATES: &str = "templates";
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
     #[error("failed to read {}", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     #[error("the templates are invalid")]
     Archive(#[from] ArchiveError),
 }
@@ -217,6 +210,7 @@ pub fn check_template(text: &[u8], filters: bool) -> Findings {
 
 #[cfg(test)]
 mod tests {
+
     use tempfile::TempDir;
 
     use super::*;

@@ -7,10 +7,8 @@ use quartermaster_proto::mesh::plan::Format;
 use zeroize::Zeroizing;
 
 use super::{CheckError, Meaning, ParsedTemplate, Want};
-use crate::{
-    engine::managed::{ManagedError, Setting, settings},
-    value::Value,
-};
+use crate::engine::managed::{ManagedError, Setting, settings};
+use crate::template::Value;
 
 /// Number that stands in for the first value; the other values get the numbers that follow. A number is valid in every format,
 /// quoted or not, and this one is too long to be in a template by chance.
@@ -54,15 +52,9 @@ impl ParsedTemplate {
                 bad = middle;
             }
         }
+        let what = "its value would change other settings or make the text invalid";
         Err(match self.template.placeholders().nth(good) {
-            Some(found) => CheckError::Placeholder {
-                template: self.name.clone(),
-                line: found.line,
-                kind: found.kind.clone(),
-                name: found.name.clone(),
-                what: "its value would change other settings or make the text invalid",
-                near: None,
-            },
+            Some(found) => self.fault(found, what, None),
             None => self.unreadable(ManagedError::Broken { format: format.as_text_str() }),
         })
     }

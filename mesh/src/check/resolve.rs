@@ -1,20 +1,14 @@
 //! Resolves the placeholders of a plan: where the value of each comes from.
 
-use quartermaster_proto::{
-    mesh::{
-        Kind,
-        plan::{Plan, ProvisionPlan},
-        value::ValueError,
-        vault::{Binding, SecretName},
-    },
-    text::escape_bounded,
-};
+use quartermaster_proto::mesh::Kind;
+use quartermaster_proto::mesh::plan::{Plan, ProvisionPlan};
+use quartermaster_proto::mesh::value::ValueError;
+use quartermaster_proto::mesh::vault::{Binding, SecretName};
+use quartermaster_proto::text::escape_bounded;
 
-use crate::{
-    engine::managed::ManagedError,
-    near::{hint, near},
-    template::{FilterError, Placeholder, TemplateError},
-};
+use crate::engine::managed::ManagedError;
+use crate::near::{hint, near};
+use crate::template::{FilterError, Placeholder, TemplateError};
 
 /// Why a plan can never be filled with its templates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -205,13 +199,18 @@ pub(crate) fn secret_of(module: &str, node: &str, plan: &Plan, name: &str) -> Op
         return Some(SecretName::Own { module: module.to_owned(), name: name.to_owned(), node: None });
     }
     let entry = plan.contents.provisions.iter().find(|entry| entry.name.as_deref() == Some(name))?;
-    Some(SecretName::Provision(Binding {
+    Some(SecretName::Provision(binding(entry, node, module)))
+}
+
+/// Returns the binding that an entry in the plan of this module describes.
+pub(crate) fn binding(entry: &ProvisionPlan, node: &str, module: &str) -> Binding {
+    Binding {
         provider: entry.provider.clone(),
         provision: entry.provision.clone(),
         node: node.to_owned(),
         module: module.to_owned(),
         local: entry.local.clone(),
-    }))
+    }
 }
 
 /// Returns the entry and the key for `provision[.local]:key`.

@@ -8,7 +8,7 @@ use quartermaster_proto::mesh::{
 };
 
 use super::*;
-use crate::{archive::Templates, value::Value};
+use crate::{archive::Templates, template::Value};
 
 /// Returns a plan with these members.
 fn plan(members: &str) -> Plan {

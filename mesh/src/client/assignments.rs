@@ -1,24 +1,25 @@
-//! Follows the assignments bucket: the modules of this node, and the consumers on any node that are bound to them.
+//! Follows the assignments bucket: runs a task for each module of this node, and tracks the consumers that are bound to them.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use quartermaster_proto::mesh::{
-    FieldError, esc, key,
-    plan::{Assignment, Digest, Planned},
-    signature::PublicNkey,
-};
+use futures::FutureExt as _;
+use quartermaster_proto::mesh::plan::{Digest, Plan, Planned};
+use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_proto::mesh::{FieldError, esc, key};
+use tokio::task::JoinSet;
 
-use super::{
-    bus::Bus,
-    consumers::Consumers,
-    node::{Node, OwnAssignment},
-    seen::Seen,
-};
-use crate::{
-    assigned::{Assigned, AssignmentWatcher},
-    check::Want,
-    join::Membership,
-};
+use super::bus::Bus;
+use super::lookup::Consumers;
+use super::module::Module;
+use super::seen::Seen;
+use super::{Node, OwnAssignment};
+use crate::assigned::{Assigned, AssignmentWatcher};
+use crate::backoff::Backoff;
+use crate::check::Want;
+use crate::join::Membership;
 
 /// How often the last seen versions are saved, if they have changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
@@ -34,8 +35,7 @@ pub(super) async fn follow_assignments(
     let (is_pinned, reads_all) = (!pins.is_empty(), membership.is_none());
     let mut watcher =
         AssignmentWatcher::new(bus, (!reads_all).then_some(&node.name), pins, node.seen.clone());
-    let mut updater =
-        AssignmentUpdater { node: Arc::clone(&node), is_pinned, loading: Some(BTreeSet::new()) };
+    let mut loading = Some(BTreeSet::new());
     let mut consumers = Some(Consumers::default());
     let mut save = tokio::time::interval(SAVE_EVERY);
     loop {
@@ -50,12 +50,12 @@ pub(super) async fn follow_assignments(
             if reads_all {
                 update_consumers(&node, &mut consumers, &change);
             }
-            updater.apply(change);
+            update_modules(&node, &mut loading, is_pinned, change);
         }
         if let Some(membership) = &membership {
-            let is_provider = |planned: &Planned| matches!(planned, Planned::Plan(plan) if !plan.contents.provides.is_empty());
+            let is_provider = |plan: &Plan| !plan.contents.provides.is_empty();
             let state = node.state();
-            let provider = state.assigned().find(|(_, assigned)| is_provider(&assigned.planned));
+            let provider = state.assigned.iter().find(|(_, one)| one.plan().is_some_and(is_provider));
             membership.provider.send_replace(provider.map(|(module, _)| module.clone()));
         }
     }
@@ -110,88 +110,117 @@ fn update_consumers(node: &Node, loading: &mut Option<Consumers>, change: &Assig
     }
 }
 
-struct AssignmentUpdater {
-    node: Arc<Node>,
-    is_pinned: bool,
-    /// Until all assignments were received: the modules of this node that have an entry in the bucket.
-    loading: Option<BTreeSet<String>>,
+/// Updates the assignments of this node. Until all were received, `loading` collects the modules that have an entry in the bucket.
+fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned: bool, change: Assigned) {
+    if let (Some(loading), Assigned::Put { key, .. } | Assigned::Refused(key)) = (&mut *loading, &change) {
+        loading.extend(own_module(node, key));
+    }
+    match change {
+        Assigned::Put { key, assignment, value, revision } => {
+            let Some(module) = own_module(node, &key) else { return };
+            let assigned =
+                OwnAssignment { revision, digest: Digest::of(&value), planned: assignment.planned };
+            node.assign(&module, Some(assigned));
+        }
+        Assigned::Refused(_) => {}
+        Assigned::Gone(key) => {
+            let Some(module) = own_module(node, &key) else { return };
+            node.assign(&module, None);
+        }
+        Assigned::Loaded => {
+            let Some(received) = loading.take() else { return };
+            // If keys are pinned, only a signed removal counts.
+            if !is_pinned {
+                let known: BTreeSet<String> = node.state().assigned.keys().cloned().collect();
+                known.difference(&received).for_each(|module| node.assign(module, None));
+            }
+            report_missing(node);
+            tracing::info!(modules = received.len(), "all assignments are loaded");
+            node.has_assignments.send_replace(true);
+        }
+        Assigned::Restored { .. } => report_missing(node),
+    }
 }
 
-impl AssignmentUpdater {
-    fn apply(&mut self, change: Assigned) {
-        match change {
-            Assigned::Put { key, assignment, value, revision } => {
-                if let Some(module) = self.own(&key) {
-                    let Assignment { planned, .. } = *assignment;
-                    self.node.assign(
-                        &module,
-                        Some(OwnAssignment { revision, digest: Digest::of(&value), planned }),
-                    );
-                    self.received(module);
-                }
-            }
-            Assigned::Refused(key) => {
-                if let Some(module) = self.own(&key) {
-                    self.received(module);
-                }
-            }
-            Assigned::Gone(key) => {
-                if let Some(module) = self.own(&key) {
-                    self.node.assign(&module, None);
-                }
-            }
-            Assigned::Loaded => {
-                if let Some(loading) = self.loading.take() {
-                    self.loaded(&loading);
-                }
-            }
-            Assigned::Restored { .. } => self.report_missing(),
-        }
-    }
+/// Returns the module of a key if it belongs to this node.
+fn own_module(node: &Node, key: &str) -> Option<String> {
+    let [name, module] = key::parts(key)?;
+    (name == node.name).then_some(module)
+}
 
-    /// Returns the module of a key if it belongs to this node.
-    fn own(&self, key: &str) -> Option<String> {
-        let [node, module] = key::parts(key)?;
-        (node == self.node.name).then_some(module)
-    }
-
-    fn received(&mut self, module: String) {
-        if let Some(loading) = &mut self.loading {
-            loading.insert(module);
-        }
-    }
-
-    fn loaded(&self, own: &BTreeSet<String>) {
-        let left: Vec<String> = {
-            let state = self.node.state();
-            state
-                .assigned()
-                .map(|(module, _)| module)
-                .filter(|module| !own.contains(*module))
-                .cloned()
-                .collect()
-        };
-        // If keys are pinned, only a signed removal counts.
-        for module in left.iter().filter(|_| !self.is_pinned) {
-            self.node.assign(module, None);
-        }
-        self.report_missing();
-        tracing::info!(modules = own.len(), "all assignments are loaded");
-        self.node.has_assignments.send_replace(true);
-    }
-
-    /// Reports the modules of this node that were assigned when an earlier run ended and now have neither a valid entry nor a
-    /// signed removal in the bucket.
-    fn report_missing(&self) {
-        let prefix = format!("{}.", esc(&self.node.name));
-        for module in self.node.seen.signed_keys(&prefix).iter().filter_map(|key| self.own(key)) {
-            if self.node.assigned(&module).is_none() {
-                let what = "its assignment disappeared from the bucket, which was restored from a backup or \
+/// Reports the modules of this node that were assigned when an earlier run ended and now have neither a valid entry nor a
+/// signed removal in the bucket.
+fn report_missing(node: &Node) {
+    let prefix = format!("{}.", esc(&node.name));
+    for module in node.seen.signed_keys(&prefix).iter().filter_map(|key| own_module(node, key)) {
+        if node.assigned(&module).is_none() {
+            let what = "its assignment disappeared from the bucket, which was restored from a backup or \
                             changed by another client: assign the module again, or unassign it";
-                let planned = Planned::Unreadable(FieldError::new("", what));
-                let missing = OwnAssignment { revision: 0, digest: Digest::of(b""), planned };
-                self.node.assign(&module, Some(missing));
+            let planned = Planned::Unreadable(FieldError::new("", what));
+            let missing = OwnAssignment { revision: 0, digest: Digest::of(b""), planned };
+            node.assign(&module, Some(missing));
+        }
+    }
+}
+
+/// How often unused archives are removed from the cache.
+const SWEEP_EVERY: Duration = Duration::from_hours(1);
+/// After this long without a panic, the next one counts as the first.
+const PANIC_WINDOW: Duration = Duration::from_mins(1);
+
+/// Runs a task for each assigned module.
+pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeSet::new();
+    let mut sweep = tokio::time::interval(SWEEP_EVERY);
+    // Modules that were removed while this task didn't run still have to delete their records.
+    let mut changed: BTreeSet<String> = node.statuses.shown().into_keys().collect();
+    changed.extend(node.state().assigned.keys().cloned());
+    loop {
+        for module in changed {
+            if running.insert(module.clone()) {
+                tasks.spawn(run_module(Arc::clone(&node), module));
             }
+        }
+        changed = tokio::select! {
+            () = node.wake.modules.notified() => node.changed_modules(),
+            Some(ended) = tasks.join_next() => {
+                let module = ended.map_err(|_| "the task of a module ended unexpectedly".to_owned())?;
+                running.remove(&module);
+                node.forget(&module);
+                // It may have been assigned again in the meantime.
+                node.assigned(&module).map(|_| module).into_iter().collect()
+            }
+            _ = sweep.tick() => {
+                // Before all assignments are loaded, it isn't known which archives are in use.
+                if *node.has_assignments.borrow() {
+                    node.templates.sweep(archives(&node));
+                }
+                BTreeSet::new()
+            }
+        };
+    }
+}
+
+/// The archives that the plans of this node name.
+fn archives(node: &Node) -> BTreeSet<Digest> {
+    node.state().assigned.values().filter_map(|one| Some(one.plan()?.templates.digest)).collect()
+}
+
+/// Runs a module until its assignment is removed. After a panic, it starts over with all values that are known.
+async fn run_module(node: Arc<Node>, name: String) -> String {
+    let mut panics = 0;
+    loop {
+        let began = Instant::now();
+        let phase = Duration::from_millis(rand::random_range(0..60_000));
+        let module = Module::new(Arc::clone(&node), name.clone(), phase);
+        if AssertUnwindSafe(module.run()).catch_unwind().await.is_ok() {
+            return name;
+        }
+        panics = if began.elapsed() > PANIC_WINDOW { 1 } else { panics + 1 };
+        tracing::warn!(module = name, "a module failed unexpectedly and starts again");
+        if panics > 1 {
+            tokio::time::sleep(Backoff::NO_ANSWER.delay(panics - 2)).await;
         }
     }
 }

@@ -1,24 +1,19 @@
 //! Follows a bucket or a part of it. Compares what the broker delivers with the known entries, and delays removals if the bucket
 //! seems to be lost or restored from a backup.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    future::pending,
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::Duration;
 
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use quartermaster_proto::mesh::key;
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep_until},
-};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
-use super::{
-    bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch},
-    seen::Seen,
-};
+use super::bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
+use super::seen::Seen;
 
 /// Capacity of the channel for the stream's events.
 const QUEUE: usize = 64;

@@ -1,28 +1,23 @@
 //! The client for the engine's socket. All modules share one connection.
 
-use std::{
-    collections::VecDeque,
-    io,
-    path::Path,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::Duration;
 
 use quartermaster_proto::mesh::fill::{
     Body, Failure, Op, PROTOCOL, Reply, Request, RequestCode, Write, Written,
 };
 use quartermaster_proto::mesh::rollout::ProgramHealth;
-use tokio::{
-    io::AsyncWriteExt as _,
-    net::{
-        UnixStream,
-        unix::{OwnedReadHalf, OwnedWriteHalf},
-    },
-    sync::{mpsc, oneshot},
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::lines::{LineError, LineReader};
+use crate::lock;
 
 /// Capacity of the queue. When it is full, callers wait.
 const QUEUE: usize = 64;
@@ -63,14 +58,14 @@ impl EngineClient {
     /// Creates a new queue and drops the previous one.
     pub(super) fn open(&self) -> mpsc::Receiver<EngineRequest> {
         let (sender, queue) = mpsc::channel(QUEUE);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *lock(&self.0) = Some(sender);
         queue
     }
 
     /// Sends a write request. A lost connection is only reopened for the next request, so the caller controls the delay between
     /// attempts.
     pub(super) async fn write(&self, write: Write) -> EngineReply {
-        let sender = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let sender = lock(&self.0).clone();
         let (reply, receiver) = oneshot::channel();
         let written = async {
             sender?.send(EngineRequest { write, reply }).await.ok()?;

@@ -1,18 +1,17 @@
 //! The client that runs on each node. It keeps the files of the node's modules as their assignments say.
 //!
 //! Each module has a task that runs `module::Module::reconcile` whenever something that it has read changes. What it reads is in
-//! local copies (`node`), which other tasks keep current: `assignments`, `buckets` and `secrets`. `records` writes what the modules
-//! report. [`service`] starts all tasks.
+//! `Node`, which all tasks share and which outlives each of them. `assignments`, `mirrors` and `secrets` keep it current, `records`
+//! writes what the modules report, and [`service`] starts all tasks.
+//!
+//! Whoever changes a value wakes the modules that read it. A module reads all its values at once, and from then on is woken by
+//! changes, so it can't miss one.
 
 mod assignments;
-mod buckets;
-mod clock;
-mod consumers;
 mod engine;
-mod found;
+mod lookup;
+mod mirrors;
 mod module;
-mod modules;
-mod node;
 mod records;
 mod secret_requests;
 mod secrets;
@@ -23,3 +22,398 @@ pub mod seen;
 pub mod service;
 pub mod templates;
 pub mod vault;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use quartermaster_proto::mesh::Kind;
+use quartermaster_proto::mesh::plan::{Digest, Plan, Planned};
+use quartermaster_proto::mesh::registry::RegistryEntry;
+use quartermaster_proto::mesh::report::MissingReason;
+use quartermaster_proto::time::WallClock;
+use svix_ksuid::{Ksuid, KsuidLike as _};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use self::engine::EngineClient;
+use self::lookup::{Consumers, RegistryView, StoredValue, ValueState};
+use self::mirrors::{Bucket, Mirror};
+use self::records::Records;
+use self::secrets::Secrets;
+use self::seen::Seen;
+use self::service::{DigestKey, NodeMetrics, Statuses};
+use self::templates::TemplateStore;
+use crate::check::Want;
+use crate::lock;
+
+/// The shared parts of the client.
+struct Node {
+    name: String,
+    /// Identifies this run of the client.
+    run: String,
+    timers: Timers,
+    templates: TemplateStore,
+    engine: EngineClient,
+    metrics: NodeMetrics,
+    digest_key: DigestKey,
+    statuses: Statuses,
+    seen: Seen,
+    /// Counts the connections to the broker.
+    connects: watch::Receiver<u64>,
+    /// True after all assignments were received for the first time.
+    has_assignments: watch::Sender<bool>,
+    /// True after all config values were received for the first time, or if there is no bucket for them.
+    has_config: watch::Sender<bool>,
+    wake: Wake,
+    state: Mutex<NodeState>,
+    records: Mutex<Records>,
+}
+
+/// Wakes the tasks that have new work.
+#[derive(Debug, Default)]
+struct Wake {
+    modules: Notify,
+    mirrors: Notify,
+    vault: Notify,
+    recorder: Notify,
+    announcer: Notify,
+}
+
+/// An assignment of this node.
+#[derive(Debug)]
+struct OwnAssignment {
+    /// Revision in the assignments bucket.
+    revision: u64,
+    /// Digest of the stored value.
+    digest: Digest,
+    planned: Planned,
+}
+
+impl OwnAssignment {
+    fn plan(&self) -> Option<&Plan> {
+        if let Planned::Plan(plan) = &self.planned { Some(plan) } else { None }
+    }
+}
+
+#[derive(Debug, Default)]
+struct ModuleReader {
+    signals: Arc<ModuleSignals>,
+    /// Revision of the assignment for which the values are read.
+    revision: u64,
+    wants: BTreeSet<Want>,
+}
+
+#[derive(Debug, Default)]
+struct ModuleSignals {
+    assignment: Notify,
+    value: Notify,
+    /// A list has changed, to which many modules contribute.
+    list: Notify,
+    /// Counts the changes of values and lists.
+    changes: AtomicU64,
+    /// The number of changes that the last report takes into account.
+    reconciled: AtomicU64,
+}
+
+impl ModuleSignals {
+    fn wake(&self, is_list: bool) {
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        if is_list { self.list.notify_one() } else { self.value.notify_one() }
+    }
+
+    /// Waits until a value that the module reads has changed. Returns true for a list to which many modules contribute.
+    async fn changed(&self) -> bool {
+        tokio::select! {
+            () = self.value.notified() => false,
+            () = self.list.notified() => true,
+        }
+    }
+}
+
+/// The data behind the lock. It is locked only for short calculations.
+#[derive(Debug)]
+struct NodeState {
+    node: String,
+    assigned: BTreeMap<String, Arc<OwnAssignment>>,
+    /// Modules whose assignment has changed since the last look.
+    changed: BTreeSet<String>,
+    /// The latest revision read from the assignments bucket.
+    revision: u64,
+    /// `None` until all assignments are known.
+    consumers: Option<Consumers>,
+    registry: RegistryView,
+    mirrors: BTreeMap<Bucket, Mirror>,
+    secrets: Secrets,
+    readers: BTreeMap<String, ModuleReader>,
+    /// Changed config values of which the tool runner has to be told: the module, and the key or `None` for all keys.
+    announcements: BTreeSet<(String, Option<String>)>,
+}
+
+impl NodeState {
+    /// Wakes the modules that read such a value.
+    fn wake_readers(&self, is_changed: impl Fn(&str, &Want) -> bool) {
+        for (module, reader) in &self.readers {
+            match reader.wants.iter().find(|want| is_changed(module, want)) {
+                Some(Want::Collection(_) | Want::Consumers(_)) => reader.signals.wake(true),
+                Some(_) => reader.signals.wake(false),
+                None => {}
+            }
+        }
+    }
+
+    /// Wakes a module if it reads such a value.
+    fn wake_reader(&self, module: &str, is_changed: impl Fn(&Want) -> bool) {
+        if let Some(reader) = self.readers.get(module).filter(|reader| reader.wants.iter().any(is_changed)) {
+            reader.signals.wake(false);
+        }
+    }
+
+    /// Returns the values that a module reads, or `None` if it hasn't processed all their changes yet.
+    fn reconciled_wants(&self, module: &str) -> Option<&BTreeSet<Want>> {
+        let ModuleReader { signals, wants, .. } = self.readers.get(module)?;
+        (signals.reconciled.load(Ordering::SeqCst) == signals.changes.load(Ordering::SeqCst)).then_some(wants)
+    }
+
+    fn is_assigned(&self, module: &str) -> bool {
+        self.assigned.contains_key(module)
+    }
+
+    /// All values that modules read from elsewhere.
+    fn wants(&self) -> impl Iterator<Item = &Want> {
+        self.readers.values().flat_map(|reader| &reader.wants)
+    }
+
+    fn want(&mut self, now: Moment, module: &str, revision: u64, wants: BTreeSet<Want>) -> bool {
+        let reader = self.readers.entry(module.to_owned()).or_default();
+        if (reader.revision, &reader.wants) == (revision, &wants) {
+            return false;
+        }
+        let before = std::mem::replace(&mut reader.wants, wants);
+        reader.revision = revision;
+        self.secrets.want(now, module, revision, &before, &reader.wants);
+        true
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Node").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Node {
+    fn new(
+        name: String,
+        timers: Timers,
+        templates: TemplateStore,
+        metrics: NodeMetrics,
+        digest_key: DigestKey,
+        seen: Seen,
+        connects: watch::Receiver<u64>,
+    ) -> Self {
+        let state = NodeState {
+            node: name.clone(),
+            assigned: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            revision: 0,
+            consumers: None,
+            registry: RegistryView::unknown(MissingReason::NotLoaded),
+            mirrors: BTreeMap::new(),
+            secrets: Secrets::new(seen.clone()),
+            readers: BTreeMap::new(),
+            announcements: BTreeSet::new(),
+        };
+        let run = Ksuid::new(None::<time::OffsetDateTime>, None).to_string();
+        Self {
+            records: Mutex::new(Records::new(name.clone(), run.clone())),
+            name,
+            run,
+            timers,
+            templates,
+            engine: EngineClient::default(),
+            metrics,
+            digest_key,
+            statuses: Statuses::default(),
+            seen,
+            connects,
+            has_assignments: watch::Sender::new(false),
+            has_config: watch::Sender::new(false),
+            wake: Wake::default(),
+            state: Mutex::new(state),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, NodeState> {
+        lock(&self.state)
+    }
+
+    /// The records of the modules. Lock `state` first if both are needed.
+    fn records(&self) -> MutexGuard<'_, Records> {
+        lock(&self.records)
+    }
+
+    /// Changes the records of the modules and has them written.
+    fn record(&self, change: impl FnOnce(&mut Records)) {
+        change(&mut self.records());
+        self.wake.recorder.notify_one();
+    }
+
+    /// Sets or removes the assignment of a module.
+    fn assign(&self, module: &str, assigned: Option<OwnAssignment>) {
+        let now = self.timers.now();
+        let mut state = self.state();
+        if assigned.as_ref().is_none_or(|assigned| matches!(assigned.planned, Planned::Nothing)) {
+            // The vault announces changes of a secret only to nodes whose plans name it. If the module is assigned again, its secrets
+            // must therefore be requested again.
+            state.want(now, module, 0, BTreeSet::new());
+        }
+        match assigned {
+            Some(assigned) => {
+                if state.assigned.insert(module.to_owned(), Arc::new(assigned)).is_none() {
+                    state.announcements.insert((module.to_owned(), None));
+                }
+            }
+            None => drop(state.assigned.remove(module)),
+        }
+        state.changed.insert(module.to_owned());
+        if let Some(reader) = state.readers.get(module) {
+            reader.signals.assignment.notify_one();
+        }
+        drop(state);
+        self.wake.modules.notify_one();
+        self.wake.mirrors.notify_one();
+        self.wake.announcer.notify_one();
+    }
+
+    fn assigned(&self, module: &str) -> Option<Arc<OwnAssignment>> {
+        self.state().assigned.get(module).cloned()
+    }
+
+    /// Waits until an assignment is replaced or removed.
+    async fn replaced(&self, module: &str, signals: &ModuleSignals, current: &Arc<OwnAssignment>) {
+        while self.assigned(module).is_some_and(|assigned| Arc::ptr_eq(&assigned, current)) {
+            signals.assignment.notified().await;
+        }
+    }
+
+    /// Returns the assigned modules whose assignment has changed since the last call.
+    fn changed_modules(&self) -> BTreeSet<String> {
+        let mut state = self.state();
+        let changed = std::mem::take(&mut state.changed);
+        changed.into_iter().filter(|module| state.is_assigned(module)).collect()
+    }
+
+    /// Returns what wakes a module that starts.
+    fn signals(&self, module: &str) -> Arc<ModuleSignals> {
+        Arc::clone(&self.state().readers.entry(module.to_owned()).or_default().signals)
+    }
+
+    /// Forgets a module that has ended, unless it was assigned again.
+    fn forget(&self, module: &str) {
+        let mut state = self.state();
+        if !state.is_assigned(module) {
+            state.readers.remove(module);
+            self.statuses.remove(module);
+        }
+    }
+
+    /// Reads the values for a module, as of this revision of its assignment. From now on, their changes wake the module.
+    fn read(
+        &self,
+        module: &str,
+        revision: u64,
+        wants: &BTreeSet<Want>,
+    ) -> (RegistryView, BTreeMap<Want, ValueState>) {
+        let now = self.timers.now();
+        let mut state = self.state();
+        let mut all = wants.clone();
+        for want in wants.iter().filter(|want| matches!(want, Want::Consumers(_))) {
+            if let ValueState::Here(StoredValue::Consumers(consumers)) = state.find(module, want) {
+                all.extend(consumers.iter().filter_map(|consumer| Some(Want::Vault(consumer.pair()?))));
+            }
+        }
+        // If the assignment was replaced in the meantime, the module starts over anyway.
+        let is_current = state.assigned.get(module).is_some_and(|assigned| assigned.revision == revision);
+        if is_current && state.want(now, module, revision, all.clone()) {
+            self.wake.mirrors.notify_one();
+            self.wake.vault.notify_one();
+        }
+        let found = all.into_iter().map(|want| {
+            let found = state.find(module, &want);
+            (want, found)
+        });
+        let found = found.collect();
+        (state.registry.clone(), found)
+    }
+
+    fn registry(&self) -> Arc<BTreeMap<Kind, RegistryEntry>> {
+        Arc::clone(&self.state().registry.entries)
+    }
+
+    fn set_registry(&self, registry: RegistryView) {
+        let now = self.timers.now();
+        let mut state = self.state();
+        if state.registry.unknown == registry.unknown && state.registry.entries == registry.entries {
+            return;
+        }
+        state.registry = registry;
+        let is_vault_known = state.vault().is_some();
+        state.secrets.set_ready(now, is_vault_known);
+        for reader in state.readers.values() {
+            reader.signals.wake(false);
+        }
+        drop(state);
+        self.wake.mirrors.notify_one();
+        self.wake.vault.notify_one();
+    }
+}
+
+/// The source of the wall-clock time.
+pub type Clock = Arc<dyn Fn() -> WallClock + Send + Sync>;
+
+/// A point in time on two clocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Moment {
+    /// Time since the client started, for timers.
+    pub mono: Duration,
+    /// Wall-clock time, for reports.
+    pub wall: WallClock,
+}
+
+impl Moment {
+    /// Converts a time since the client started to wall-clock time.
+    pub fn wall_at(&self, mono: Duration) -> WallClock {
+        let ahead = mono.saturating_sub(self.mono);
+        let nanos = i64::try_from(ahead.as_nanos()).unwrap_or(i64::MAX);
+        WallClock::from_nanos(self.wall.nanos().saturating_add(nanos))
+    }
+}
+
+/// The clocks of the client. Timers count from its start, and tests can run them faster.
+struct Timers {
+    began: Instant,
+    /// How many times faster than real time the timers run.
+    pace: u32,
+    clock: Clock,
+}
+
+impl Timers {
+    fn new(pace: u32, clock: Clock) -> Self {
+        Self { began: Instant::now(), pace: pace.max(1), clock }
+    }
+
+    fn now(&self) -> Moment {
+        Moment { mono: self.began.elapsed() * self.pace, wall: (self.clock)() }
+    }
+
+    /// Waits until this time since the start, or forever.
+    async fn sleep_until(&self, at: Option<Duration>) {
+        match at {
+            Some(at) => tokio::time::sleep_until(self.began + at / self.pace).await,
+            None => std::future::pending().await,
+        }
+    }
+}

@@ -1,17 +1,14 @@
 //! Decides when values are requested from the vault: once per run, and again when the vault announces a change.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
-use quartermaster_proto::mesh::{report::MissingReason, vault::SecretName};
+use quartermaster_proto::mesh::report::MissingReason;
+use quartermaster_proto::mesh::vault::SecretName;
 
-use super::{
-    clock::Moment,
-    found::{StoredValue, ValueState},
-    vault::VaultReply,
-};
+use super::Moment;
+use super::lookup::{StoredValue, ValueState};
+use super::vault::VaultReply;
 use crate::backoff::Backoff;
 
 /// Maximum number of concurrent requests.

@@ -1,28 +1,23 @@
 //! The secrets that modules of this node use. Each is requested from the vault once per run, and again when the vault announces a
 //! change.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use futures::{
-    FutureExt as _, StreamExt as _,
-    future::{BoxFuture, pending},
-    stream::FuturesUnordered,
-};
-use quartermaster_proto::mesh::{registry::VaultSource, report::MissingReason, vault::SecretName};
+use futures::future::{BoxFuture, pending};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use quartermaster_proto::mesh::registry::VaultSource;
+use quartermaster_proto::mesh::report::MissingReason;
+use quartermaster_proto::mesh::vault::SecretName;
 use tokio::sync::mpsc;
 
-use super::{
-    bus::{Bus, StreamEvent, watch},
-    clock::Moment,
-    found::ValueState,
-    node::Node,
-    secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted},
-    seen::Seen,
-    vault::{VaultClient, VaultReply},
-};
+use super::bus::{Bus, StreamEvent, watch};
+use super::lookup::ValueState;
+use super::secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted};
+use super::seen::Seen;
+use super::vault::{VaultClient, VaultReply};
+use super::{Moment, Node};
 use crate::check::Want;
 use crate::mesh::SigningNkey;
 
@@ -254,13 +249,15 @@ async fn request(
 
 #[cfg(test)]
 mod tests {
+
     use std::time::Duration;
 
     use quartermaster_proto::time::WallClock;
     use zeroize::Zeroizing;
 
     use super::*;
-    use crate::{client::found::StoredValue, value::Value};
+    use crate::client::lookup::StoredValue;
+    use crate::template::Value;
 
     const NOW: Moment = Moment { mono: Duration::ZERO, wall: WallClock::from_seconds(0) };
     const A: &str = "own/forge/a";

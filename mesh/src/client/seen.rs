@@ -1,18 +1,17 @@
 //! Remembers what earlier runs saw, to detect outdated data: assignments that are replayed, and buckets or a vault that were
 //! restored from a backup.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs, io,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, verify};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::bus::StreamEntry;
-use crate::files;
+use crate::{files, lock};
 
 /// The remembered state, stored in one file. Clones share it.
 #[derive(Debug, Clone)]
@@ -21,14 +20,8 @@ pub struct Seen {
     state: Arc<Mutex<SeenState>>,
 }
 
-#[derive(Debug, Default)]
-struct SeenState {
-    memory: Memory,
-    is_changed: bool,
-}
-
 #[derive(Debug, Default, Serialize)]
-struct Memory {
+struct SeenState {
     buckets: BTreeMap<String, SeenBucket>,
     /// Serial number of the last signed entry of each key, including deletions.
     serials: BTreeMap<String, u64>,
@@ -39,17 +32,19 @@ struct Memory {
     /// Unknown members, which a newer version of the client may have written.
     #[serde(flatten)]
     other: SeenMembers,
+    #[serde(skip)]
+    is_changed: bool,
 }
 
 type SeenMembers = serde_json::Map<String, serde_json::Value>;
 
-impl Memory {
+impl SeenState {
     /// Parses the content of the file. Also returns the number of invalid entries.
     fn read(text: &[u8]) -> serde_json::Result<(Self, usize)> {
         let mut members: SeenMembers = serde_json::from_slice(text)?;
         let mut unreadable = 0;
         let removed = members.remove("removed").map_or_else(|| Ok(BTreeSet::new()), serde_json::from_value);
-        let memory = Self {
+        let state = Self {
             buckets: entries(&mut members, "buckets", &mut unreadable),
             serials: entries(&mut members, "serials", &mut unreadable),
             secrets: entries(&mut members, "secrets", &mut unreadable),
@@ -58,8 +53,9 @@ impl Memory {
                 BTreeSet::new()
             }),
             other: members,
+            is_changed: false,
         };
-        Ok((memory, unreadable))
+        Ok((state, unreadable))
     }
 }
 
@@ -95,10 +91,10 @@ impl Seen {
     /// under another name.
     pub fn open(file: PathBuf) -> Self {
         let text = fs::read(&file);
-        let (memory, unreadable) = match &text {
-            Ok(text) => Memory::read(text).unwrap_or_else(|_| (Memory::default(), 1)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (Memory::default(), 0),
-            Err(_) => (Memory::default(), 1),
+        let (state, unreadable) = match &text {
+            Ok(text) => SeenState::read(text).unwrap_or_else(|_| (SeenState::default(), 1)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => (SeenState::default(), 0),
+            Err(_) => (SeenState::default(), 1),
         };
         if unreadable > 0 {
             let copy = file.with_extension("unreadable");
@@ -111,37 +107,33 @@ impl Seen {
                 "some entries about the last seen versions cannot be read: older assignments and values might be accepted as new"
             );
         }
-        Self { file, state: Arc::new(Mutex::new(SeenState { memory, is_changed: false })) }
-    }
-
-    fn state(&self) -> MutexGuard<'_, SeenState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { file, state: Arc::new(Mutex::new(state)) }
     }
 
     /// Saves the state if it has changed.
     pub fn save(&self) {
         let text = {
-            let mut state = self.state();
+            let mut state = lock(&self.state);
             if !std::mem::take(&mut state.is_changed) {
                 return;
             }
-            serde_json::to_vec(&state.memory).unwrap_or_default()
+            serde_json::to_vec(&*state).unwrap_or_default()
         };
         if let Err(error) = files::replace(&self.file, &text) {
-            self.state().is_changed = true;
+            lock(&self.state).is_changed = true;
             tracing::warn!(file = %self.file.display(), %error, "failed to save the last seen versions");
         }
     }
 
     /// Returns the highest revision seen in a bucket, or 0.
     pub fn highest(&self, bucket: &str) -> u64 {
-        self.state().memory.buckets.get(bucket).map_or(0, |bucket| bucket.highest)
+        lock(&self.state).buckets.get(bucket).map_or(0, |bucket| bucket.highest)
     }
 
     /// Records the highest revision of a bucket.
     pub fn note_highest(&self, bucket: &str, highest: u64) {
-        let mut state = self.state();
-        state.memory.buckets.entry(bucket.to_owned()).or_default().highest = highest;
+        let mut state = lock(&self.state);
+        state.buckets.entry(bucket.to_owned()).or_default().highest = highest;
         state.is_changed = true;
     }
 
@@ -149,8 +141,8 @@ impl Seen {
     /// restored from a backup, its revisions continue from those of the backup, so the time is needed to tell an old value from a
     /// new one.
     pub fn is_outdated(&self, bucket: &str, key: &str, revision: u64, time: u64) -> bool {
-        let mut state = self.state();
-        let entries = &mut state.memory.buckets.entry(bucket.to_owned()).or_default().entries;
+        let mut state = lock(&self.state);
+        let entries = &mut state.buckets.entry(bucket.to_owned()).or_default().entries;
         match entries.get(key) {
             Some((last, last_time)) if revision < *last && time < *last_time => return true,
             Some(last) if *last == (revision, time) => return false,
@@ -168,42 +160,42 @@ impl Seen {
         let body = entry.body.as_deref().unwrap_or_default();
         let serial =
             verify(header.as_deref(), pins, &entry.subject, body).map_err(|error| error.to_string())?;
-        let mut state = self.state();
-        let SeenState { memory, is_changed } = &mut *state;
-        let last = memory.serials.get(key).copied().unwrap_or_default();
+        let mut state = lock(&self.state);
+        let last = state.serials.get(key).copied().unwrap_or_default();
         if serial < last {
             return Err(format!(
                 "its serial {serial} is older than {last}: the bucket was restored from a backup, or somebody replayed an old entry"
             ));
         }
-        *is_changed |= memory.serials.insert(key.to_owned(), serial) != Some(serial);
-        *is_changed |=
-            if body.is_empty() { memory.removed.insert(key.to_owned()) } else { memory.removed.remove(key) };
+        state.is_changed |= state.serials.insert(key.to_owned(), serial) != Some(serial);
+        state.is_changed |=
+            if body.is_empty() { state.removed.insert(key.to_owned()) } else { state.removed.remove(key) };
         Ok(())
     }
 
     /// Returns the keys with this prefix whose last signed entry was not a deletion.
     pub fn signed_keys(&self, prefix: &str) -> Vec<String> {
-        let state = self.state();
-        let keys = state.memory.serials.range(prefix.to_owned()..).map(|(key, _)| key);
+        let state = lock(&self.state);
+        let keys = state.serials.range(prefix.to_owned()..).map(|(key, _)| key);
         let keys = keys.take_while(|key| key.starts_with(prefix));
-        keys.filter(|key| !state.memory.removed.contains(*key)).cloned().collect()
+        keys.filter(|key| !state.removed.contains(*key)).cloned().collect()
     }
 
     /// Returns the last version of a secret that was in use.
     pub fn secret(&self, name: &str) -> Option<u64> {
-        self.state().memory.secrets.get(name).copied()
+        lock(&self.state).secrets.get(name).copied()
     }
 
     /// Records that this version of a secret is in use.
     pub fn note_secret(&self, name: &str, version: u64) {
-        let mut state = self.state();
-        state.is_changed |= state.memory.secrets.insert(name.to_owned(), version) != Some(version);
+        let mut state = lock(&self.state);
+        state.is_changed |= state.secrets.insert(name.to_owned(), version) != Some(version);
     }
 }
 
 #[cfg(test)]
 mod tests {
+
     use async_nats::HeaderMap;
     use quartermaster_proto::mesh::signature::{public_of, sign};
 

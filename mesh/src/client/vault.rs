@@ -3,19 +3,17 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::{
-    mesh::{
-        registry::VaultSource,
-        signature::next_serial,
-        vault::{GetReply, GetRequest, SecretChanged, SecretName},
-    },
-    time::WallClock,
-};
+use quartermaster_proto::mesh::registry::VaultSource;
+use quartermaster_proto::mesh::signature::next_serial;
+use quartermaster_proto::mesh::vault::{GetReply, GetRequest, SecretChanged, SecretName};
+use quartermaster_proto::time::WallClock;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use super::bus::{Bus, StreamEntry, StreamFilter};
-use crate::{mesh::SigningNkey, sealed::BoxKey, value::Value};
+use crate::mesh::SigningNkey;
+use crate::sealed::BoxKey;
+use crate::template::Value;
 
 /// Timeout for a response.
 const LIMIT: Duration = Duration::from_secs(5);

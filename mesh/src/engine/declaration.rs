@@ -1,15 +1,24 @@
-//! The engine's copy of each module's declaration: which files it may write.
+//! The engine's copy of each module's declaration: which files it may write, and with which owner and mode.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::{Failure, RequestCode, Write};
+use quartermaster_proto::mesh::fill::{Failure, FileCode, FileFailure, RequestCode, Write};
 use quartermaster_proto::mesh::plan::{
     Assignment, Attributes, Contents, Digest, Format, Managed, OnChange, Planned, WriteMode, read_assignment,
 };
 use quartermaster_proto::mesh::{FieldError, key};
 
-use super::disk::{FilePath, PathError};
+use super::disk::{Accounts, FileAttributes, FilePath, PathError};
+
+/// Default mode of files that contain secrets.
+const PRIVATE: u32 = 0o600;
+/// Default mode of other new files.
+const ORDINARY: u32 = 0o644;
+/// Permission bits for other users.
+const OTHERS: u32 = 0o007;
+/// The set-user-ID and set-group-ID bits.
+const SET_ID: u32 = 0o6000;
 
 /// A file that a module's plan lists. Attributes that are not declared keep their current values.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,25 +87,22 @@ impl Declaration {
 }
 
 fn declared_files(contents: &Contents) -> Result<Vec<DeclaredFile>, PathError> {
-    let secrets = contents
-        .secrets
-        .iter()
-        .filter_map(|secret| Some((secret.path.as_deref()?, &secret.attributes, &secret.on_change)));
-    let credentials = contents.provisions.iter().filter_map(|provision| {
-        Some((provision.path.as_deref()?, &provision.attributes, &provision.on_change))
-    });
-    let secrets = secrets
-        .chain(credentials)
-        .map(|(path, attributes, on_change)| (path, WriteMode::Owned, attributes, on_change, true));
-    let templates = contents
-        .files
-        .iter()
-        .map(|file| (file.path.as_str(), merge_mode(&file.write), &file.attributes, &file.on_change, false));
-    let declared = secrets.chain(templates).map(|(path, write, attributes, on_change, is_secret)| {
+    let mut files = Vec::new();
+    let mut add = |path: &str, write, attributes: &Attributes, on_change: &Option<OnChange>, is_secret| {
         let (attributes, on_change) = (attributes.clone(), on_change.clone());
-        Ok(DeclaredFile { path: FilePath::parse(path)?, write, attributes, on_change, is_secret })
-    });
-    declared.collect()
+        files.push(DeclaredFile { path: FilePath::parse(path)?, write, attributes, on_change, is_secret });
+        Ok(())
+    };
+    let secrets = contents.secrets.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
+    let credentials = contents.provisions.iter().map(|one| (&one.path, &one.attributes, &one.on_change));
+    for (path, attributes, on_change) in secrets.chain(credentials) {
+        let Some(path) = path else { continue };
+        add(path, WriteMode::Owned, attributes, on_change, true)?;
+    }
+    for file in &contents.files {
+        add(&file.path, merge_mode(&file.write), &file.attributes, &file.on_change, false)?;
+    }
+    Ok(files)
 }
 
 /// Removes what has no effect, so that a change of it doesn't count as another way to write the file: only blocks have markers.
@@ -145,6 +151,25 @@ impl Declarations {
         Some((declaration, declaration.files.as_ref()?.get(*index)?))
     }
 
+    /// Finds the declaration of a requested file.
+    ///
+    /// # Errors
+    /// [`FileCode::NotDeclared`], [`FileCode::PathTaken`], and [`FileCode::PathRefused`] for an invalid path.
+    pub fn find_file(&self, declaration: &Declaration, path: &str) -> Result<&DeclaredFile, FileFailure> {
+        let path = FilePath::parse(path)
+            .map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))?;
+        let not_declared = |reason: &str| FileFailure::new(FileCode::NotDeclared, reason);
+        let (owner, file) = self.owner(&path).ok_or_else(|| not_declared("no module has this path"))?;
+        if owner.module == declaration.module {
+            return Ok(file);
+        }
+        if declaration.files.iter().flatten().any(|file| file.path == path) {
+            let reason = format!("the path belongs to the module {}", owner.module);
+            return Err(FileFailure::new(FileCode::PathTaken, reason));
+        }
+        Err(not_declared("the module's plan does not have this path"))
+    }
+
     /// Finds the declaration that a request refers to.
     ///
     /// # Errors
@@ -165,5 +190,53 @@ impl Declarations {
                 Err(Failure::new(code, format!("has revision {revision}")))
             }
         }
+    }
+}
+
+/// The declared owner, group and mode. `None` if not declared.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeclaredAttributes {
+    pub user: Option<u32>,
+    pub group: Option<u32>,
+    pub mode: Option<u32>,
+}
+
+impl DeclaredAttributes {
+    /// Looks up the owner and the group. A file that `is_private` must not be accessible to other users.
+    pub fn new(accounts: &Accounts, file: &DeclaredFile, is_private: bool) -> Result<Self, FileFailure> {
+        let user = file.attributes.owner.as_deref().map(|name| accounts.user(name)).transpose()?;
+        let group = file.attributes.group.as_deref().map(|name| accounts.group(name)).transpose()?;
+        let mode = file.attributes.mode.map(|mode| u32::from(mode.bits()));
+        if is_private && mode.is_some_and(|mode| mode & OTHERS != 0) {
+            let reason = "it contains a secret, but its declared mode gives other users access";
+            return Err(FileFailure::new(FileCode::NotDeclared, reason));
+        }
+        Ok(Self { user, group, mode: mode.or(is_private.then_some(PRIVATE)) })
+    }
+
+    /// Returns the attributes that the file gets.
+    ///
+    /// Each value comes from the first of these that has it: the declaration, the existing file, the ledger, the defaults for a
+    /// new file of the user and group in `own`. The set-ID bits are cleared if the owner or group changes, because they were
+    /// meant for the previous one.
+    pub fn resolve(
+        self,
+        existing: Option<FileAttributes>,
+        recorded: Option<FileAttributes>,
+        own: (u32, u32),
+    ) -> FileAttributes {
+        let before = existing.or(recorded);
+        let user = self.user.or(before.map(|before| before.user)).unwrap_or(own.0);
+        let group = self.group.or(before.map(|before| before.group)).unwrap_or(own.1);
+        let mode = self.mode.or(before.map(|before| before.mode)).unwrap_or(ORDINARY);
+        let has_new_owner = before.is_some_and(|before| (before.user, before.group) != (user, group));
+        FileAttributes { user, group, mode: if has_new_owner { mode & !SET_ID } else { mode } }
+    }
+
+    /// True if the attributes match everything that is declared.
+    pub fn is_met_by(self, attributes: FileAttributes) -> bool {
+        self.user.is_none_or(|user| user == attributes.user)
+            && self.group.is_none_or(|group| group == attributes.group)
+            && self.mode.is_none_or(|mode| mode == attributes.mode)
     }
 }

@@ -1,9 +1,9 @@
 //! The engine: the only program that writes a machine's managed files.
 //!
-//! Suggested reading order: [`FileWriter::write`] writes the files of one request, with the decisions in `plan`; [`disk`],
+//! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` allows; [`disk`],
 //! [`ledger`] and [`managed`] are its tools. [`service`] receives the requests and notifies programs ([`program`]).
+
 mod declaration;
-mod plan;
 mod removal;
 mod writer;
 
@@ -15,7 +15,3 @@ pub mod service;
 
 #[cfg(test)]
 mod tests;
-
-pub use declaration::{Declaration, Declarations, DeclaredFile};
-pub use removal::{RemovalOutcome, RemovedFile};
-pub use writer::FileWriter;

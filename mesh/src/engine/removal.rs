@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use quartermaster_proto::mesh::fill::{FileCode, FileFailure};
 use quartermaster_proto::mesh::plan::WriteMode;
-use zeroize::Zeroizing;
 
 use super::declaration::Declarations;
-use super::disk::{ExistingFile, OpenFolder, RemoveEffect, UnsyncedFile, remove_file, remove_folder};
-use super::ledger::{LedgerChange, LedgerError};
+use super::disk::{
+    ExistingFile, FilePath, OpenFolder, RemoveEffect, UnsyncedFile, remove_file, remove_folder,
+};
+use super::ledger::{FileRecord, LedgerChange, LedgerError};
 use super::managed;
-use super::plan::{self, Removal};
 use super::writer::{FileWriter, digest};
 
 /// Result for a file that is no longer declared.
@@ -33,7 +33,8 @@ pub enum RemovalOutcome {
 }
 
 impl FileWriter {
-    /// Removes files that are no longer declared, then the engine's empty folders. Programs are not notified.
+    /// Removes files that are no longer declared, then the engine's empty folders. Programs are not notified. Files of
+    /// modules with an unreadable plan are kept.
     ///
     /// # Errors
     /// [`LedgerError`]. The removal is then repeated the next time, which is harmless.
@@ -42,13 +43,19 @@ impl FileWriter {
         declarations: &Declarations,
     ) -> Result<Vec<RemovedFile>, LedgerError> {
         let (mut removed, mut changes) = (Vec::new(), Vec::new());
-        for removal in plan::removals(self.ledger(), declarations) {
-            let result = self.remove(&removal);
-            if result.is_ok() {
-                changes.push(LedgerChange::File { path: removal.path.clone(), record: None });
+        for (path, record) in self.ledger().files() {
+            let owner = declarations.owner(path);
+            let is_managed = matches!(record.write, WriteMode::Managed(_));
+            // If another module declares the path now, only the previous module's part of a managed file is removed.
+            let is_kept = owner.is_some_and(|(owner, _)| owner.module == record.module || !is_managed);
+            if is_kept || declarations.get(&record.module).is_some_and(|module| module.files.is_none()) {
+                continue;
             }
-            let (path, module) = (removal.path.to_string(), removal.record.module);
-            removed.push(RemovedFile { path, module, result });
+            let result = self.remove(path, record, owner.is_some());
+            if result.is_ok() {
+                changes.push(LedgerChange::File { path: path.clone(), record: None });
+            }
+            removed.push(RemovedFile { path: path.to_string(), module: record.module.clone(), result });
         }
         for module in self.ledger().modules_with_pending() {
             if declarations.get(module).is_none() {
@@ -62,23 +69,27 @@ impl FileWriter {
         Ok(removed)
     }
 
-    fn remove(&self, removal: &Removal) -> Result<RemovalOutcome, FileFailure> {
-        let Removal { path, record, has_new_owner } = removal;
+    fn remove(
+        &self,
+        path: &FilePath,
+        record: &FileRecord,
+        has_new_owner: bool,
+    ) -> Result<RemovalOutcome, FileFailure> {
         self.roots.admit(path)?;
+        if record.write == WriteMode::Owned {
+            return remove_whole(path);
+        }
+        let Some(folder) = OpenFolder::open(path)?.map(Arc::new) else { return Ok(RemovalOutcome::Absent) };
+        let Some(file) = ExistingFile::open(&folder, path.name())? else { return Ok(RemovalOutcome::Absent) };
+        let content = file.read(path.name())?;
         let WriteMode::Managed(managed) = &record.write else {
-            if record.write == WriteMode::Seed {
-                let Some((_, content)) = read(removal)? else { return Ok(RemovalOutcome::Absent) };
-                if digest(&content) != record.sha256 {
-                    return Ok(RemovalOutcome::Left);
-                }
-            }
-            return remove_whole(removal);
+            let is_unchanged_seed = digest(&content) == record.sha256;
+            return if is_unchanged_seed { remove_whole(path) } else { Ok(RemovalOutcome::Left) };
         };
-        let Some((folder, content)) = read(removal)? else { return Ok(RemovalOutcome::Absent) };
         let rest = managed::withdraw(managed, &record.module, &content, &record.keys)
             .map_err(|error| FileFailure::new(FileCode::ManagedDamaged, error.to_string()))?;
         if record.created && !has_new_owner && managed::is_blank(managed.format, &rest) {
-            return remove_whole(removal);
+            return remove_whole(path);
         }
         if rest != content {
             let had = ExistingFile::open(&folder, path.name())?.map(|existing| existing.attributes);
@@ -107,20 +118,9 @@ impl FileWriter {
     }
 }
 
-fn remove_whole(removal: &Removal) -> Result<RemovalOutcome, FileFailure> {
-    Ok(match remove_file(&removal.path)? {
+fn remove_whole(path: &FilePath) -> Result<RemovalOutcome, FileFailure> {
+    Ok(match remove_file(path)? {
         RemoveEffect::Absent => RemovalOutcome::Absent,
         RemoveEffect::Removed | RemoveEffect::NotEmpty => RemovalOutcome::Removed,
     })
-}
-
-/// A file's folder and content, or `None` if the file doesn't exist.
-type FolderAndContent = Option<(Arc<OpenFolder>, Zeroizing<Vec<u8>>)>;
-
-fn read(removal: &Removal) -> Result<FolderAndContent, FileFailure> {
-    let Some(folder) = OpenFolder::open(&removal.path)? else { return Ok(None) };
-    let name = removal.path.name();
-    let Some(existing) = ExistingFile::open(&folder, name)? else { return Ok(None) };
-    let content = existing.read(name)?;
-    Ok(Some((Arc::new(folder), content)))
 }

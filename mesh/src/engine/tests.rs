@@ -8,10 +8,10 @@ use quartermaster_proto::mesh::plan::{Attributes, Digest, Format, Managed, Mode,
 use quartermaster_proto::mesh::report::Action;
 use zeroize::Zeroizing;
 
+use super::declaration::DeclaredAttributes;
 use super::declaration::{Declaration, Declarations, DeclaredFile};
 use super::disk::{Accounts, FileAttributes, FilePath, Roots};
 use super::ledger::LedgerStore;
-use super::plan::DeclaredAttributes;
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, digest};
 

@@ -1,6 +1,6 @@
-//! Writes files to disk and records them in the ledger. `plan.rs` makes the decisions.
+//! Writes files to disk and records them in the ledger.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use quartermaster_proto::mesh::fill::{FileCode, FileFailure, FileReply, FillFile};
@@ -8,14 +8,13 @@ use quartermaster_proto::mesh::plan::{Digest, OnChange, WriteMode};
 use quartermaster_proto::mesh::report::Action;
 use zeroize::Zeroizing;
 
-use super::declaration::{Declaration, Declarations, DeclaredFile};
+use super::declaration::{Declaration, Declarations, DeclaredAttributes, DeclaredFile};
 use super::disk::{
     Accounts, ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder, Roots, StagedFile,
     UnsyncedFile, sweep, sync_all,
 };
 use super::ledger::{EngineLedger, FileRecord, LedgerChange, LedgerError, LedgerStore, PendingAction};
 use super::managed::{self, Keys};
-use super::plan::{self, DeclaredAttributes};
 
 /// Writes and removes files, and records everything in the ledger.
 pub struct FileWriter {
@@ -26,8 +25,6 @@ pub struct FileWriter {
 
 /// A file of a request while it is being written.
 struct Job<'a> {
-    /// Position in the request.
-    index: usize,
     file: &'a DeclaredFile,
     /// The record for the ledger, and the one before.
     record: FileRecord,
@@ -39,9 +36,10 @@ struct Job<'a> {
     folder: Option<Arc<OpenFolder>>,
     unsynced: Option<UnsyncedFile>,
     staged: Option<StagedFile>,
-    /// The content is at the target path, but the folder may not be synced yet.
-    is_placed: bool,
 }
+
+/// A file of a request, or why it can't be written.
+type JobResult<'a> = Result<Job<'a>, FileFailure>;
 
 impl FileWriter {
     pub const fn new(store: LedgerStore, roots: Roots, accounts: Accounts) -> Self {
@@ -82,36 +80,20 @@ impl FileWriter {
         declaration: &Declaration,
         request: &[FillFile],
     ) -> Result<Vec<FileReply>, LedgerError> {
-        let mut failures: Vec<(usize, FileFailure)> = Vec::new();
-        let mut jobs: Vec<Job<'_>> = Vec::new();
         let mut folders = FolderCache::default();
-        for (index, requested) in request.iter().enumerate() {
-            match self.stage(&mut folders, declarations, declaration, requested, index) {
-                Ok(job) => jobs.push(job),
-                Err(failure) => failures.push((index, failure)),
-            }
-        }
+        let stage = |requested| self.stage(&mut folders, declarations, declaration, requested);
+        let mut jobs: Vec<JobResult<'_>> = request.iter().map(stage).collect();
         drop(folders);
-        let mut jobs = sync(jobs, &mut failures);
-        // Folders that were created for files that are held back. They are recorded, so that they can be removed later.
-        let mut unused_folders = BTreeSet::new();
-        failures.sort_by_key(|(index, _)| *index);
-        if let Some((first, _)) = failures.first() {
-            let culprit = request.get(*first).map_or("", |requested| requested.path.as_str());
-            let reason = format!("not written, because {culprit} of the same module cannot be written");
-            let (held_back, rest): (Vec<_>, Vec<_>) = jobs.into_iter().partition(Job::is_new);
-            jobs = rest;
-            unused_folders = held_back.iter().flat_map(Job::new_folders).collect();
-            let held_back = held_back.into_iter().map(|job| job.index);
-            failures.extend(held_back.map(|index| (index, FileFailure::new(FileCode::Io, reason.clone()))));
-        }
+        sync_files(&mut jobs);
+        let unused_folders = hold_back_after_failure(&mut jobs, request);
         let new_actions = self.record(&declaration.module, &jobs)?;
-        let mut replies: Vec<(usize, Result<Job<'_>, FileFailure>)> =
-            failures.into_iter().map(|(index, failure)| (index, Err(failure))).collect();
+
         let (mut corrections, mut needed) = (Vec::new(), BTreeSet::new());
-        for (mut job, placed) in place(jobs) {
-            if job.is_placed {
-                // Notify the program even if the folder couldn't be synced: it already sees the new file.
+        for result in &mut jobs {
+            let Ok(job) = result else { continue };
+            let placed = job.place();
+            if placed == Ok(true) {
+                // Notify the program even if the folder can't be synced: it already sees the new file.
                 needed.extend(&job.file.on_change);
             } else if job.action != Action::Unchanged
                 && self.ledger().file(&job.file.path) != job.previous.as_ref()
@@ -119,15 +101,17 @@ impl FileWriter {
                 let record = job.previous.take().map(Box::new);
                 corrections.push(LedgerChange::File { path: job.file.path.clone(), record });
             }
-            replies.push((job.index, placed.map(|()| job)));
+            if let Err(failure) = placed {
+                *result = Err(failure);
+            }
         }
+        sync_folders(&mut jobs);
+
         let needless = new_actions.into_iter().filter(|pending| !needed.contains(&pending.action));
         corrections.extend(needless.map(LedgerChange::Done));
         corrections.extend(unused_folders.into_iter().map(new_folder));
         self.store.write(corrections)?;
-        replies.sort_by_key(|(index, _)| *index);
-        let replies = replies.into_iter().zip(request);
-        Ok(replies.map(|((_, result), requested)| reply(&requested.path, result)).collect())
+        Ok(request.iter().zip(jobs).map(|(requested, job)| reply(&requested.path, job)).collect())
     }
 
     /// Compares a file with the requested content and stages the new content if they differ.
@@ -137,15 +121,14 @@ impl FileWriter {
         declarations: &'a Declarations,
         declaration: &'a Declaration,
         requested: &FillFile,
-        index: usize,
-    ) -> Result<Job<'a>, FileFailure> {
+    ) -> JobResult<'a> {
         if digest(&requested.content) != requested.sha256 {
             return Err(FileFailure::new(FileCode::HashMismatch, "the content does not match its hash"));
         }
-        let file = plan::find_declared(declarations, declaration, &requested.path)?;
+        let file = declarations.find_file(declaration, &requested.path)?;
         self.roots.admit(&file.path)?;
         let is_private = requested.sensitive || file.is_secret;
-        let declared = declared_attributes(&self.accounts, file, is_private)?;
+        let declared = DeclaredAttributes::new(&self.accounts, file, is_private)?;
         let name = file.path.name();
         let folder = folders.open(&file.path)?;
         let existing = match &folder {
@@ -159,7 +142,6 @@ impl FileWriter {
         let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let attributes = declared.resolve(had, known.map(|record| record.attributes), own);
         let mut job = Job {
-            index,
             file,
             record: FileRecord {
                 module: declaration.module.clone(),
@@ -175,7 +157,6 @@ impl FileWriter {
             folder: None,
             unsynced: None,
             staged: None,
-            is_placed: false,
         };
         let merged: Zeroizing<Vec<u8>>;
         let content = match (&file.write, existing) {
@@ -206,9 +187,11 @@ impl FileWriter {
                 &merged
             }
         };
+        let is_same = |old: &FileRecord| old.sha256 == requested.sha256 && declared.is_met_by(old.attributes);
         job.action = match file.write {
             WriteMode::Seed => Action::Seeded,
-            WriteMode::Owned | WriteMode::Managed(_) => plan::action(known, &requested.sha256, declared),
+            _ if known.is_some_and(is_same) => Action::Restored,
+            _ => Action::Written,
         };
         let folder = if let Some(folder) = folder {
             folder
@@ -224,10 +207,10 @@ impl FileWriter {
 
     /// Records the files to be placed and the programs to notify, in one transaction. Returns the actions that weren't already
     /// pending.
-    fn record(&mut self, module: &str, jobs: &[Job<'_>]) -> Result<Vec<PendingAction>, LedgerError> {
+    fn record(&mut self, module: &str, jobs: &[JobResult<'_>]) -> Result<Vec<PendingAction>, LedgerError> {
         let mut changes = Vec::new();
         let (mut actions, mut folders) = (BTreeSet::new(), BTreeSet::new());
-        for job in jobs {
+        for job in jobs.iter().flatten() {
             // Don't record a seed file that already existed: it belongs to the program.
             if job.action != Action::Kept && self.ledger().file(&job.file.path) != Some(&job.record) {
                 let record = Some(Box::new(job.record.clone()));
@@ -269,39 +252,20 @@ impl Job<'_> {
         made.filter_map(|made| FilePath::parse(made).ok())
     }
 
-    /// True if the file gets new content, rather than being restored or left unchanged.
-    fn is_new(&self) -> bool {
-        matches!(self.action, Action::Written | Action::Seeded)
-    }
-
-    /// Replaces the target with the staged file. It is only durable once the folder is synced.
-    fn place(&mut self) -> Result<(), FileFailure> {
-        let Some(staged) = self.staged.take() else { return Ok(()) };
-        if self.file.write == WriteMode::Seed {
-            self.is_placed = staged.create()?;
-            if !self.is_placed {
-                // Its program has created the file in the meantime.
-                self.action = Action::Kept;
-                self.folder = None;
-            }
-        } else {
-            staged.replace()?;
-            self.is_placed = true;
+    /// Moves the staged file to the target, and returns whether it did. This is only durable once the folder is synced.
+    fn place(&mut self) -> Result<bool, FileFailure> {
+        let Some(staged) = self.staged.take() else { return Ok(false) };
+        if self.file.write != WriteMode::Seed {
+            return staged.replace().map(|()| true);
         }
-        Ok(())
+        let is_created = staged.create()?;
+        if !is_created {
+            // Its program has created the file in the meantime.
+            self.action = Action::Kept;
+            self.folder = None;
+        }
+        Ok(is_created)
     }
-}
-
-fn declared_attributes(
-    accounts: &Accounts,
-    file: &DeclaredFile,
-    is_private: bool,
-) -> Result<DeclaredAttributes, FileFailure> {
-    let user = file.attributes.owner.as_deref().map(|name| accounts.user(name)).transpose()?;
-    let group = file.attributes.group.as_deref().map(|name| accounts.group(name)).transpose()?;
-    let mode = file.attributes.mode.map(|mode| u32::from(mode.bits()));
-    let declared = DeclaredAttributes { user, group, mode };
-    if is_private { declared.private() } else { Ok(declared) }
 }
 
 /// Reads a managed file. Refuses it if its content may belong to another user, because a user with write access to the folder could
@@ -326,62 +290,53 @@ fn read_managed(
     existing.read(name)
 }
 
-/// Syncs all staged files together. Those that fail are moved to `failures`.
-fn sync<'a>(jobs: Vec<Job<'a>>, failures: &mut Vec<(usize, FileFailure)>) -> Vec<Job<'a>> {
-    let (mut ready, mut new, mut unsynced) = (Vec::with_capacity(jobs.len()), Vec::new(), Vec::new());
-    for mut job in jobs {
-        if let Some(content) = job.unsynced.take() {
-            new.push(job);
-            unsynced.push(content);
-        } else {
-            ready.push(job);
-        }
-    }
-    for (mut job, synced) in new.into_iter().zip(sync_all(unsynced)) {
+/// Syncs all staged files together.
+fn sync_files(jobs: &mut [JobResult<'_>]) {
+    let (files, jobs): (Vec<_>, Vec<_>) =
+        jobs.iter_mut().filter_map(|job| Some((job.as_mut().ok()?.unsynced.take()?, job))).unzip();
+    for (result, synced) in jobs.into_iter().zip(sync_all(files)) {
+        let Ok(job) = result else { continue };
         match synced {
-            Ok(staged) => {
-                job.staged = Some(staged);
-                ready.push(job);
-            }
-            Err(failure) => failures.push((job.index, failure)),
+            Ok(staged) => job.staged = Some(staged),
+            Err(failure) => *result = Err(failure),
         }
     }
-    ready.sort_by_key(|job| job.index);
-    ready
 }
 
-/// Replaces all targets, then syncs each folder once.
-fn place(jobs: Vec<Job<'_>>) -> Vec<(Job<'_>, Result<(), FileFailure>)> {
-    let mut placed: Vec<(Job<'_>, Result<(), FileFailure>)> = Vec::with_capacity(jobs.len());
-    for mut job in jobs {
-        let result = job.place();
-        placed.push((job, result));
-    }
-    let mut synced: Vec<(Arc<OpenFolder>, Result<(), FileFailure>)> = Vec::new();
-    for (job, result) in &mut placed {
-        let (Ok(()), Some(folder)) = (&*result, &job.folder) else { continue };
-        if let Some((_, known)) = synced.iter().find(|(one, _)| Arc::ptr_eq(one, folder)) {
-            result.clone_from(known);
-        } else {
-            *result = folder.sync();
-            synced.push((Arc::clone(folder), result.clone()));
+/// If a file has failed, fails all that would get new content. Returns the folders that were created for them, which must be
+/// recorded so that they can be removed later.
+fn hold_back_after_failure(jobs: &mut [JobResult<'_>], request: &[FillFile]) -> BTreeSet<FilePath> {
+    let mut folders = BTreeSet::new();
+    let Some((failed, _)) = request.iter().zip(&*jobs).find(|(_, job)| job.is_err()) else { return folders };
+    let reason = format!("not written, because {} of the same module cannot be written", failed.path);
+    for result in jobs {
+        if let Ok(job @ Job { action: Action::Written | Action::Seeded, .. }) = result {
+            folders.extend(job.new_folders());
+            *result = Err(FileFailure::new(FileCode::Io, reason.clone()));
         }
     }
-    placed
+    folders
 }
 
-fn reply(path: &str, result: Result<Job<'_>, FileFailure>) -> FileReply {
-    let path = path.to_owned();
-    match result {
+/// Syncs each folder with a placed file once.
+fn sync_folders(jobs: &mut [JobResult<'_>]) {
+    let mut synced = HashMap::new();
+    for result in jobs {
+        let Ok(Job { folder: Some(folder), .. }) = result else { continue };
+        if let Err(failure) = synced.entry(Arc::as_ptr(folder)).or_insert_with(|| folder.sync()) {
+            *result = Err(failure.clone());
+        }
+    }
+}
+
+fn reply(path: &str, result: JobResult<'_>) -> FileReply {
+    let (action, sha256, err) = match result {
         // The content of a seed file that already existed wasn't checked.
-        Ok(Job { action: Action::Kept, .. }) => {
-            FileReply { path, action: Some(Action::Kept), sha256: None, err: None }
-        }
-        Ok(Job { action, sha256, .. }) => {
-            FileReply { path, action: Some(action), sha256: Some(sha256), err: None }
-        }
-        Err(failure) => FileReply { path, action: None, sha256: None, err: Some(failure) },
-    }
+        Ok(Job { action: Action::Kept, .. }) => (Some(Action::Kept), None, None),
+        Ok(Job { action, sha256, .. }) => (Some(action), Some(sha256), None),
+        Err(failure) => (None, None, Some(failure)),
+    };
+    FileReply { path: path.to_owned(), action, sha256, err }
 }
 
 /// Records a folder as created by the engine.

@@ -3,7 +3,7 @@ use quartermaster_proto::mesh::value::Json;
 use zeroize::Zeroizing;
 
 use super::*;
-use crate::value::Value;
+use crate::template::Value;
 
 fn value(text: &str) -> Value {
     Value::bytes(Zeroizing::new(text.as_bytes().to_vec()))

@@ -1,14 +1,13 @@
 //! Credentials of an account: a seed, alone or with its JWT in a NATS credentials file.
 
-use crate::mesh::SigningNkey;
-use std::{
-    fmt,
-    path::{Path, PathBuf},
-};
+use std::fmt;
+use std::path::{Path, PathBuf};
 
 use async_nats::{Auth, AuthError};
 use nkeys::KeyPair;
 use zeroize::Zeroizing;
+
+use crate::mesh::SigningNkey;
 
 /// Largest credentials file, in bytes.
 const MAX_FILE: usize = 64 * 1024;
@@ -20,11 +19,7 @@ const VAULT_KEY: &str = "vault-key: ";
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("failed to read the credentials file {}", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: std::io::Error,
-    },
+    Read { path: PathBuf, source: std::io::Error },
     #[error("the credentials file {} does not contain a user seed", path.display())]
     NoSeed { path: PathBuf },
 }
@@ -113,6 +108,7 @@ impl Credentials {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -4,13 +4,15 @@
 //! the original subjects and revisions, so signatures stay valid.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
-use quartermaster_proto::mesh::{accounts::matches, esc, key};
+use quartermaster_proto::mesh::accounts::matches;
+use quartermaster_proto::mesh::{esc, key};
 use tokio::sync::{broadcast, mpsc};
 
 use super::consumer::{SendResult, watch_stream};
 use super::{Bus, StreamEntry, StreamEvent, StreamFilter};
+use crate::lock;
 
 /// Number of events that a watcher may lag behind. After that, it gets a new snapshot.
 const QUEUE: usize = 64;
@@ -28,10 +30,6 @@ pub(crate) struct MachineFeed {
 impl MachineFeed {
     pub(crate) fn new(node: &str) -> Self {
         Self { node: esc(node), entries: Mutex::default(), changes: broadcast::Sender::new(QUEUE) }
-    }
-
-    fn entries(&self) -> MutexGuard<'_, Option<BTreeMap<String, StreamEvent>>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn contains(&self, target: &StreamFilter) -> bool {
@@ -55,14 +53,14 @@ impl MachineFeed {
                         if let Some((left, received)) = &mut snapshot {
                             *left -= 1;
                             received.extend(change);
-                        } else if let (Some(entries), true) = (&mut *self.entries(), change.is_some()) {
+                        } else if let (Some(entries), true) = (&mut *lock(&self.entries), change.is_some()) {
                             entries.extend(change.clone());
                             let _ = self.changes.send(change);
                         }
                     }
                 }
                 if let Some((_, received)) = snapshot.take_if(|(left, _)| *left == 0) {
-                    let mut entries = self.entries();
+                    let mut entries = lock(&self.entries);
                     *entries = Some(received);
                     let _ = self.changes.send(None);
                 }
@@ -75,7 +73,7 @@ impl MachineFeed {
     pub(super) async fn forward(&self, target: &StreamFilter, out: &mpsc::Sender<StreamEvent>) -> SendResult {
         loop {
             let (snapshot, mut changes) = {
-                let entries = self.entries();
+                let entries = lock(&self.entries);
                 let selected = entries.as_ref().map(|entries| {
                     let selected = entries.iter().filter(|(subject, _)| matches(&target.filter, subject));
                     selected.map(|(_, event)| event.clone()).collect::<Vec<_>>()

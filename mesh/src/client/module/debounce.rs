@@ -73,6 +73,7 @@ impl Debounce {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     const fn ms(millis: u64) -> Duration {

@@ -2,22 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_proto::mesh::{
-    Kind,
-    consumer::{Consumer, encode_list},
-    plan::{CollectionPlan, Plan},
-    report::MissingReason,
-    value::{Json, ValueError},
-    vault::SecretName,
-};
+use quartermaster_proto::mesh::Kind;
+use quartermaster_proto::mesh::consumer::{Consumer, encode_list};
+use quartermaster_proto::mesh::plan::{CollectionPlan, Plan};
+use quartermaster_proto::mesh::report::MissingReason;
+use quartermaster_proto::mesh::value::{Json, ValueError};
+use quartermaster_proto::mesh::vault::SecretName;
 use zeroize::Zeroizing;
 
-use super::{reconcile::Blocked, reports::MissingKey};
-use crate::{
-    check::{CheckError, ContentSource, Meaning, Prepared, ValueFault, Want},
-    client::found::{ConsumerRef, RegistryView, StoredValue, ValueState},
-    value::Value,
-};
+use super::{Blocked, MissingKey};
+use crate::check::{CheckError, ContentSource, Meaning, Prepared, ValueFault, Want};
+use crate::client::lookup::{ConsumerRef, RegistryView, StoredValue, ValueState};
+use crate::template::Value;
 
 /// Consumers that are left out of a list because of their credential: its name in the vault, and the reason.
 pub(super) type Skipped = BTreeSet<(String, String)>;
@@ -38,6 +34,10 @@ struct Gap {
 }
 
 impl Gap {
+    fn miss(&mut self, kind: &str, name: &str, why: MissingReason) {
+        self.missing.insert((kind.to_owned(), name.to_owned(), why));
+    }
+
     fn refuse(&mut self, reason: String, retry_at: Option<quartermaster_proto::time::WallClock>) {
         self.refused.get_or_insert(Blocked::Failed { reason, retry_at });
     }
@@ -94,11 +94,7 @@ impl Values<'_> {
                 Meaning::Want(_) => false,
             };
             if is_missing {
-                gap.missing.insert((
-                    placeholder.kind.clone(),
-                    placeholder.name.clone(),
-                    MissingReason::Absent,
-                ));
+                gap.miss(&placeholder.kind, &placeholder.name, MissingReason::Absent);
             }
         }
     }
@@ -110,7 +106,7 @@ impl Values<'_> {
             None if self.registry.entries.contains_key(&kind) => return true,
             None => MissingReason::NoEntry,
         };
-        gap.missing.insert(("registry".to_owned(), kind.name().to_owned(), why));
+        gap.miss("registry", kind.name(), why);
         false
     }
 
@@ -120,8 +116,8 @@ impl Values<'_> {
         }
         let (kind, name) = (want.kind().name(), self.name(want));
         match self.found.get(want) {
-            None => drop(gap.missing.insert((kind.to_owned(), name, MissingReason::NotLoaded))),
-            Some(ValueState::Missing(why)) => drop(gap.missing.insert((kind.to_owned(), name, *why))),
+            None => gap.miss(kind, &name, MissingReason::NotLoaded),
+            Some(ValueState::Missing(why)) => gap.miss(kind, &name, *why),
             Some(ValueState::Refused { reason, retry_at }) => {
                 let whose = if matches!(want, Want::Vault(_)) { "the vault" } else { "the provider" };
                 gap.refuse(format!("{kind} {name}: {whose} refused: {reason}"), *retry_at);
@@ -137,22 +133,14 @@ impl Values<'_> {
     /// A consumer whose credential is absent or refused is left out of the list. Any other missing credential counts as a gap.
     fn check_credentials(&self, provision: &str, consumers: &[ConsumerRef], gap: &mut Gap) {
         for name in consumers.iter().filter_map(ConsumerRef::pair) {
-            let why = match self.found.get(&Want::Vault(name)) {
-                None => MissingReason::NotLoaded,
-                Some(
-                    ValueState::Missing(MissingReason::Absent)
-                    | ValueState::Here(_)
-                    | ValueState::Refused { .. },
-                ) => {
-                    continue;
+            match self.found.get(&Want::Vault(name)) {
+                None => gap.miss("consumers", provision, MissingReason::NotLoaded),
+                Some(ValueState::Missing(why)) if *why != MissingReason::Absent => {
+                    gap.miss("consumers", provision, *why)
                 }
-                Some(ValueState::Missing(why)) => *why,
-                Some(ValueState::Unproven(reason)) => {
-                    gap.refuse(format!("consumers {provision}: {reason}"), None);
-                    continue;
-                }
-            };
-            gap.missing.insert(("consumers".to_owned(), provision.to_owned(), why));
+                Some(ValueState::Unproven(why)) => gap.refuse(format!("consumers {provision}: {why}"), None),
+                Some(ValueState::Missing(_) | ValueState::Here(_) | ValueState::Refused { .. }) => {}
+            }
         }
     }
 
@@ -211,19 +199,17 @@ impl Values<'_> {
             Meaning::Want(want) => (want, ""),
             Meaning::Bound(want, key) => (want, key.as_str()),
         };
-        match self.found.get(want) {
-            Some(ValueState::Here(StoredValue::Json(value))) => Value::stored(value),
-            Some(ValueState::Here(StoredValue::Bound(served))) => stored(served.get(key)),
-            Some(ValueState::Here(StoredValue::Secret(value))) => Ok(value.clone()),
-            Some(ValueState::Here(StoredValue::Items(items))) => {
+        // Callers make sure that nothing is missing.
+        let Some(ValueState::Here(value)) = self.found.get(want) else { return Ok(Value::default()) };
+        match value {
+            StoredValue::Json(value) => Value::stored(value),
+            StoredValue::Bound(served) => stored(served.get(key)),
+            StoredValue::Secret(value) => Ok(value.clone()),
+            StoredValue::Items(items) => {
                 let text = self.collected(want).map(|plan| join(plan, items)).unwrap_or_default();
                 Ok(Value::bytes(Zeroizing::new(text.into_bytes())))
             }
-            Some(ValueState::Here(StoredValue::Consumers(consumers))) => {
-                Ok(self.consumers(consumers, skipped))
-            }
-            // Callers make sure that nothing is missing.
-            _ => Ok(Value::default()),
+            StoredValue::Consumers(consumers) => Ok(self.consumers(consumers, skipped)),
         }
     }
 
@@ -288,6 +274,7 @@ fn join(plan: &CollectionPlan, items: &BTreeMap<String, String>) -> String {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[track_caller]

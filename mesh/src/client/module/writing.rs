@@ -1,19 +1,19 @@
 //! Sends the files of a module to the engine, and tracks the contents that it has accepted.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use quartermaster_proto::{
-    mesh::{
-        fill::{FillFile, RequestCode, Written},
-        plan::Digest,
-        report::{Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult},
-    },
-    text::escape_bounded,
+use quartermaster_proto::mesh::fill::{FillFile, RequestCode, Written};
+use quartermaster_proto::mesh::plan::Digest;
+use quartermaster_proto::mesh::report::{
+    Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
+use quartermaster_proto::text::escape_bounded;
 use zeroize::Zeroizing;
 
-use super::reconcile::Blocked;
-use crate::client::{engine::EngineReply, service::DigestKey};
+use super::Blocked;
+use crate::client::engine::EngineReply;
+use crate::client::service::DigestKey;
 
 /// How often every file is written again.
 const ROUND: Duration = Duration::from_mins(1);
@@ -183,6 +183,7 @@ fn action_of(program: &Program) -> String {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     const fn ms(millis: u64) -> Duration {

@@ -1,7 +1,330 @@
 //! Keeps the records of this node's modules in the buckets of the mesh: needs, items and the latest reports.
 
-mod plan;
 mod task;
 
-pub(super) use plan::Records;
 pub(super) use task::write_records;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use quartermaster_proto::mesh::collect::CollectionItem;
+use quartermaster_proto::mesh::key;
+use quartermaster_proto::mesh::need::Need;
+use quartermaster_proto::mesh::plan::Digest;
+use quartermaster_proto::mesh::report::{Outcome, Report};
+use quartermaster_proto::time::WallClock;
+
+/// Maximum number of operations that are started at once for a module. The others follow when these are done.
+const AT_ONCE: usize = 64;
+
+/// A bucket for records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RecordBucket {
+    Needs,
+    Items,
+    Reports,
+}
+
+impl RecordBucket {
+    const ALL: [Self; 3] = [Self::Needs, Self::Items, Self::Reports];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Needs => key::NEEDS,
+            Self::Items => key::COLLECT,
+            Self::Reports => key::APPLIED,
+        }
+    }
+
+    /// Returns the module to which a key belongs.
+    fn module(self, key: &str) -> Option<String> {
+        match self {
+            Self::Needs => key::parts::<4>(key).map(|[_, module, _, _]| module),
+            Self::Items => key::parts::<3>(key).map(|[_, _, contributor]| contributor),
+            Self::Reports => key::parts::<2>(key).map(|[_, module]| module),
+        }
+    }
+}
+
+/// An operation on a bucket, pending until it is acknowledged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct RecordTask {
+    module: String,
+    bucket: RecordBucket,
+    key: String,
+    action: RecordAction,
+}
+
+/// What to do with a key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum RecordAction {
+    Put(Vec<u8>),
+    Delete,
+    /// Publish the value and store it.
+    Report(Vec<u8>),
+    /// Publish the value, store it, and delete it immediately afterwards.
+    ReportRemoval(Vec<u8>),
+}
+
+/// The records of a module that should be in the buckets. `None` means that this run has not determined them yet, so the existing
+/// entries stay.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ModuleRecords {
+    pub needs: Option<Vec<Need>>,
+    pub items: Option<ItemRecords>,
+    pub report: Option<Arc<Report>>,
+    /// The module is no longer assigned, and all its records must be deleted.
+    pub is_gone: bool,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct ItemRecords {
+    /// Collections in which the module has an item.
+    keep: BTreeSet<String>,
+    /// The items that were filled in this run, by collection.
+    pub filled: BTreeMap<String, CollectionItem>,
+}
+
+/// The records that should be in the buckets, and the entries that are there.
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    node: String,
+    run: String,
+    pub wanted: BTreeMap<String, ModuleRecords>,
+    /// Digests of the entries in each bucket, by module and key. A bucket that has not been read is missing.
+    held: BTreeMap<RecordBucket, BTreeMap<String, BTreeMap<String, Digest>>>,
+    open: BTreeSet<(RecordBucket, String)>,
+    /// Modules whose records must be compared.
+    dirty: BTreeSet<String>,
+    /// The module that was compared last. The next one in order follows, so that each gets its turn.
+    last: String,
+    failed: BTreeSet<String>,
+}
+
+impl Records {
+    pub fn new(node: String, run: String) -> Self {
+        Self { node, run, ..Self::default() }
+    }
+
+    /// Changes the records that a module should have. A module that was removed is assigned again.
+    fn change(&mut self, module: &str, change: impl FnOnce(&mut ModuleRecords)) {
+        let records = self.wanted.entry(module.to_owned()).or_default();
+        records.is_gone = false;
+        change(records);
+        self.dirty.insert(module.to_owned());
+    }
+
+    pub fn set_needs(&mut self, module: &str, needs: Vec<Need>) {
+        self.change(module, |records| records.needs = Some(needs));
+    }
+
+    /// Sets the collections in which the module has items, and the items that are filled. An item that isn't filled at the moment stays
+    /// as it is.
+    pub fn set_items(&mut self, module: &str, keep: BTreeSet<String>, filled: Vec<CollectionItem>) {
+        let known = self.wanted.get(module).filter(|records| !records.is_gone);
+        if let Some(ItemRecords { keep: kept, filled: known }) =
+            known.and_then(|records| records.items.as_ref())
+            && *kept == keep
+            && filled.iter().all(|item| known.get(&item.collection) == Some(item))
+        {
+            return;
+        }
+        self.change(module, |records| {
+            let items = records.items.get_or_insert_default();
+            items.filled.retain(|collection, _| keep.contains(collection));
+            items.filled.extend(filled.into_iter().map(|item| (item.collection.clone(), item)));
+            items.keep = keep;
+        });
+    }
+
+    pub fn set_report(&mut self, module: &str, report: Arc<Report>) {
+        self.change(module, |records| records.report = Some(report));
+    }
+
+    /// Has all records of a module deleted. If its removal was reported, that report is still published.
+    pub fn remove(&mut self, module: &str) {
+        self.change(module, |records| {
+            (records.needs, records.items) = (None, None);
+            records.is_gone = true;
+        });
+    }
+
+    /// Compares everything again, after the task that writes the records was restarted.
+    fn start_over(&mut self) {
+        self.open.clear();
+        self.failed.clear();
+        self.forget_buckets();
+        self.dirty.extend(self.wanted.keys().cloned());
+    }
+
+    /// Sets the entries that were read from a bucket.
+    fn read(&mut self, bucket: RecordBucket, entries: impl IntoIterator<Item = (String, Digest)>) {
+        let mut held: BTreeMap<String, BTreeMap<String, Digest>> = BTreeMap::new();
+        for (key, digest) in entries {
+            if let Some(module) = bucket.module(&key) {
+                held.entry(module).or_default().insert(key, digest);
+            }
+        }
+        self.held.insert(bucket, held);
+        self.dirty.extend(self.wanted.keys().cloned());
+    }
+
+    /// Forgets the entries that were read, because the buckets may have changed.
+    fn forget_buckets(&mut self) {
+        self.held.clear();
+    }
+
+    /// Returns the modules that have entries in a bucket but no records in this run.
+    fn leftover_modules(&self) -> BTreeSet<String> {
+        let held = self.held.values().flat_map(BTreeMap::keys);
+        held.filter(|module| !self.wanted.contains_key(*module)).cloned().collect()
+    }
+
+    /// Returns true if no work is pending or waiting for a retry.
+    pub fn is_idle(&self) -> bool {
+        self.dirty.is_empty() && self.open.is_empty() && self.failed.is_empty()
+    }
+
+    /// Returns the next tasks, all for the same module. Returns none if there is nothing to do at the moment.
+    fn next(&mut self, now: WallClock) -> Vec<RecordTask> {
+        loop {
+            let mut after = self.dirty.range::<String, _>((Bound::Excluded(&self.last), Bound::Unbounded));
+            let Some(module) = after.next().or_else(|| self.dirty.first()).cloned() else {
+                return Vec::new();
+            };
+            self.dirty.remove(&module);
+            self.last.clone_from(&module);
+            let found = self.tasks(&module, now);
+            if !found.is_empty() {
+                self.open.extend(found.iter().map(|one| (one.bucket, one.key.clone())));
+                return found;
+            }
+        }
+    }
+
+    /// Records the result of a task. A module that was removed is forgotten after its last task.
+    fn done(&mut self, task: &RecordTask, is_acknowledged: bool) {
+        self.open.remove(&(task.bucket, task.key.clone()));
+        if !is_acknowledged {
+            self.failed.insert(task.module.clone());
+            return;
+        }
+        if let Some(modules) = self.held.get_mut(&task.bucket) {
+            let held = modules.entry(task.module.clone()).or_default();
+            match &task.action {
+                RecordAction::Put(value) | RecordAction::Report(value) => {
+                    held.insert(task.key.clone(), Digest::of(value));
+                }
+                RecordAction::Delete | RecordAction::ReportRemoval(_) => drop(held.remove(&task.key)),
+            }
+            // Drop the empty map, so that `leftover_modules` doesn't return the module after its records are forgotten.
+            if held.is_empty() {
+                modules.remove(&task.module);
+            }
+        }
+        if matches!(task.action, RecordAction::ReportRemoval(_))
+            && let Some(records) = self.wanted.get_mut(&task.module)
+            && records.is_gone
+        {
+            records.report = None;
+        }
+        if self.is_over(&task.module) {
+            self.wanted.remove(&task.module);
+        } else {
+            self.dirty.insert(task.module.clone());
+        }
+    }
+
+    /// Returns true if the module was removed and has nothing left, neither here nor in the buckets.
+    fn is_over(&self, module: &str) -> bool {
+        let is_gone =
+            self.wanted.get(module).is_some_and(|records| records.is_gone && records.report.is_none());
+        is_gone
+            && self.held.len() == RecordBucket::ALL.len()
+            && self.held.values().all(|held| held.get(module).is_none_or(BTreeMap::is_empty))
+    }
+
+    fn retry(&mut self) {
+        self.dirty.append(&mut self.failed);
+    }
+
+    fn tasks(&self, module: &str, now: WallClock) -> Vec<RecordTask> {
+        let Some(records) = self.wanted.get(module) else { return Vec::new() };
+        let mut out = Vec::new();
+        if records.needs.is_some() || records.is_gone {
+            // A need whose name can't be part of a key is skipped.
+            let needs = records.needs.iter().flatten();
+            let values = needs.filter_map(|need| Some((need.key().ok()?, need.encode())));
+            self.compare(module, RecordBucket::Needs, values, |_| false, &mut out);
+        }
+        if records.items.is_some() || records.is_gone {
+            let items = records.items.iter().flat_map(|items| items.filled.values());
+            let values = items.filter_map(|item| Some((item.key().ok()?, item.encode())));
+            let keeps = |key: &str| {
+                let collection = key::parts::<3>(key).map(|[_, collection, _]| collection);
+                let items = records.items.as_ref().zip(collection);
+                items.is_some_and(|(items, collection)| items.keep.contains(&collection))
+            };
+            self.compare(module, RecordBucket::Items, values, keeps, &mut out);
+        }
+        out.extend(self.report(module, records, now));
+        out.retain(|task| !self.open.contains(&(task.bucket, task.key.clone())));
+        out.truncate(AT_ONCE);
+        out
+    }
+
+    /// Adds the tasks that set these values of a module and delete its other entries, except those that `keeps` accepts.
+    fn compare(
+        &self,
+        module: &str,
+        bucket: RecordBucket,
+        values: impl Iterator<Item = (String, Vec<u8>)>,
+        keeps: impl Fn(&str) -> bool,
+        out: &mut Vec<RecordTask>,
+    ) {
+        let Some(modules) = self.held.get(&bucket) else { return };
+        let mut held = modules.get(module).cloned().unwrap_or_default();
+        let task = |key, action| RecordTask { module: module.to_owned(), bucket, key, action };
+        for (key, value) in values {
+            if held.remove(&key) != Some(Digest::of(&value)) {
+                out.push(task(key, RecordAction::Put(value)));
+            }
+        }
+        out.extend(held.into_keys().filter(|key| !keeps(key)).map(|key| task(key, RecordAction::Delete)));
+    }
+
+    /// Returns the task for the module's report, unless the bucket is up to date.
+    fn report(&self, module: &str, records: &ModuleRecords, now: WallClock) -> Option<RecordTask> {
+        let bucket = RecordBucket::Reports;
+        let key = key::module_key(&self.node, module).ok()?;
+        let held = self.held.get(&bucket)?.get(module).and_then(|held| held.get(&key));
+        let action = match records.report.as_deref() {
+            // The removal is reported once, together with the deletion of the other records: `is_gone` is set immediately
+            // afterwards.
+            Some(report) if report.outcome == Outcome::Removed => {
+                records.is_gone.then(|| RecordAction::ReportRemoval(report.encode()))?
+            }
+            Some(report) if !records.is_gone => {
+                let value = report.encode();
+                (held != Some(&Digest::of(&value))).then_some(RecordAction::Report(value))?
+            }
+            latest if records.is_gone && held.is_some() => {
+                let removal = Report {
+                    node: self.node.clone(),
+                    module: module.to_owned(),
+                    run: self.run.clone(),
+                    revision: latest.map_or(0, |report| report.revision),
+                    at: now,
+                    outcome: Outcome::Removed,
+                };
+                RecordAction::ReportRemoval(removal.encode())
+            }
+            _ => return None,
+        };
+        Some(RecordTask { module: module.to_owned(), bucket, key, action })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,24 +1,22 @@
 //! Writes the records of the modules to the buckets, and retries until the latest of each is acknowledged.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use async_nats::{
-    HeaderMap,
-    jetstream::{publish::PublishAck, response::Response},
-};
+use async_nats::HeaderMap;
+use async_nats::jetstream::publish::PublishAck;
+use async_nats::jetstream::response::Response;
 use bytes::Bytes;
-use futures::{StreamExt as _, stream::FuturesUnordered};
-use quartermaster_proto::mesh::{esc, key, plan::Digest};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_proto::mesh::plan::Digest;
+use quartermaster_proto::mesh::{esc, key};
 use tokio::time::{Instant, timeout};
 
-use super::plan::{RecordAction, RecordBucket, RecordTask};
-use crate::{
-    backoff::Backoff,
-    client::{
-        bus::{Bus, DeliverPolicy, StreamFilter, read_all},
-        node::Node,
-    },
-};
+use super::{RecordAction, RecordBucket, RecordTask};
+use crate::backoff::Backoff;
+use crate::client::Node;
+use crate::client::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
 
 /// Maximum number of modules whose writes wait for an acknowledgement.
 const MAX_OPEN: usize = 64;
@@ -118,22 +116,21 @@ fn remove_unassigned(node: &Node) {
 
 /// Carries out a task. Returns after the broker has acknowledged it.
 async fn carry_out(bus: &Bus, node: &str, task: RecordTask) -> (RecordTask, Result<(), String>) {
+    use RecordAction::{Delete, Put, Report, ReportRemoval};
     let subject = key::kv_subject(task.bucket.name(), &task.key);
-    let put = |value: &[u8]| write(bus, subject.clone(), HeaderMap::new(), Bytes::copy_from_slice(value));
     let result = async {
-        match &task.action {
-            RecordAction::Put(value) => put(value).await,
-            RecordAction::Delete => delete(bus, subject.clone()).await,
-            RecordAction::Report(value) => {
-                publish(bus, node, &task, value).await?;
-                put(value).await
-            }
-            RecordAction::ReportRemoval(value) => {
-                publish(bus, node, &task, value).await?;
-                put(value).await?;
-                delete(bus, subject.clone()).await
-            }
+        if let Report(value) | ReportRemoval(value) = &task.action {
+            publish(bus, node, &task, value).await?;
         }
+        if let Put(value) | Report(value) | ReportRemoval(value) = &task.action {
+            write(bus, subject.clone(), HeaderMap::new(), Bytes::copy_from_slice(value)).await?;
+        }
+        if let Delete | ReportRemoval(_) = &task.action {
+            let mut headers = HeaderMap::new();
+            headers.insert("KV-Operation", "DEL");
+            write(bus, subject, headers, Bytes::new()).await?;
+        }
+        Ok(())
     };
     let result = result.await;
     (task, result)
@@ -147,12 +144,6 @@ async fn publish(bus: &Bus, node: &str, task: &RecordTask, value: &[u8]) -> Resu
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err("could not send to the broker".to_owned()),
     }
-}
-
-async fn delete(bus: &Bus, subject: String) -> Result<(), String> {
-    let mut headers = HeaderMap::new();
-    headers.insert("KV-Operation", "DEL");
-    write(bus, subject, headers, Bytes::new()).await
 }
 
 async fn write(bus: &Bus, subject: String, headers: HeaderMap, body: Bytes) -> Result<(), String> {

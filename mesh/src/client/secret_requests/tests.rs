@@ -2,7 +2,7 @@ use quartermaster_proto::time::WallClock;
 use zeroize::Zeroizing;
 
 use super::*;
-use crate::value::Value;
+use crate::template::Value;
 
 const A: &str = "own/forge/a";
 

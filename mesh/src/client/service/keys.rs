@@ -1,22 +1,22 @@
 //! The node's own keys: one for digests of contents with secrets, one that signs requests to the vault.
 
-use std::{
-    fmt, fs,
-    io::{self, Read as _},
-    os::unix::fs::DirBuilderExt as _,
-    path::Path,
-};
+use std::io::Read as _;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+use std::{fmt, fs, io};
 
 use aws_lc_rs::hmac;
-use quartermaster_proto::mesh::{
-    plan::Digest,
-    signature::{PublicNkey, public_of},
-};
+use quartermaster_proto::mesh::plan::Digest;
+use quartermaster_proto::mesh::signature::{PublicNkey, public_of};
 use zeroize::Zeroizing;
 
-use super::{NodeError, settings};
-use crate::{files, mesh::SigningNkey};
+use super::NodeError;
+use crate::files;
+use crate::mesh::SigningNkey;
 
+/// File names in the state folder.
+const DIGEST_KEY: &str = "digest.key";
+const MACHINE_KEY: &str = "machine.key";
 /// Largest file that is digested, in bytes.
 const MAX_FILE: u64 = 64 * 1024 * 1024;
 
@@ -24,12 +24,12 @@ const MAX_FILE: u64 = 64 * 1024 * 1024;
 pub(in crate::client) struct DigestKey(Zeroizing<[u8; 32]>);
 
 impl DigestKey {
-    pub(in crate::client) const fn new(bytes: Zeroizing<[u8; 32]>) -> Self {
+    pub const fn new(bytes: Zeroizing<[u8; 32]>) -> Self {
         Self(bytes)
     }
 
     /// Returns `sha256:…`, or `hmac-sha256:…` if the content contains a secret.
-    pub(in crate::client) fn digest(&self, content: &[u8], sensitive: bool) -> String {
+    pub fn digest(&self, content: &[u8], sensitive: bool) -> String {
         if !sensitive {
             return Digest::of(content).to_string();
         }
@@ -47,21 +47,19 @@ impl fmt::Debug for DigestKey {
 /// Returns the digest key in this state folder and creates it if it doesn't exist. An invalid key is replaced, and its file is
 /// kept under another name.
 pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
-    let path = settings::digest_key(state);
+    let path = state.join(DIGEST_KEY);
     if let Err(error @ NodeError::Key { .. }) = read(&path) {
         let kept = path.with_extension("unreadable");
         tracing::warn!(%error, kept = %kept.display(), "created a new key: the digests in reports will change once");
-        fs::rename(&path, kept)
-            .map_err(|source| NodeError::File { path: path.display().to_string(), source })?;
+        fs::rename(&path, kept).map_err(NodeError::file(&path))?;
     }
     open_or_make(&path).map(DigestKey::new)
 }
 
 /// Returns the signing key in this state folder. Creates the folder and the key if they don't exist.
 pub fn machine_key(state: &Path) -> Result<SigningNkey, NodeError> {
-    let file = |source| NodeError::File { path: state.display().to_string(), source };
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(state).map_err(file)?;
-    open_or_make(&settings::machine_key(state)).map(SigningNkey::from_seed)
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(state).map_err(NodeError::file(state))?;
+    open_or_make(&state.join(MACHINE_KEY)).map(SigningNkey::from_seed)
 }
 
 /// Replaces the signing key with the one that the machine has joined with.
@@ -69,13 +67,13 @@ pub(super) fn store_machine_key(state: &Path, key: &SigningNkey) -> io::Result<(
     if public_key(state).is_ok_and(|stored| stored == key.public()) {
         return Ok(());
     }
-    files::replace(&settings::machine_key(state), key.expose())
+    files::replace(&state.join(MACHINE_KEY), key.expose())
 }
 
 /// Returns the public signing key, which must be registered with the vault. The client creates the key when it starts for the
 /// first time.
 pub fn public_key(state: &Path) -> Result<PublicNkey, NodeError> {
-    let path = settings::machine_key(state);
+    let path = state.join(MACHINE_KEY);
     match read(&path) {
         Err(NodeError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             Err(NodeError::NoKey { path: path.display().to_string() })
@@ -85,20 +83,18 @@ pub fn public_key(state: &Path) -> Result<PublicNkey, NodeError> {
 }
 
 fn open_or_make(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
-    let file = |source| NodeError::File { path: path.display().to_string(), source };
     match read(path) {
         Err(NodeError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {}
         other => return other,
     }
     let key: Zeroizing<[u8; 32]> = Zeroizing::new(rand::random());
-    files::replace(path, key.as_slice()).map_err(file)?;
+    files::replace(path, key.as_slice()).map_err(NodeError::file(path))?;
     Ok(key)
 }
 
 fn read(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
     let shown = || path.display().to_string();
-    let bytes =
-        fs::read(path).map(Zeroizing::new).map_err(|source| NodeError::File { path: shown(), source })?;
+    let bytes = fs::read(path).map(Zeroizing::new).map_err(NodeError::file(path))?;
     let key = <[u8; 32]>::try_from(bytes.as_slice()).map_err(|_| NodeError::Key { path: shown() })?;
     Ok(Zeroizing::new(key))
 }
@@ -106,12 +102,8 @@ fn read(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
 /// Returns the digest of a file as it appears in reports: plain, or with the key in this state folder as for files that contain a
 /// secret.
 pub fn digest_of(state: &Path, file: &Path, is_plain: bool) -> Result<String, NodeError> {
-    let fault = |source| NodeError::File { path: file.display().to_string(), source };
-    let key = if is_plain {
-        DigestKey::new(Zeroizing::default())
-    } else {
-        DigestKey::new(read(&settings::digest_key(state))?)
-    };
+    let fault = NodeError::file(file);
+    let key = DigestKey(if is_plain { Zeroizing::default() } else { read(&state.join(DIGEST_KEY))? });
     let open = fs::File::open(file).map_err(fault)?;
     let length = open.metadata().map_err(fault)?.len();
     if length > MAX_FILE {
@@ -125,6 +117,7 @@ pub fn digest_of(state: &Path, file: &Path, is_plain: bool) -> Result<String, No
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]
@@ -152,7 +145,7 @@ mod tests {
         assert_eq!(digest_of(folder.path(), &file, false).unwrap(), key.digest(b"1234", true));
         assert_eq!(digest_of(folder.path(), &file, true).unwrap(), Digest::of(b"1234").to_string());
         let mode = std::os::unix::fs::PermissionsExt::mode(
-            &fs::metadata(settings::digest_key(folder.path())).unwrap().permissions(),
+            &fs::metadata(folder.path().join(DIGEST_KEY)).unwrap().permissions(),
         );
         assert_eq!(mode & 0o777, 0o600);
     }
@@ -168,12 +161,12 @@ mod tests {
     #[test]
     fn a_key_for_digests_that_cannot_be_read_is_kept_and_replaced_and_one_that_signs_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let path = settings::digest_key(folder.path());
+        let path = folder.path().join(DIGEST_KEY);
         fs::write(&path, "of a newer version").unwrap();
         let key = digest_key(folder.path()).unwrap();
         assert_eq!(digest_key(folder.path()).unwrap().digest(b"1", true), key.digest(b"1", true));
         assert_eq!(fs::read(path.with_extension("unreadable")).unwrap(), b"of a newer version");
-        fs::write(settings::machine_key(folder.path()), "short").unwrap();
+        fs::write(folder.path().join(MACHINE_KEY), "short").unwrap();
         assert!(matches!(machine_key(folder.path()), Err(NodeError::Key { .. })));
     }
 }

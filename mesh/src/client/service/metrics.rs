@@ -1,13 +1,11 @@
 //! Metrics of the client. No label names a node, a module or a value.
 
-use prometheus::{
-    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry, core::Collector,
-};
-
+use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 use quartermaster_proto::mesh::report::Action;
 
 use super::status::{ModuleState, Statuses};
-use crate::client::{engine::EngineReply, vault::VaultReply};
+use crate::client::engine::EngineReply;
+use crate::client::vault::VaultReply;
 
 /// Upper bounds of the histogram buckets for fill times, in seconds.
 const FILL_BUCKETS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.5, 2.0, 10.0];
@@ -55,13 +53,10 @@ impl NodeMetrics {
 
     /// Registers the metrics. Fails if they are already registered.
     pub fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
-        let all: [Box<dyn Collector>; 4] = [
-            Box::new(self.modules.clone()),
-            Box::new(self.restored.clone()),
-            Box::new(self.asks.clone()),
-            Box::new(self.fill.clone()),
-        ];
-        all.into_iter().try_for_each(|one| registry.register(one))
+        registry.register(Box::new(self.modules.clone()))?;
+        registry.register(Box::new(self.restored.clone()))?;
+        registry.register(Box::new(self.asks.clone()))?;
+        registry.register(Box::new(self.fill.clone()))
     }
 
     /// Updates the number of modules in each state. Called before the metrics are exported.

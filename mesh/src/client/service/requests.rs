@@ -1,28 +1,38 @@
-//! Answers requests of the node's tool runner for config values, and tells it which values have changed.
+//! Answers requests over NATS: the node's tool runner gets config values and is told when they change; a rollout learns whether a
+//! module has received a change, and how it is doing.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::future::Future;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use async_nats::Message;
 use futures::{Stream, StreamExt as _};
 use quartermaster_proto::choria::subject::is_inbox;
-use quartermaster_proto::mesh::{
-    Kind,
-    ask::{ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer},
-    key,
-    value::Json,
+use quartermaster_proto::mesh::ask::{
+    ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer,
 };
+use quartermaster_proto::mesh::message::{decode, encode};
+use quartermaster_proto::mesh::plan::Digest;
+use quartermaster_proto::mesh::report::{MissingReason, Outcome, Report};
+use quartermaster_proto::mesh::rollout::{ExpectedInput, HealthRequest, ModuleHealth};
+use quartermaster_proto::mesh::value::Json;
+use quartermaster_proto::mesh::{Kind, esc, key};
 use tokio::time::timeout;
 
-use crate::client::{bus::Bus, node::Node};
+use crate::check::Want;
+use crate::client::Node;
+use crate::client::bus::Bus;
+use crate::client::engine::check_programs;
 
 /// Maximum number of requests that are answered concurrently. Further ones wait in the subscription.
 const MAX_OPEN: usize = 64;
 /// How long a request waits until the values are loaded.
 const READY_LIMIT: Duration = Duration::from_secs(2);
 /// How often the connection is checked while changes wait for it.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before a subscription that failed or ended is replaced.
-const AGAIN: Duration = Duration::from_secs(1);
+const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn serve_requests(node: Arc<Node>, bus: Bus) -> Result<(), String> {
     let subscribe = || async { bus.client().subscribe(key::ask_subject(&node.name)).await.ok() };
@@ -34,7 +44,7 @@ pub(super) async fn serve_requests(node: Arc<Node>, bus: Bus) -> Result<(), Stri
 }
 
 /// Answers each request. A subscription ends when the connection is closed; it is replaced after a delay.
-pub(super) async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>>(
+async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>>(
     subscribe: impl AsyncFn() -> Option<S>,
     answer: impl Fn(Message) -> A,
 ) {
@@ -42,7 +52,7 @@ pub(super) async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>
         if let Some(requests) = subscribe().await {
             requests.for_each_concurrent(MAX_OPEN, &answer).await;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RESUBSCRIBE_DELAY).await;
     }
 }
 
@@ -61,17 +71,15 @@ async fn answer(node: &Node, bus: &Bus, request: Message) {
 async fn find(node: &Node, request: &[u8]) -> Result<Json, ConfigRequestError> {
     let refused = ConfigRequestError::new;
     let ConfigRequest { module, kind, key } = ConfigRequest::read(request)?;
-    let why = match Kind::from_name(&kind) {
-        Some(Kind::Config) => None,
+    let wrong_kind = |why: String| Err(refused(ConfigErrorCode::Kind, &why));
+    match Kind::from_name(&kind) {
+        Some(Kind::Config) => {}
         Some(Kind::Secret) => {
             let why = "secrets are only available in the module's files";
             return Err(refused(ConfigErrorCode::Secret, why));
         }
-        Some(_) => Some(format!("values of kind {kind} are only available in files")),
-        None => Some(format!("unknown kind {kind}")),
-    };
-    if let Some(why) = why {
-        return Err(refused(ConfigErrorCode::Kind, &why));
+        Some(_) => return wrong_kind(format!("values of kind {kind} are only available in files")),
+        None => return wrong_kind(format!("unknown kind {kind}")),
     }
     let ready = async {
         let is = |now: &bool| *now;
@@ -96,7 +104,7 @@ async fn find(node: &Node, request: &[u8]) -> Result<Json, ConfigRequestError> {
 async fn announce_changes(node: &Node, bus: &Bus) {
     loop {
         while !bus.is_connected() {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let changed = std::mem::take(&mut node.state().announcements);
         for (module, key) in changed {
@@ -111,8 +119,59 @@ async fn announce_changes(node: &Node, bus: &Bus) {
     }
 }
 
+pub(super) async fn serve_health(node: Arc<Node>, bus: Bus, socket: PathBuf) -> Result<(), String> {
+    let subject = format!("{}.{}", key::HEALTH, esc(&node.name));
+    let subscribe = || async { bus.client().subscribe(subject.clone()).await.ok() };
+    let answer = async |message: Message| {
+        let reply = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX));
+        let (Some(reply), Ok(request)) = (reply, decode::<HealthRequest>(&message.payload)) else { return };
+        let pending = |why: &str| ModuleHealth::Pending(why.to_owned());
+        let health = match current_report(&node, &request).as_ref().map(|report| &report.outcome) {
+            None | Some(Outcome::Removed) => pending("the client has not received or processed the change"),
+            Some(Outcome::Failed { reason, .. }) => ModuleHealth::Failed(reason.clone()),
+            Some(Outcome::Waiting { waiting }) => {
+                let names: Vec<_> = waiting.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();
+                let why = format!("it waits for {}", names.join(", "));
+                // A provider may still be preparing its answer.
+                let is_unset = waiting.iter().any(|one| {
+                    one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent)
+                });
+                if is_unset { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) }
+            }
+            Some(Outcome::Applied { .. }) => check_programs(&socket, &node.name, request.module)
+                .await
+                .map_or_else(|| pending("the engine does not respond"), ModuleHealth::Applied),
+        };
+        // The rollout asks again.
+        let _ = bus.client().publish(reply, encode(&health).into()).await;
+    };
+    answer_all(subscribe, answer).await;
+    Ok(())
+}
+
+/// Returns the module's report if it takes all expected inputs into account.
+fn current_report(node: &Node, HealthRequest { module, expected }: &HealthRequest) -> Option<Arc<Report>> {
+    let assigned = node.assigned(module)?;
+    let state = node.state();
+    let wants = state.reconciled_wants(module)?;
+    let has = |input: &ExpectedInput| match input {
+        ExpectedInput::Entry { config: None, sha256 } => *sha256 == Some(assigned.digest.hex()),
+        ExpectedInput::Entry { config: Some(name), sha256 } => {
+            *sha256 == state.config(module, name).ok().map(|value| Digest::of(value).hex())
+        }
+        ExpectedInput::Secret { name, version } => {
+            let is_used = name.parse().is_ok_and(|name| wants.contains(&Want::Vault(name)));
+            !is_used || node.seen.secret(name) >= Some(*version)
+        }
+    };
+    node.statuses
+        .report(module)
+        .filter(|report| report.revision == assigned.revision && expected.iter().all(has))
+}
+
 #[cfg(test)]
 mod tests {
+
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures::stream;

@@ -1,33 +1,35 @@
-//! The status of each module, for users. It is kept in memory and served on a socket in the state folder, to root and the client's
-//! own user.
+//! The status of each module, with hints on where missing values were looked for. It never contains a value, is kept in memory, and
+//! is served on a socket in the state folder, to root and the client's own user.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Read as _},
-    os::unix::net::UnixStream as PlainStream,
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::os::unix::net::UnixStream as PlainStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use quartermaster_proto::{
-    mesh::{
-        plan::Planned,
-        report::{Action, MissingValue, Outcome, Report},
-        stamp,
-    },
-    named_enum,
-    time::WallClock,
-};
+use quartermaster_proto::mesh::plan::Plan;
+use quartermaster_proto::mesh::registry::ValueSource;
+use quartermaster_proto::mesh::report::{Action, MissingValue, Outcome, Report};
+use quartermaster_proto::mesh::{Kind, key, stamp};
+use quartermaster_proto::named_enum;
+use quartermaster_proto::time::WallClock;
 use serde::{Deserialize, Serialize};
-use tokio::{io::AsyncWriteExt as _, net::UnixStream, time::timeout};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
 
-use super::{NodeError, hints::HintContext, settings};
-use crate::{
-    client::{bus::Bus, engine::EngineReply, node::Node},
-    peers,
-};
+use super::NodeError;
+use crate::check::{provision_of, secret_of};
+use crate::client::Node;
+use crate::client::bus::Bus;
+use crate::client::engine::EngineReply;
+use crate::client::lookup::RegistryView;
+use crate::near::near;
+use crate::{lock, peers};
 
+/// File name in the state folder.
+pub(super) const STATUS_SOCKET: &str = "status.sock";
 /// Maximum number of concurrent connections. Further ones wait.
 const MAX_CONNECTIONS: usize = 4;
 /// Timeout for a response.
@@ -149,27 +151,23 @@ impl ModuleProgress {
 pub(in crate::client) struct Statuses(Mutex<BTreeMap<String, ModuleProgress>>);
 
 impl Statuses {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, ModuleProgress>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, module: &str, change: impl FnOnce(&mut ModuleProgress)) {
-        change(self.all().entry(module.to_owned()).or_default());
+        change(lock(&self.0).entry(module.to_owned()).or_default());
     }
 
-    pub(in crate::client) fn set_state(&self, module: &str, state: ModuleState) {
+    pub fn set_state(&self, module: &str, state: ModuleState) {
         self.change(module, |progress| progress.state = state);
     }
 
     /// Sets the state together with its report, so that a status never contradicts itself.
-    pub(in crate::client) fn set_report(&self, module: &str, state: ModuleState, report: &Arc<Report>) {
+    pub fn set_report(&self, module: &str, state: ModuleState, report: &Arc<Report>) {
         self.change(module, |progress| {
             progress.state = state;
             progress.report = Some(Arc::clone(report));
         });
     }
 
-    pub(in crate::client) fn written(&self, module: &str, answer: &EngineReply, now: WallClock) {
+    pub fn written(&self, module: &str, answer: &EngineReply, now: WallClock) {
         let EngineReply::Written(written) = answer else { return };
         self.change(module, |progress| {
             progress.files = progress.files.max(written.files.len());
@@ -183,23 +181,23 @@ impl Statuses {
     }
 
     pub(super) fn report(&self, module: &str) -> Option<Arc<Report>> {
-        self.all().get(module)?.report.clone()
+        lock(&self.0).get(module)?.report.clone()
     }
 
-    pub(in crate::client) fn remove(&self, module: &str) {
-        self.all().remove(module);
+    pub fn remove(&self, module: &str) {
+        lock(&self.0).remove(module);
     }
 
-    pub(in crate::client) fn counts(&self) -> BTreeMap<ModuleState, i64> {
+    pub fn counts(&self) -> BTreeMap<ModuleState, i64> {
         let mut counts = BTreeMap::new();
-        for progress in self.all().values() {
+        for progress in lock(&self.0).values() {
             *counts.entry(progress.state).or_default() += 1;
         }
         counts
     }
 
-    pub(in crate::client) fn shown(&self) -> BTreeMap<String, ModuleStatus> {
-        self.all().iter().map(|(module, progress)| (module.clone(), progress.shown())).collect()
+    pub fn shown(&self) -> BTreeMap<String, ModuleStatus> {
+        lock(&self.0).iter().map(|(module, progress)| (module.clone(), progress.shown())).collect()
     }
 }
 
@@ -235,7 +233,7 @@ async fn send_status(mut stream: UnixStream, node: Arc<Node>, bus: Bus) {
 /// Adds where the missing values were looked for, and similar names that exist.
 fn explain(node: &Node, module: &str, status: &mut ModuleStatus) {
     let Some(assigned) = node.assigned(module) else { return };
-    let Planned::Plan(plan) = &assigned.planned else { return };
+    let Some(plan) = assigned.plan() else { return };
     let state = node.state();
     let context = HintContext {
         node: &node.name,
@@ -252,7 +250,7 @@ fn explain(node: &Node, module: &str, status: &mut ModuleStatus) {
 
 /// Asks the client with this state folder for its status. Fails if no client responds.
 pub fn ask_status(state: &Path) -> Result<Status, NodeError> {
-    let path = settings::status_socket(state);
+    let path = state.join(STATUS_SOCKET);
     let ask = || {
         let mut stream = PlainStream::connect(&path)?;
         stream.set_read_timeout(Some(LIMIT))?;
@@ -261,4 +259,130 @@ pub fn ask_status(state: &Path) -> Result<Status, NodeError> {
         serde_json::from_slice(&text).map_err(io::Error::from)
     };
     ask().map_err(|source| NodeError::NoInstance { path: path.display().to_string(), source })
+}
+
+/// The context of a module that waits for values.
+struct HintContext<'a> {
+    node: &'a str,
+    module: &'a str,
+    plan: &'a Plan,
+    registry: &'a RegistryView,
+    /// Names of the config values that the module has.
+    config: Vec<String>,
+}
+
+impl HintContext<'_> {
+    /// Returns where a missing value was looked for.
+    fn place(&self, missing: &MissingValue) -> Option<String> {
+        let name = missing.name.as_str();
+        if missing.kind == "registry" {
+            return Some(format!("{name} in the bucket {}", key::REGISTRY));
+        }
+        let kind = Kind::from_name(&missing.kind)?;
+        if kind.is_placement() {
+            return Some(format!("placement.{}.{name} of its plan", kind.name()));
+        }
+        let source = &self.registry.entries.get(&kind)?.source;
+        match kind {
+            Kind::Config => {
+                let key = key::config_key(self.node, self.module, name).ok()?;
+                Some(format!("{key} in the bucket {}", self.registry.bucket(kind, "")?))
+            }
+            Kind::Bound => {
+                // The name has a key only if the provider serves the other keys.
+                let name = if name.contains(':') { name.to_owned() } else { format!("{name}:") };
+                let (entry, _) = provision_of(self.plan, &name).ok()?;
+                let (provision, local) = (entry.provision.as_str(), entry.local.as_deref());
+                let key = key::bound_key(self.node, self.module, provision, local).ok()?;
+                Some(format!("{key} in the bucket {}", self.registry.bucket(kind, &entry.provider)?))
+            }
+            Kind::Collected => {
+                let keys = key::collect_key(self.node, name, "*").ok()?.replace("=2A", "*");
+                Some(format!("{keys} in the bucket {}", self.registry.bucket(kind, "")?))
+            }
+            Kind::Secret => {
+                let ValueSource::Vault(vault) = source else { return None };
+                let name = secret_of(self.module, self.node, self.plan, name)?;
+                Some(format!("{name} at {}", vault.request))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns a similar name that exists.
+    fn similar_name(&self, missing: &MissingValue) -> Option<String> {
+        let kind = Kind::from_name(&missing.kind)?;
+        let found = if kind == Kind::Config {
+            near(&missing.name, self.config.iter().map(String::as_str))
+        } else {
+            near(&missing.name, self.plan.placement.get(&kind)?.keys().map(String::as_str))
+        };
+        found.map(str::to_owned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use quartermaster_proto::mesh::plan::read_assignment;
+    use quartermaster_proto::mesh::registry::RegistryEntry;
+    use quartermaster_proto::mesh::report::MissingReason;
+    use quartermaster_proto::time::WallClock;
+
+    use super::*;
+
+    const PLAN: &str = r#"{"node":"web1","module":"forge","provisioning":{
+      "templates":{"reference":"file:/t","digest":"sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"},
+      "placement":{"port":{"http":80}},"secrets":[{"name":"pw"}],
+      "provisions":[{"provision":"sql","provider":"db","credential":"pair","local":"main"}]}}"#;
+
+    /// Checks where a value was looked for and which similar name is suggested; `-` for neither.
+    fn check(kind: &str, name: &str, looked: &str, near: &str) {
+        let (assignment, _) = read_assignment("web1.forge", PLAN.as_bytes()).unwrap();
+        let entries: BTreeMap<_, _> =
+            RegistryEntry::defaults(None).into_iter().map(|entry| (entry.kind, entry)).collect();
+        let registry = RegistryView { unknown: None, entries: Arc::new(entries) };
+        let context = HintContext {
+            node: "web1",
+            module: "forge",
+            plan: assignment.plan().unwrap(),
+            registry: &registry,
+            config: vec!["http.port".to_owned(), "title".to_owned()],
+        };
+        let missing = MissingValue {
+            kind: kind.to_owned(),
+            name: name.to_owned(),
+            why: MissingReason::NoEntry,
+            since: WallClock::from_seconds(0),
+        };
+        let shown = |found: Option<String>| found.unwrap_or_else(|| "-".to_owned());
+        assert_eq!(
+            (shown(context.place(&missing)), shown(context.similar_name(&missing))),
+            (looked.to_owned(), near.to_owned())
+        );
+    }
+
+    #[test]
+    fn what_is_missing_is_named_with_its_place_and_what_is_like_it() {
+        check("config", "Title", "web1.forge.Title in the bucket mesh-config_resolved", "title");
+        check(
+            "config",
+            "http.prot",
+            "web1.forge.http=2Eprot in the bucket mesh-config_resolved",
+            "http.port",
+        );
+        check("config", "colour", "web1.forge.colour in the bucket mesh-config_resolved", "-");
+        check("port", "htpp", "placement.port.htpp of its plan", "http");
+        check("dir", "data", "placement.dir.data of its plan", "-");
+        check("secret", "pw", "own/forge/pw at mesh-vault.get", "-");
+        check("bound", "sql.main", "web1.forge.sql.main in the bucket db_bound", "-");
+        check("bound", "sql.main:host", "web1.forge.sql.main in the bucket db_bound", "-");
+        check("collected", "c:d", "web1.c=3Ad.* in the bucket mesh-provisioner_collect", "-");
+        check("registry", "config", "config in the bucket mesh-provisioner_registry", "-");
+        check("templates", "file:/t", "-", "-");
+        check("engine", "", "-", "-");
+    }
 }

@@ -1,6 +1,8 @@
-//! Opens folders without following symbolic links anywhere in the path.
+//! Opens folders without following symbolic links anywhere in the path, and keeps those of a request open.
 
+use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use quartermaster_proto::mesh::fill::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
@@ -8,7 +10,7 @@ use rustix::io::Errno;
 
 use super::{FileAttributes, FilePath};
 
-const WAY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const TRAVERSE: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// An open folder. Operations use its file descriptor, so renaming its parents has no effect on them.
@@ -32,17 +34,14 @@ impl OpenFolder {
     /// [`FileCode::PathRefused`] if a part of the path is a symbolic link or not a folder.
     pub fn open(path: &FilePath) -> Result<Option<Self>, FileFailure> {
         let parts = path.folder_parts();
-        match straight(&parts) {
+        match open_directly(&parts) {
             Ok(fd) => Ok(Some(Self { fd, made: Vec::new() })),
             Err(Errno::NOENT) => Ok(None),
-            Err(Errno::LOOP | Errno::NOTDIR) => {
-                // Walk the path to find out which part to name in the error.
-                walk(&parts, None).map(|(fd, made)| Some(Self { fd, made }))
-            }
+            // Walk the path to find out which part to name in the error.
+            Err(Errno::LOOP | Errno::NOTDIR) => walk(&parts, None).map(Some),
             Err(Errno::NOSYS | Errno::PERM) => match walk(&parts, None) {
-                Ok((fd, made)) => Ok(Some(Self { fd, made })),
                 Err(failure) if failure.reason.ends_with(MISSING) => Ok(None),
-                Err(failure) => Err(failure),
+                result => result.map(Some),
             },
             Err(error) => Err(system_error(&format!("opening the folder of {path}"), error)),
         }
@@ -56,7 +55,7 @@ impl OpenFolder {
         if let Some(folder) = Self::open(path)? {
             return Ok(folder);
         }
-        walk(&path.folder_parts(), Some(new)).map(|(fd, made)| Self { fd, made })
+        walk(&path.folder_parts(), Some(new))
     }
 
     /// Makes completed renames and links in the folder durable.
@@ -66,7 +65,7 @@ impl OpenFolder {
 }
 
 /// Opens the folder with `openat2`, which rejects symbolic links in the whole path.
-fn straight(parts: &[&str]) -> Result<OwnedFd, Errno> {
+fn open_directly(parts: &[&str]) -> Result<OwnedFd, Errno> {
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     fs::openat2(CWD, format!("/{}", parts.join("/")), FOLDER, Mode::empty(), resolve)
 }
@@ -76,38 +75,28 @@ const MISSING: &str = "does not exist";
 
 /// Opens the folder part by part. Needed on kernels without `openat2`, to create missing folders, and to name the part that
 /// fails.
-fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<(OwnedFd, Vec<String>), FileFailure> {
-    let refuse = |at: usize, what: &str| {
-        let so_far = parts.get(..=at).unwrap_or_default().join("/");
-        FileFailure::new(FileCode::PathRefused, format!("/{so_far} {what}"))
-    };
-    let mut made = Vec::new();
-    let mut fd = fs::openat(CWD, "/", WAY, Mode::empty())
+fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<OpenFolder, FileFailure> {
+    let fault = |error| system_error(&format!("opening /{}", parts.join("/")), error);
+    let mut fd = fs::openat(CWD, "/", TRAVERSE, Mode::empty())
         .map_err(|error| system_error("opening the root folder", error))?;
-    for (at, part) in parts.iter().enumerate() {
-        let next = match fs::openat(&fd, *part, WAY, Mode::empty()) {
-            Err(Errno::NOENT) => match new {
-                None => return Err(refuse(at, MISSING)),
-                Some(new) => {
-                    let (next, is_new) = make(&fd, part, new)?;
-                    if is_new {
-                        made.push(format!("/{}", parts.get(..=at).unwrap_or_default().join("/")));
-                    }
-                    next
-                }
-            },
-            other => other.map_err(|error| match (error, kind(&fd, part)) {
-                (_, Some(FileType::Symlink)) => refuse(at, "is a symbolic link"),
-                (Errno::NOTDIR | Errno::LOOP, _) => refuse(at, "is not a folder"),
-                (error, _) => system_error(&format!("opening /{}", parts.join("/")), error),
-            })?,
+    let (mut path, mut made) = (String::new(), Vec::new());
+    for part in parts {
+        path.extend(["/", part]);
+        let refuse = |what| FileFailure::new(FileCode::PathRefused, format!("{path} {what}"));
+        fd = match fs::openat(&fd, *part, TRAVERSE, Mode::empty()) {
+            Ok(next) => next,
+            Err(Errno::NOENT) => {
+                let (next, is_new) = make(&fd, part, new.ok_or_else(|| refuse(MISSING))?)?;
+                made.extend(is_new.then(|| path.clone()));
+                next
+            }
+            Err(_) if kind(&fd, part) == Some(FileType::Symlink) => return Err(refuse("is a symbolic link")),
+            Err(Errno::NOTDIR | Errno::LOOP) => return Err(refuse("is not a folder")),
+            Err(error) => return Err(fault(error)),
         };
-        fd = next;
     }
     // Reopen the last folder: `O_PATH` descriptors can't be read or synced.
-    let fd = fs::openat(&fd, ".", FOLDER, Mode::empty())
-        .map_err(|error| system_error(&format!("opening /{}", parts.join("/")), error))?;
-    Ok((fd, made))
+    Ok(OpenFolder { fd: fs::openat(&fd, ".", FOLDER, Mode::empty()).map_err(fault)?, made })
 }
 
 fn kind(folder: &OwnedFd, name: &str) -> Option<FileType> {
@@ -125,7 +114,7 @@ fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, b
     };
     let fd = fs::openat(parent, name, FOLDER, Mode::empty()).map_err(fault)?;
     if is_new {
-        give_away(&fd, name, new)?;
+        set_attributes(&fd, name, new)?;
     }
     Ok((fd, is_new))
 }
@@ -134,7 +123,7 @@ fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, b
 ///
 /// A process with write access to the parent could have replaced the folder before it was opened. A folder that isn't empty, or
 /// doesn't have the owner and mode of a new one, is therefore rejected.
-pub(super) fn give_away(folder: &OwnedFd, name: &str, new: FileAttributes) -> Result<(), FileFailure> {
+pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) -> Result<(), FileFailure> {
     let fault = |error| system_error(&format!("creating the folder {name}"), error);
     let stat = fs::fstat(folder).map_err(fault)?;
     // The folder may have inherited the set-group-ID bit from its parent.
@@ -158,4 +147,43 @@ pub(super) fn system_error(doing: &str, error: Errno) -> FileFailure {
         _ => FileCode::Io,
     };
     FileFailure::new(code, format!("{doing}: {error}"))
+}
+
+/// Maximum number of folders kept open during a request.
+const MAX_FOLDERS: usize = 64;
+
+/// The folders of one request. A folder stays open, so renaming it has no effect on the request.
+#[derive(Debug, Default)]
+pub struct FolderCache(HashMap<String, Arc<OpenFolder>>);
+
+impl FolderCache {
+    /// The folder that contains `path`, or `None` if it doesn't exist.
+    pub fn open(&mut self, path: &FilePath) -> Result<Option<Arc<OpenFolder>>, FileFailure> {
+        if let Some(known) = self.0.get(path.folder()) {
+            return Ok(Some(Arc::clone(known)));
+        }
+        Ok(OpenFolder::open(path)?.map(|folder| self.keep(path, folder)))
+    }
+
+    /// The folder that contains `path`. Creates missing folders with these attributes.
+    pub fn open_or_make(
+        &mut self,
+        path: &FilePath,
+        new: FileAttributes,
+    ) -> Result<Arc<OpenFolder>, FileFailure> {
+        if let Some(known) = self.0.get(path.folder()) {
+            return Ok(Arc::clone(known));
+        }
+        let folder = OpenFolder::open_or_make(path, new)?;
+        Ok(self.keep(path, folder))
+    }
+
+    fn keep(&mut self, path: &FilePath, folder: OpenFolder) -> Arc<OpenFolder> {
+        let folder = Arc::new(folder);
+        if self.0.len() == MAX_FOLDERS {
+            self.0.clear();
+        }
+        self.0.insert(path.folder().to_owned(), Arc::clone(&folder));
+        folder
+    }
 }

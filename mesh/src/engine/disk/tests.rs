@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quartermaster_proto::mesh::fill::FileCode;
 
-use super::folder::give_away;
+use super::folder::set_attributes;
 use super::*;
 
 struct Place(tempfile::TempDir);
@@ -134,7 +134,8 @@ fn a_folder_that_was_put_in_the_place_of_a_new_one_is_not_given_away() {
     let path = place.path("a");
     fs::create_dir(path.as_str()).unwrap();
     let folder = || std::os::fd::OwnedFd::from(fs::File::open(path.as_str()).unwrap());
-    let is_refused = || give_away(&folder(), "a", mine(0o755)).unwrap_err().code == FileCode::PathRefused;
+    let is_refused =
+        || set_attributes(&folder(), "a", mine(0o755)).unwrap_err().code == FileCode::PathRefused;
     for mode in [0o755, 0o1700] {
         fs::set_permissions(path.as_str(), fs::Permissions::from_mode(mode)).unwrap();
         assert!(is_refused(), "we make none with {mode:o}");
@@ -143,7 +144,7 @@ fn a_folder_that_was_put_in_the_place_of_a_new_one_is_not_given_away() {
     fs::write(place.path("a/secret").as_str(), "").unwrap();
     assert!(is_refused() && mode(&path) == 0o700, "it had been there before");
     fs::remove_file(place.path("a/secret").as_str()).unwrap();
-    give_away(&folder(), "a", mine(0o755)).unwrap();
+    set_attributes(&folder(), "a", mine(0o755)).unwrap();
     assert_eq!(mode(&path), 0o755);
 }
 
@@ -229,7 +230,7 @@ fn accounts_are_found_by_name_and_number() {
     fs::write(place.path("passwd").as_str(), "root:x:0:0::/:/bin/sh\nforge:x:990:991::/:/bin/sh\n").unwrap();
     fs::write(place.path("group").as_str(), "forge:x:991:\n").unwrap();
     let accounts =
-        Accounts::from_files(place.path("passwd").as_str().into(), place.path("group").as_str().into());
+        Accounts { users: place.path("passwd").as_str().into(), groups: place.path("group").as_str().into() };
     assert_eq!(
         (accounts.user("forge"), accounts.group("forge"), accounts.user("12")),
         (Ok(990), Ok(991), Ok(12))

@@ -6,8 +6,7 @@ use std::ops::Bound;
 use quartermaster_proto::mesh::plan::Format;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
-use super::format::{MergeInput, read_settings};
-use super::{Keys, ManagedError};
+use super::{Keys, ManagedError, MergeInput, read_settings};
 
 const MAX_KEYS: usize = 200_000;
 const MAX_DEPTH: usize = 64;
@@ -78,8 +77,17 @@ impl SettingsReader {
 
     /// Adds a value below the current path.
     pub(super) fn value_at(&mut self, part: &str, value: &str) -> Result<(), ManagedError> {
+        self.within(part, |found| found.value(value))
+    }
+
+    /// Calls `read` inside of a section, key or list item.
+    pub(super) fn within(
+        &mut self,
+        part: &str,
+        read: impl FnOnce(&mut Self) -> Result<(), ManagedError>,
+    ) -> Result<(), ManagedError> {
         self.enter(part)?;
-        self.value(value)?;
+        read(self)?;
         self.leave();
         Ok(())
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use quartermaster_proto::mesh::plan::OnChange;
 
-use super::command::run_allowed;
 use super::*;
 
 fn restart(unit: &str, start: bool) -> OnChange {
@@ -108,7 +107,7 @@ async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
     let pid_file = folder.path().join("pid");
     let body = format!("sleep 600 &\necho $! > {}\nwait", pid_file.display());
     let path = script(folder.path(), "hangs", &body);
-    let told = super::command::run(tokio::process::Command::new(path), Duration::from_secs(2)).await;
+    let told = super::run(tokio::process::Command::new(path), Duration::from_secs(2)).await;
     assert_eq!(told, Err(ActionError::failed("it was still running after 2 s")));
     let pid = fs::read_to_string(&pid_file).unwrap().trim().to_owned();
     let is_gone = || {

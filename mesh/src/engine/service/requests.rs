@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::engine::Engine;
+use super::Engine;
 use crate::lines::{LineError, LineReader};
 use crate::peers;
 

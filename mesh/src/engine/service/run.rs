@@ -3,20 +3,18 @@
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quartermaster_actors::supervise::{Heartbeat, OverseerHandle};
 use quartermaster_proto::mesh::fill::FileFailure;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use rustix::fs::{Access, access};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
-use super::EngineMetrics;
-use super::engine::{DeclarationsReceiver, Engine};
-use super::folder::follow_folder;
-use super::mirror::{MirrorSource, follow_assignments};
 use super::requests::serve;
+use super::sources::{MirrorSource, follow_assignments, follow_folder};
+use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
 use crate::client::bus::{BusError, BusSettings};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::ledger::{LedgerError, LedgerStore};
@@ -92,26 +90,14 @@ pub enum EngineError {
     #[error(transparent)]
     Ledger(#[from] LedgerError),
     #[error("{root:?} is not a valid --root")]
-    Root {
-        root: String,
-        #[source]
-        source: PathError,
-    },
+    Root { root: String, source: PathError },
     #[error("the client's user cannot be found (--client)")]
     Client(#[from] FileFailure),
     /// One of the engine's own files or folders can't be created or read.
     #[error("cannot use {path}")]
-    File {
-        path: String,
-        #[source]
-        source: std::io::Error,
-    },
+    File { path: String, source: std::io::Error },
     #[error("cannot listen on {path}")]
-    Socket {
-        path: String,
-        #[source]
-        source: std::io::Error,
-    },
+    Socket { path: String, source: std::io::Error },
     #[error(transparent)]
     Bus(#[from] BusError),
     #[error("the engine cannot continue: {why}")]
@@ -184,7 +170,6 @@ async fn prepare(
 ) -> Result<(Tasks, DeclarationsReceiver, oneshot::Receiver<()>), EngineError> {
     let EngineConfig { node, options, source, metrics } = settings;
     let EngineOptions { state, socket: socket_path, roots, commands, client, user_units, prefix } = options;
-    let runner = SystemRunner { commands, is_user: user_units };
     let accounts = Accounts::default();
     let client_id = accounts.user(&client)?;
     let roots = parse_roots(&roots)?;
@@ -198,13 +183,23 @@ async fn prepare(
         tracing::info!(swept, "removed unfinished files of an earlier run");
     }
     let (sender, declarations) = watch::channel(None);
-    let sender = Arc::new(sender);
     let (closing, closed) = oneshot::channel();
-    let receiver = declarations.clone();
-    let mut engine = Engine::new(node.clone(), state.clone(), writer, receiver, runner, metrics, closing);
     let prefix = prefix.unwrap_or_default().trim_end_matches('/').to_owned();
-    engine.prefix.clone_from(&prefix);
-    let engine = Arc::new(engine);
+    let engine = Arc::new(Engine {
+        node: node.clone(),
+        prefix: prefix.clone(),
+        pending_at_start: modules_with_pending(&writer),
+        writer: Mutex::new(writer),
+        status: Mutex::new(EngineStatus { node: node.clone(), ..EngineStatus::default() }),
+        state: state.clone(),
+        status_changed: Notify::new(),
+        declarations: declarations.clone(),
+        runner: SystemRunner { commands, is_user: user_units },
+        metrics,
+        writes: Semaphore::new(MAX_WRITES),
+        module_locks: Mutex::default(),
+        _closing: closing,
+    });
     let socket = bind(&socket_path, SOCKET_MODE, client_group);
     let socket =
         socket.map_err(|source| EngineError::Socket { path: socket_path.display().to_string(), source })?;
@@ -220,11 +215,8 @@ async fn prepare(
         }
         DeclarationSource::Mirror { bus, pins } => {
             let (bus, _) = Membership::connect(bus, &state, &mut tasks).await?;
-            tasks.add(
-                "declarations",
-                &MirrorSource { node, prefix, state, bus, pins, sender },
-                follow_assignments,
-            );
+            let source = MirrorSource { node, prefix, state, bus, pins, sender };
+            tasks.add("declarations", &source, follow_assignments);
         }
     }
     tasks.add("requests", &engine, move |engine| serve(Arc::clone(&socket), client_id, engine));

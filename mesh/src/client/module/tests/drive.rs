@@ -1,49 +1,39 @@
 //! Test driver for a module. The test plays the broker, the vault and the engine, and time passes only when it says so.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use async_nats::HeaderMap;
 use bytes::Bytes;
-use quartermaster_proto::{
-    mesh::{
-        Kind,
-        fill::{Failure, FileCode, FileReply, RequestCode, Write, Written},
-        key,
-        plan::{Digest, Planned, read_assignment},
-        registry::RegistryEntry,
-        report::{Action, Outcome, ProgramReport, Report},
-        vault::SecretName,
-    },
-    time::WallClock,
-};
-use tokio::{
-    sync::{mpsc, watch},
-    task::JoinHandle,
-    time::Instant,
-};
+use quartermaster_proto::mesh::fill::{Failure, FileCode, FileReply, RequestCode, Write, Written};
+use quartermaster_proto::mesh::plan::{Digest, Planned, read_assignment};
+use quartermaster_proto::mesh::registry::RegistryEntry;
+use quartermaster_proto::mesh::report::{Action, Outcome, ProgramReport, Report};
+use quartermaster_proto::mesh::vault::SecretName;
+use quartermaster_proto::mesh::{Kind, key};
+use quartermaster_proto::time::WallClock;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::super::{Module, values::Values};
-use crate::{
-    archive::Templates,
-    check::{self, Want},
-    client::{
-        bucket::BucketEvent,
-        buckets::{Bucket, Mirror},
-        bus::StreamEntry,
-        clock::Timers,
-        consumers::Consumers,
-        engine::{EngineReply, EngineRequest},
-        found::RegistryView,
-        node::{Node, OwnAssignment},
-        secret_requests::SecretEvent,
-        seen::Seen,
-        service::{DigestKey, NodeMetrics},
-        templates::{Fetcher, TemplateStore},
-        vault::VaultReply,
-    },
-    value::Value,
-};
+use super::super::Module;
+use super::super::values::Values;
+use crate::archive::Templates;
+use crate::check::{self, Want};
+use crate::client::bucket::BucketEvent;
+use crate::client::bus::StreamEntry;
+use crate::client::engine::{EngineReply, EngineRequest};
+use crate::client::lookup::{Consumers, RegistryView};
+use crate::client::mirrors::{Bucket, Mirror};
+use crate::client::secret_requests::SecretEvent;
+use crate::client::seen::Seen;
+use crate::client::service::{DigestKey, NodeMetrics};
+use crate::client::templates::{Fetcher, TemplateStore};
+use crate::client::vault::VaultReply;
+use crate::client::{Node, OwnAssignment, Timers};
+use crate::template::Value;
 
 pub const START: i64 = 1_795_975_200;
 

@@ -1,14 +1,17 @@
-//! Follows this machine's assignments in NATS.
+//! The two sources of declarations: this machine's assignments in NATS, or a folder.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
 
 use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::{esc, key};
+use quartermaster_proto::mesh::{esc, is_name, key, unesc};
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
-use super::folder::DeclarationsSender;
 use crate::assigned::{Assigned, AssignmentWatcher};
 use crate::client::bus::Bus;
 use crate::client::seen::Seen;
@@ -69,7 +72,7 @@ struct AssignmentMirror {
 
 impl AssignmentMirror {
     fn open(source: MirrorSource, seen: Seen) -> Self {
-        let saved = read(&std::fs::read(source.state.join(SAVED)).unwrap_or_else(|_| b"{}".to_vec()));
+        let saved = parse_saved(&std::fs::read(source.state.join(SAVED)).unwrap_or_else(|_| b"{}".to_vec()));
         let declared = |(module, saved): (&String, &SavedAssignment)| {
             let declared = Declaration::read(&source.node, module, saved.value.as_bytes(), saved.revision);
             Some((module.clone(), Arc::new(declared.ok()?.below(&source.prefix))))
@@ -145,7 +148,7 @@ impl AssignmentMirror {
 }
 
 /// Parses the saved assignments. Invalid entries are skipped and loaded from NATS later.
-fn read(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
+fn parse_saved(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
     let rows: BTreeMap<String, serde_json::Value> = serde_json::from_slice(text).unwrap_or_else(|error| {
         tracing::warn!(%error, "could not read the saved copy of the declarations");
         BTreeMap::new()
@@ -160,15 +163,145 @@ fn read(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
     rows.into_iter().filter_map(readable).collect()
 }
 
+/// Maximum size of a declaration file, in bytes.
+const MAX_DECLARATION: u64 = 8 * 1024 * 1024;
+
+/// Publishes the current declarations.
+pub(super) type DeclarationsSender = watch::Sender<Option<Arc<Declarations>>>;
+
+/// Path, inode, size and modification time, to detect changes.
+type FileVersion = (PathBuf, u64, u64, i64, i64);
+
+/// Checks the folder periodically and publishes changes. Never ends.
+pub(super) async fn follow_folder(
+    node: String,
+    folder: PathBuf,
+    interval: Duration,
+    sender: DeclarationsSender,
+) -> Result<(), String> {
+    let mut reader = FolderReader::new(node, folder);
+    loop {
+        if let Some(declarations) = reader.read_changes() {
+            sender.send_replace(Some(Arc::new(declarations)));
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// The folder and the declarations last read from it, by module.
+struct FolderReader {
+    node: String,
+    folder: PathBuf,
+    versions: Option<BTreeMap<String, FileVersion>>,
+    declared: BTreeMap<String, Arc<Declaration>>,
+    /// The error was logged.
+    is_unreadable: bool,
+}
+
+impl FolderReader {
+    const fn new(node: String, folder: PathBuf) -> Self {
+        Self { node, folder, versions: None, declared: BTreeMap::new(), is_unreadable: false }
+    }
+
+    /// Reads changed files. Returns `None` if nothing changed or the folder can't be read.
+    fn read_changes(&mut self) -> Option<Declarations> {
+        let versions = match self.list() {
+            Ok(versions) => versions,
+            Err(error) => {
+                if !std::mem::replace(&mut self.is_unreadable, true) {
+                    tracing::warn!(folder = %self.folder.display(), %error, "could not read the folder of declarations; the known ones stay in use");
+                }
+                return None;
+            }
+        };
+        self.is_unreadable = false;
+        if self.versions.as_ref() == Some(&versions) {
+            return None;
+        }
+        let before = self.versions.take().unwrap_or_default();
+        self.declared.retain(|module, _| versions.contains_key(module));
+        for (module, version) in &versions {
+            if before.get(module) != Some(version) {
+                self.read(module, version);
+            }
+        }
+        self.versions = Some(versions);
+        Some(Declarations::new(self.declared.clone()))
+    }
+
+    fn list(&self) -> io::Result<BTreeMap<String, FileVersion>> {
+        let mut versions = BTreeMap::new();
+        for entry in fs::read_dir(&self.folder)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let module = name.to_str().and_then(|name| name.strip_suffix(".json")).and_then(unesc);
+            // The file may have been deleted since it was listed.
+            if let (Some(module), Ok(file)) = (module.filter(|module| is_name(module)), entry.metadata())
+                && file.is_file()
+            {
+                let version = (entry.path(), file.ino(), file.len(), file.mtime(), file.mtime_nsec());
+                versions.insert(module, version);
+            }
+        }
+        Ok(versions)
+    }
+
+    fn read(&mut self, module: &str, (path, _, size, ..): &FileVersion) {
+        let text = if *size > MAX_DECLARATION {
+            Err(format!("it has more than {MAX_DECLARATION} bytes"))
+        } else {
+            fs::read(path).map_err(|error| error.to_string())
+        };
+        let read = text.and_then(|text| {
+            Declaration::read(&self.node, module, &text, 0).map_err(|fault| fault.to_string())
+        });
+        match read {
+            Ok(declaration) => {
+                self.declared.insert(module.to_owned(), Arc::new(declaration));
+            }
+            Err(error) => {
+                tracing::warn!(
+                    module,
+                    error,
+                    "ignoring an invalid declaration; the last valid one stays in use"
+                );
+                let unreadable = || Arc::new(Declaration::unreadable(module.to_owned()));
+                self.declared.entry(module.to_owned()).or_insert_with(unreadable);
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]
     fn an_entry_of_a_newer_version_does_not_hide_the_others() {
         let text = br#"{"forge":{"revision":7,"value":"{}"},"hub":{"revision":8,"sealed":"x"}}"#;
         let forge = SavedAssignment { revision: 7, value: "{}".to_owned() };
-        assert_eq!(read(text), BTreeMap::from([("forge".to_owned(), forge)]));
-        assert!(read(b"no JSON").is_empty());
+        assert_eq!(parse_saved(text), BTreeMap::from([("forge".to_owned(), forge)]));
+        assert!(parse_saved(b"no JSON").is_empty());
+    }
+
+    #[test]
+    fn an_invalid_declaration_changes_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+        let mut reader = FolderReader::new("web1".to_owned(), folder.path().to_owned());
+        let has_files = |declarations: &Declarations, module: &str| {
+            declarations.get(module).map(|declaration| declaration.files.is_some())
+        };
+        write("forge.json", r#"{"node":"web1","module":"forge"}"#);
+        assert_eq!(has_files(&reader.read_changes().unwrap(), "forge"), Some(true));
+        assert!(reader.read_changes().is_none());
+        write("forge.json", "not JSON");
+        write("hub.json", r#"{"node":"web2","module":"hub"}"#);
+        let declarations = reader.read_changes().unwrap();
+        assert_eq!(has_files(&declarations, "forge"), Some(true), "the last valid one stays in use");
+        assert_eq!(has_files(&declarations, "hub"), Some(false), "without one, no file is removed");
+        fs::remove_file(folder.path().join("forge.json")).unwrap();
+        assert_eq!(has_files(&reader.read_changes().unwrap(), "forge"), None);
     }
 }

@@ -1,30 +1,24 @@
 //! Keeps local copies of the buckets with values for this node: the registry, config values, items of collections, and what
 //! providers serve.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream::FuturesUnordered};
-use quartermaster_proto::mesh::{
-    Kind,
-    collect::CollectionItem,
-    esc,
-    key::{self, ConfigKey},
-    registry::{RegistryEntry, ValueSource, VaultSource},
-    report::MissingReason,
-    signature::PublicNkey,
-};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_proto::mesh::collect::CollectionItem;
+use quartermaster_proto::mesh::key::ConfigKey;
+use quartermaster_proto::mesh::registry::{RegistryEntry, ValueSource, VaultSource};
+use quartermaster_proto::mesh::report::MissingReason;
+use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_proto::mesh::{Kind, esc, key, unesc};
 
-use super::{
-    bucket::{BucketEvent, BucketWatcher},
-    bus::{Bus, StreamEntry},
-    found::RegistryView,
-    node::{Node, NodeState},
-    seen::Seen,
-};
+use super::bucket::{BucketEvent, BucketWatcher};
+use super::bus::{Bus, StreamEntry};
+use super::lookup::RegistryView;
+use super::seen::Seen;
+use super::{Node, NodeState};
 use crate::check::Want;
 
 /// A bucket with values of this kind: config values, collections or bound values.
@@ -36,7 +30,7 @@ pub(super) struct Mirror {
     /// The values by key; `None` if the bucket has only a value that is older than one seen before.
     entries: BTreeMap<String, Option<Bytes>>,
     /// All entries were received at least once.
-    is_loaded: bool,
+    pub(super) is_loaded: bool,
     /// The bucket doesn't exist. Known entries stay valid.
     is_missing: bool,
 }
@@ -51,10 +45,6 @@ enum Changed {
 }
 
 impl Mirror {
-    pub(super) const fn is_loaded(&self) -> bool {
-        self.is_loaded
-    }
-
     /// Returns why an entry is missing.
     pub(super) const fn why(&self) -> MissingReason {
         match (self.is_missing, self.is_loaded) {
@@ -153,7 +143,7 @@ fn wanted_buckets(node: &Node) -> BTreeSet<Bucket> {
     if state.registry.unknown.is_some() {
         return state.mirrors.keys().cloned().collect();
     }
-    let bucket = |kind, provider: &str| Some((kind, state.registry.entries.get(&kind)?.bucket(provider)?));
+    let bucket = |kind, provider: &str| Some((kind, state.registry.bucket(kind, provider)?));
     let config = bucket(Kind::Config, "");
     if config.is_none() {
         node.has_config.send_replace(true);
@@ -206,7 +196,7 @@ impl Node {
         }
         if *kind == Kind::Config && is_complete && self.has_config.send_replace(true) && is_loaded {
             // Changes may have been missed while the broker or the bucket was unavailable.
-            let modules: Vec<String> = state.assigned().map(|(module, _)| module.clone()).collect();
+            let modules: Vec<String> = state.assigned.keys().cloned().collect();
             state.announcements.extend(modules.into_iter().map(|module| (module, None)));
         }
         drop(state);
@@ -242,7 +232,7 @@ impl NodeState {
                 self.wake_readers(|_, want| matches!(want, Want::Collection(name) if *name == collection));
             }
             _ => {
-                let Some(module) = key.split('.').nth(1).and_then(quartermaster_proto::mesh::unesc) else {
+                let Some(module) = key.split('.').nth(1).and_then(unesc) else {
                     return;
                 };
                 self.wake_reader(&module, |want| matches!(want, Want::Bound { .. }));
@@ -268,30 +258,22 @@ pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicN
     loop {
         for event in watcher.next().await {
             match event {
-                BucketEvent::Put { key, entry, .. } => {
-                    match entry
-                        .map_err(str::to_owned)
-                        .and_then(|entry| registered(&node.seen, &pins, &key, entry))
-                    {
-                        Ok(Some(entry)) => drop(entries.insert(entry.kind, entry)),
-                        Ok(None) => drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind))),
-                        Err(why) => tracing::warn!(
-                            key,
-                            why,
-                            "ignoring an invalid entry of the registry; the earlier one stays in use"
-                        ),
-                    }
-                }
+                BucketEvent::Put { key, entry, .. } => match registered(&node.seen, &pins, &key, entry) {
+                    Ok(Some(entry)) => drop(entries.insert(entry.kind, entry)),
+                    Ok(None) => drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind))),
+                    Err(why) => tracing::warn!(
+                        key,
+                        why,
+                        "ignoring an invalid entry of the registry; the earlier one stays in use"
+                    ),
+                },
                 BucketEvent::Deleted(key) if pins.is_empty() => {
                     drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind)));
                 }
                 BucketEvent::Loaded => is_complete = true,
                 BucketEvent::NoBucket if entries.is_empty() => {
                     is_complete = false;
-                    node.set_registry(RegistryView {
-                        unknown: Some(MissingReason::NoBucket),
-                        ..RegistryView::default()
-                    });
+                    node.set_registry(RegistryView::unknown(MissingReason::NoBucket));
                 }
                 BucketEvent::Deleted(_)
                 | BucketEvent::NoBucket
@@ -310,8 +292,9 @@ fn registered(
     seen: &Seen,
     pins: &[PublicNkey],
     key: &str,
-    entry: StreamEntry,
+    entry: Result<StreamEntry, &str>,
 ) -> Result<Option<RegistryEntry>, String> {
+    let entry = entry?;
     if !pins.is_empty() {
         seen.verify_entry(pins, key, &entry)?;
     }

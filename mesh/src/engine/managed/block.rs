@@ -2,8 +2,7 @@
 
 use quartermaster_proto::mesh::plan::Managed;
 
-use super::ManagedError;
-use super::lines::{Buffer, bare, close_last_line, ending, lines, push_lines};
+use super::{Buffer, ManagedError, bare, close_last_line, ending, lines, push_lines};
 
 /// The marker lines of a module, without line endings. Indentation in the file is ignored.
 #[derive(Debug)]
@@ -33,14 +32,11 @@ impl Markers {
     }
 }
 
-/// The lines before and after the engine's block. Without a block, all lines are in `before`.
-struct OuterLines<'a> {
-    before: Vec<&'a [u8]>,
-    after: Vec<&'a [u8]>,
-    is_there: bool,
-}
+/// The text before and after a block.
+type AroundBlock<'a> = (&'a [u8], &'a [u8]);
 
-fn outer_lines<'a>(markers: &Markers, target: &'a [u8]) -> Result<OuterLines<'a>, ManagedError> {
+/// Finds the engine's block, if there is one.
+fn find<'a>(markers: &Markers, target: &'a [u8]) -> Result<Option<AroundBlock<'a>>, ManagedError> {
     let damaged = |detail, at: usize| ManagedError::Markers { detail, line: at + 1 };
     let all = lines(target);
     let places = |marker: &[u8]| -> Vec<usize> {
@@ -51,16 +47,13 @@ fn outer_lines<'a>(markers: &Markers, target: &'a [u8]) -> Result<OuterLines<'a>
             .collect()
     };
     match (places(&markers.begin).as_slice(), places(&markers.end).as_slice()) {
-        ([], []) => Ok(OuterLines { before: all, after: Vec::new(), is_there: false }),
+        ([], []) => Ok(None),
         ([begin], [end]) if begin < end => {
-            let (before, rest) = all.split_at(*begin);
-            let (block, after) = rest.split_at(end - begin + 1);
-            let inside =
-                block.iter().skip(1).take(end - begin - 1).position(|line| markers.is_any(bare(line)));
-            if let Some(at) = inside {
+            if let Some(at) = all.iter().take(*end).skip(begin + 1).position(|line| markers.is_any(line)) {
                 return Err(damaged("it contains the marker of another module", begin + 1 + at));
             }
-            Ok(OuterLines { before: before.to_vec(), after: after.to_vec(), is_there: true })
+            let split_at_line = |at| target.split_at(all.iter().take(at).map(|line| line.len()).sum());
+            Ok(Some((split_at_line(*begin).0, split_at_line(end + 1).1)))
         }
         ([begin], [_]) => Err(damaged("the end marker is before the begin marker", *begin)),
         ([_, second, ..], _) => Err(damaged("there are two begin markers", *second)),
@@ -89,28 +82,23 @@ pub(super) fn merge(
     fragment: &[u8],
     at_start: bool,
 ) -> Result<Vec<u8>, ManagedError> {
-    if let Some(at) = lines(fragment).iter().position(|line| markers.is_any(bare(line))) {
+    if let Some(at) = lines(fragment).iter().position(|line| markers.is_any(line)) {
         return Err(ManagedError::Markers { detail: "the new content contains a marker line", line: at + 1 });
     }
     let ending = ending(target);
-    let (head, rest) = target.split_at(if at_start { head(target) } else { 0 });
-    let whole = outer_lines(markers, target)?;
-    let (before, after) =
-        if !whole.is_there && at_start { (lines(head), lines(rest)) } else { (whole.before, whole.after) };
-    let mut out = Buffer::with_room(target.len() + fragment.len() * 2 + markers.begin.len() * 2);
-    out.push_all(before);
+    let place = if at_start { head(target) } else { target.len() };
+    let (before, after) = find(markers, target)?.unwrap_or(target.split_at(place));
+    let mut out = Buffer::with_capacity(target.len() + fragment.len() * 2 + markers.begin.len() * 2);
+    out.push(before);
     close_last_line(&mut out, ending);
     push_lines(&mut out, &markers.begin, ending);
     push_lines(&mut out, fragment, ending);
     push_lines(&mut out, &markers.end, ending);
-    out.push_all(after);
+    out.push(after);
     Ok(out.take())
 }
 
 pub(super) fn withdraw(markers: &Markers, target: &[u8]) -> Result<Vec<u8>, ManagedError> {
-    let outer = outer_lines(markers, target)?;
-    let mut out = Buffer::with_room(target.len());
-    out.push_all(outer.before);
-    out.push_all(outer.after);
-    Ok(out.take())
+    let (before, after) = find(markers, target)?.unwrap_or((target, b""));
+    Ok([before, after].concat())
 }

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 
 use zeroize::{Zeroize as _, Zeroizing};
 
-use super::lines::{bare, ending, is_blank_line, lines};
 use super::settings::{LINE_ENDS, SettingsReader};
-use super::{Keys, ManagedError, MergeInput};
+use super::{Keys, ManagedError, MergeInput, bare, ending, is_blank_line, lines};
 
 enum IniLine<'a> {
     Section(&'a str),
@@ -14,14 +13,15 @@ enum IniLine<'a> {
         key: &'a str,
         value: &'a str,
     },
-    /// Comments, blank lines, and everything else.
+    /// A comment or a blank line.
+    Ignored,
     Other,
 }
 
 fn kind(line: &str) -> IniLine<'_> {
     let text = line.trim();
     if text.is_empty() || text.starts_with(['#', ';']) {
-        return IniLine::Other;
+        return IniLine::Ignored;
     }
     if let Some(name) = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         return IniLine::Section(name.trim());
@@ -58,15 +58,13 @@ pub(super) fn keys(bytes: &[u8], found: &mut SettingsReader) -> Result<(), Manag
                     found.value_at(rest, "")?;
                 }
             }
-            IniLine::Other if line.trim().is_empty() || line.trim_start().starts_with(['#', ';']) => {}
+            IniLine::Ignored => {}
             kind => {
                 found.enter(section)?;
                 match (is_deeper, pair(line)) {
                     // A line that is indented deeper than the key above continues its value.
                     (Some((key, _)), _) if matches!(kind, IniLine::Other) => {
-                        found.enter(key)?;
-                        found.value_at(line.trim(), "")?;
-                        found.leave();
+                        found.within(key, |found| found.value_at(line.trim(), ""))?;
                     }
                     (_, Some((key, value))) if !key.trim().is_empty() => {
                         last = Some((key.trim(), indentation(line)));
@@ -109,7 +107,7 @@ fn wanted(fragment: &[u8]) -> Result<Vec<FragmentKey<'_>>, ManagedError> {
                 }
                 found.push(FragmentKey { section, key, value, line: line.trim() });
             }
-            IniLine::Other if line.trim().is_empty() || line.trim_start().starts_with(['#', ';']) => {}
+            IniLine::Ignored => {}
             IniLine::Other => {
                 let detail = "a line is neither a section, a key nor a comment";
                 return Err(ManagedError::unreadable(MergeInput::Fragment, "an INI file", detail, at + 1));
@@ -138,12 +136,12 @@ impl Editor {
         Ok(Self { lines: text.split_inclusive('\n').map(str::to_owned).collect(), ending })
     }
 
-    fn bytes(&self) -> Vec<u8> {
-        self.lines.concat().into_bytes()
-    }
-
     fn kind(&self, at: usize) -> IniLine<'_> {
         self.lines.get(at).map_or(IniLine::Other, |line| kind(line))
+    }
+
+    fn is_blank(&self, at: usize) -> bool {
+        self.lines.get(at).is_some_and(|line| is_blank_line(line.as_bytes()))
     }
 
     /// The line ranges of a section, without its headers. A section may occur more than once.
@@ -179,17 +177,17 @@ impl Editor {
             !is_blank_line(line.as_bytes())
                 && indentation(line) > depth
                 && !line.trim_start().starts_with(['#', ';'])
-                && matches!(kind(line), IniLine::Other)
+                && matches!(kind(line), IniLine::Other | IniLine::Ignored)
         };
         let more = self.lines.iter().skip(at + 1).take_while(goes_on).count();
         at..at + 1 + more
     }
 
-    fn set(&mut self, wanted: &FragmentKey<'_>) -> Result<(), ManagedError> {
-        let Some(at) = self.find(wanted.section, wanted.key)? else { return Ok(()) };
+    /// Sets the value of the key in this line.
+    fn set(&mut self, at: usize, wanted: &FragmentKey<'_>) {
         let extent = self.extent(at);
         if extent.len() == 1 && matches!(self.kind(at), IniLine::Key { value, .. } if value == wanted.value) {
-            return Ok(());
+            return;
         }
         let old = Zeroizing::new(self.lines.get(at).cloned().unwrap_or_default());
         let (head, rest) = old.split_once('=').unwrap_or((&old, ""));
@@ -201,17 +199,13 @@ impl Editor {
             [head, "=", gap.as_str(), wanted.value, self.ending].concat()
         };
         self.lines.splice(extent, [line]).for_each(|mut old| old.zeroize());
-        Ok(())
     }
 
     /// Adds a key at the end of its section. Returns true if the section was created.
     fn add(&mut self, wanted: &FragmentKey<'_>) -> bool {
         let line = [wanted.line, self.ending].concat();
         if let Some(range) = self.ranges(wanted.section).last().cloned() {
-            let last = range
-                .clone()
-                .rev()
-                .find(|at| self.lines.get(*at).is_some_and(|line| !is_blank_line(line.as_bytes())));
+            let last = range.clone().rfind(|at| !self.is_blank(*at));
             let at = last.map_or(range.start, |at| at + 1);
             self.close_line(at);
             self.lines.insert(at, line);
@@ -250,8 +244,7 @@ impl Editor {
     fn remove_section(&mut self, section: &str) {
         let ranges = self.ranges(section);
         let [range] = ranges.as_slice() else { return };
-        let is_empty =
-            range.clone().all(|at| self.lines.get(at).is_some_and(|l| is_blank_line(l.as_bytes())));
+        let is_empty = range.clone().all(|at| self.is_blank(at));
         let Some(header) = range.start.checked_sub(1).filter(|_| is_empty && !section.is_empty()) else {
             return;
         };
@@ -268,13 +261,12 @@ fn path(section: &str, key: Option<&str>) -> Vec<String> {
 
 pub(super) fn merge(target: &[u8], fragment: &[u8], before: &Keys) -> Result<(Vec<u8>, Keys), ManagedError> {
     let wanted = wanted(fragment)?;
-    let keys: Keys = wanted.iter().map(|wanted| path(wanted.section, Some(wanted.key))).collect();
+    let mut ours: Keys = wanted.iter().map(|wanted| path(wanted.section, Some(wanted.key))).collect();
     let mut editor = Editor::new(target)?;
     let sections: BTreeSet<&str> = wanted.iter().map(|wanted| wanted.section).collect();
-    let mut ours = keys.clone();
     for wanted in &wanted {
-        if editor.find(wanted.section, wanted.key)?.is_some() {
-            editor.set(wanted)?;
+        if let Some(at) = editor.find(wanted.section, wanted.key)? {
+            editor.set(at, wanted);
         } else if editor.add(wanted) {
             ours.insert(path(wanted.section, None));
         }
@@ -282,21 +274,15 @@ pub(super) fn merge(target: &[u8], fragment: &[u8], before: &Keys) -> Result<(Ve
     let still_made =
         |path: &&Vec<String>| matches!(path.as_slice(), [section] if sections.contains(section.as_str()));
     ours.extend(before.iter().filter(still_made).cloned());
-    let gone: Keys = before.difference(&ours).cloned().collect();
-    remove_all(&mut editor, &gone)?;
-    Ok((editor.bytes(), ours))
-}
-
-fn remove_all(editor: &mut Editor, gone: &Keys) -> Result<(), ManagedError> {
-    for path in gone {
+    for path in before.difference(&ours) {
         if let [section, key] = path.as_slice() {
             editor.remove(section, key)?;
         }
     }
-    for path in gone {
+    for path in before.difference(&ours) {
         if let [section] = path.as_slice() {
             editor.remove_section(section);
         }
     }
-    Ok(())
+    Ok((editor.lines.concat().into_bytes(), ours))
 }

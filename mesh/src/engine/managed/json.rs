@@ -6,9 +6,8 @@ use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
-use super::lines::Buffer;
 use super::settings::SettingsReader;
-use super::{Keys, ManagedError, MergeInput, StaleKeys};
+use super::{Buffer, Keys, ManagedError, MergeInput, StaleKeys};
 
 const FORMAT: &str = "a JSON object";
 const MAX_DEPTH: usize = 64;
@@ -77,17 +76,15 @@ pub(super) fn keys(bytes: &[u8], found: &mut SettingsReader) -> Result<(), Manag
 }
 
 fn value_keys(json: &str, found: &mut SettingsReader) -> Result<(), ManagedError> {
-    let broken = |found: &SettingsReader, error: &serde_json::Error| {
-        found.refuse("it is not valid JSON", error.line().max(1))
-    };
+    let broken = |error: serde_json::Error| found.refuse("it is not valid JSON", error.line().max(1));
     let members = match json.as_bytes().first() {
-        Some(b'{') => serde_json::from_str::<JsonMembers<'_>>(json).map_err(|error| broken(found, &error))?.0,
+        Some(b'{') => serde_json::from_str::<JsonMembers<'_>>(json).map_err(broken)?.0,
         Some(b'[') => {
-            let items: Vec<&RawValue> = serde_json::from_str(json).map_err(|error| broken(found, &error))?;
+            let items: Vec<&RawValue> = serde_json::from_str(json).map_err(broken)?;
             items.into_iter().enumerate().map(|(at, item)| (at.to_string(), item)).collect()
         }
         _ => {
-            serde_json::from_str::<&RawValue>(json).map_err(|error| broken(found, &error))?;
+            serde_json::from_str::<&RawValue>(json).map_err(broken)?;
             Vec::new()
         }
     };
@@ -95,9 +92,7 @@ fn value_keys(json: &str, found: &mut SettingsReader) -> Result<(), ManagedError
         return found.value(json);
     }
     for (key, value) in members {
-        found.enter(&key)?;
-        value_keys(value.get(), found)?;
-        found.leave();
+        found.within(&key, |found| value_keys(value.get(), found))?;
     }
     Ok(())
 }
@@ -129,8 +124,8 @@ impl JsonNode {
 
     /// Removes the value at `path` if `may` returns true for it.
     fn remove(&mut self, path: &[String], may: impl Fn(&Self) -> bool) {
-        let Some((last, way)) = path.split_last() else { return };
-        if let Some(members) = self.at(way).and_then(Self::members) {
+        let Some((last, parents)) = path.split_last() else { return };
+        if let Some(members) = self.at(parents).and_then(Self::members) {
             members.retain(|(name, node)| name != last || !may(node));
         }
     }
@@ -152,36 +147,28 @@ impl JsonNode {
         }
     }
 
-    fn set(&mut self, path: &[String], leaf: &Self) -> Result<Vec<Vec<String>>, ManagedError> {
-        let other_kind = || {
-            ManagedError::unreadable(
-                MergeInput::Target,
-                FORMAT,
-                "a managed key is an object in only one of the two",
-                1,
-            )
-        };
-        let (mut made, mut node) = (Vec::new(), self);
-        let Some((last, way)) = path.split_last() else { return Ok(made) };
-        for (depth, part) in way.iter().enumerate() {
+    /// Sets a value, and adds the containers that it creates to `ours`.
+    fn set(&mut self, path: &[String], leaf: &Self, ours: &mut Keys) -> Result<(), ManagedError> {
+        let detail = "a managed key is an object in only one of the two";
+        let other_kind = || ManagedError::unreadable(MergeInput::Target, FORMAT, detail, 1);
+        let mut node = self;
+        let Some((last, parents)) = path.split_last() else { return Ok(()) };
+        for (depth, part) in parents.iter().enumerate() {
             let members = node.members().ok_or_else(other_kind)?;
             if !members.iter().any(|(name, _)| name == part) {
                 members.push((part.clone(), Self::Object(Vec::new())));
-                made.push(path.iter().take(depth + 1).cloned().collect());
+                ours.insert(path.iter().take(depth + 1).cloned().collect());
             }
             node = node.get(part).ok_or_else(other_kind)?;
         }
         let members = node.members().ok_or_else(other_kind)?;
-        match members.iter_mut().find(|(name, _)| name == last) {
-            Some((_, old)) if matches!(old, Self::Leaf(_)) == matches!(leaf, Self::Leaf(_)) => {
-                if matches!(leaf, Self::Leaf(_)) {
-                    *old = leaf.clone();
-                }
-            }
+        match members.iter_mut().find(|(name, _)| name == last).map(|(_, old)| (old, leaf)) {
+            Some((old @ Self::Leaf(_), Self::Leaf(_))) => *old = leaf.clone(),
+            Some((Self::Object(_), Self::Object(_))) => {}
             Some(_) => return Err(other_kind()),
             None => members.push((last.clone(), leaf.clone())),
         }
-        Ok(made)
+        Ok(())
     }
 
     fn print(&self, layout: &Layout, depth: usize, out: &mut Buffer) {
@@ -248,8 +235,8 @@ impl Layout {
 pub(super) fn merge(target: &[u8], fragment: &[u8], before: &Keys) -> Result<(Vec<u8>, Keys), ManagedError> {
     let mut wanted = Vec::new();
     parse(MergeInput::Fragment, fragment)?.leaves(&[], &mut wanted);
-    let as_it_was = parse(MergeInput::Target, target)?;
-    let mut root = as_it_was.clone();
+    let original = parse(MergeInput::Target, target)?;
+    let mut root = original.clone();
     let leaves = wanted.iter().map(|(path, leaf)| (path.as_slice(), matches!(leaf, JsonNode::Object(_))));
     let (stale, mut ours) = StaleKeys::of(before, leaves);
     for path in &stale.leaves {
@@ -259,10 +246,10 @@ pub(super) fn merge(target: &[u8], fragment: &[u8], before: &Keys) -> Result<(Ve
         root.remove(path, JsonNode::is_empty_object);
     }
     for (path, leaf) in &wanted {
-        ours.extend(root.set(path, leaf)?);
+        root.set(path, leaf, &mut ours)?;
     }
     let is_written = !target.iter().all(u8::is_ascii_whitespace);
-    if root == as_it_was && is_written {
+    if root == original && is_written {
         return Ok((target.to_vec(), ours));
     }
     let layout = Layout::of(std::str::from_utf8(target).unwrap_or_default());

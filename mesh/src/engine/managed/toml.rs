@@ -4,9 +4,8 @@
 use toml_edit::{DocumentMut, Item, Table, TableLike, Value};
 use zeroize::Zeroizing;
 
-use super::lines::{Buffer, bare, ending, lines, push_lines};
 use super::settings::SettingsReader;
-use super::{Keys, ManagedError, MergeInput, StaleKeys};
+use super::{Buffer, Keys, ManagedError, MergeInput, StaleKeys, bare, ending, lines, push_lines};
 
 const FORMAT: &str = "TOML";
 
@@ -27,7 +26,7 @@ fn render(document: &DocumentMut, ending: &[u8]) -> Vec<u8> {
     if ending == b"\n" {
         return std::mem::take(&mut *text).into_bytes();
     }
-    let mut out = Buffer::with_room(text.len() * 2);
+    let mut out = Buffer::with_capacity(text.len() * 2);
     push_lines(&mut out, text.as_bytes(), ending);
     out.take()
 }
@@ -77,9 +76,7 @@ fn table_keys(table: &dyn TableLike, found: &mut SettingsReader) -> Result<(), M
             Item::Table(inner) => table_keys(inner, found)?,
             Item::ArrayOfTables(tables) => {
                 for (at, inner) in tables.iter().enumerate() {
-                    found.enter(&at.to_string())?;
-                    table_keys(inner, found)?;
-                    found.leave();
+                    found.within(&at.to_string(), |found| table_keys(inner, found))?;
                 }
             }
             Item::Value(value) => value_keys(value, found)?,
@@ -93,12 +90,10 @@ fn table_keys(table: &dyn TableLike, found: &mut SettingsReader) -> Result<(), M
 fn value_keys(value: &Value, found: &mut SettingsReader) -> Result<(), ManagedError> {
     match value {
         Value::InlineTable(inner) => table_keys(inner, found),
-        Value::Array(items) if !items.is_empty() => items.iter().enumerate().try_for_each(|(at, item)| {
-            found.enter(&at.to_string())?;
-            value_keys(item, found)?;
-            found.leave();
-            Ok(())
-        }),
+        Value::Array(items) if !items.is_empty() => items
+            .iter()
+            .enumerate()
+            .try_for_each(|(at, item)| found.within(&at.to_string(), |found| value_keys(item, found))),
         _ => {
             let mut value = value.clone();
             value.decor_mut().clear();
@@ -118,9 +113,9 @@ fn holder<'a, 'p>(
     document: &'a mut DocumentMut,
     path: &'p [String],
 ) -> Option<(&'a mut dyn TableLike, &'p str)> {
-    let (last, way) = path.split_last()?;
+    let (last, parents) = path.split_last()?;
     let mut table: &mut dyn TableLike = document.as_table_mut();
-    for part in way {
+    for part in parents {
         table = table.get_mut(part)?.as_table_like_mut()?;
     }
     Some((table, last))
@@ -134,24 +129,23 @@ fn plain(item: &Item) -> String {
     item.to_string()
 }
 
-fn set(document: &mut DocumentMut, path: &[String], leaf: &Item) -> Result<Vec<Vec<String>>, ManagedError> {
-    let other_kind = || {
-        ManagedError::unreadable(
-            MergeInput::Target,
-            FORMAT,
-            "a managed key is a table in only one of the two",
-            1,
-        )
-    };
-    let mut made = Vec::new();
+/// Sets a value, and adds the containers that it creates to `ours`.
+fn set(
+    document: &mut DocumentMut,
+    path: &[String],
+    leaf: &Item,
+    ours: &mut Keys,
+) -> Result<(), ManagedError> {
+    let detail = "a managed key is a table in only one of the two";
+    let other_kind = || ManagedError::unreadable(MergeInput::Target, FORMAT, detail, 1);
     let mut table: &mut dyn TableLike = document.as_table_mut();
-    let Some((last, way)) = path.split_last() else { return Ok(made) };
-    for (depth, part) in way.iter().enumerate() {
+    let Some((last, parents)) = path.split_last() else { return Ok(()) };
+    for (depth, part) in parents.iter().enumerate() {
         if table.get(part).is_none_or(Item::is_none) {
             let mut inner = Table::new();
             inner.set_implicit(true);
             table.insert(part, Item::Table(inner));
-            made.push(path.iter().take(depth + 1).cloned().collect());
+            ours.insert(path.iter().take(depth + 1).cloned().collect());
         }
         table = table.get_mut(part).and_then(Item::as_table_like_mut).ok_or_else(other_kind)?;
     }
@@ -180,12 +174,12 @@ fn set(document: &mut DocumentMut, path: &[String], leaf: &Item) -> Result<Vec<V
                 value.decor_mut().clear();
             }
             if leaf.is_table() {
-                made.push(path.to_vec());
+                ours.insert(path.to_vec());
             }
             table.insert(last, leaf);
         }
     }
-    Ok(made)
+    Ok(())
 }
 
 /// Removes the engine's old values, then its empty tables, deepest first.
@@ -213,12 +207,12 @@ pub(super) fn merge(bytes: &[u8], fragment: &[u8], before: &Keys) -> Result<(Vec
     leaves(fragment.as_table(), &[], &mut wanted);
     let (stale, mut ours) =
         StaleKeys::of(before, wanted.iter().map(|(path, leaf)| (path.as_slice(), leaf.is_table())));
-    let as_it_was = Zeroizing::new(document.to_string());
+    let original = Zeroizing::new(document.to_string());
     remove(&mut document, &stale);
     for (path, leaf) in &wanted {
-        ours.extend(set(&mut document, path, leaf)?);
+        set(&mut document, path, leaf, &mut ours)?;
     }
-    if *Zeroizing::new(document.to_string()) == *as_it_was {
+    if *Zeroizing::new(document.to_string()) == *original {
         return Ok((bytes.to_vec(), ours));
     }
     Ok((render(&document, ending(bytes)), ours))
