@@ -11,10 +11,12 @@ use quartermaster_actors::supervise::Heartbeat;
 use quartermaster_actors::text::causes;
 use quartermaster_proto::choria::subject::is_inbox;
 use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{JoinReply, JoinRequest, MachineKeys, MeshMember, RenewRequest};
-use quartermaster_proto::mesh::key::{self, MEMBERS};
+use quartermaster_proto::mesh::join::{
+    JoinReply, JoinRequest, MachineKeys, MeshMember, RenewRequest, is_host_name,
+};
+use quartermaster_proto::mesh::key;
+use quartermaster_proto::mesh::key::MEMBERS;
 use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::pattern::is_host_name;
 use quartermaster_proto::mesh::plan::read_assignment;
 use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest};
 use quartermaster_proto::mesh::signature::PublicNkey;
@@ -73,13 +75,8 @@ impl ServeSettings {
 
     pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
         let connect = async |account: Account, login: &String| {
-            let connected = Bus::connect_as(
-                &self.servers,
-                account.clone(),
-                Credentials::new(&self.key, login.clone()),
-                is_retried,
-            )
-            .await;
+            let credentials = Credentials::new(&self.key, login.clone());
+            let connected = Bus::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
             connected.map_err(|source| MeshError::connect(&self.servers, &account, source))
         };
         Ok(Connections {

@@ -9,7 +9,7 @@ use crate::support::{
     web::fixture,
 };
 use quartermaster_mesh::vault::{
-    ExternalError, ExternalMetadata, ExternalStore as _, ExternalValue, SecretValue,
+    ExternalError, ExternalMetadata, ExternalValue, SecretValue,
     kv::{KvAuth, KvClient, KvSettings},
 };
 use serde_json::json;
@@ -54,7 +54,7 @@ async fn contract(settings: KvSettings) {
     kv.delete("own/forge/pw").await.unwrap();
     kv.delete("own/forge/pw/web1 é%.example").await.unwrap();
     assert_eq!(kv.list("own").await, Ok(Vec::new()));
-    let elsewhere = KvSettings { mount: "nowhere".to_owned(), ..kv.settings().clone() };
+    let elsewhere = KvSettings { mount: "nowhere".to_owned(), ..kv.settings.clone() };
     let elsewhere = KvClient::new(elsewhere).unwrap();
     let read = elsewhere.read(NAME).await;
     assert!(
@@ -63,7 +63,7 @@ async fn contract(settings: KvSettings) {
     );
     let folder = tempfile::tempdir().unwrap();
     let auth = KvAuth::Token { file: private(folder.path(), "token", "hvs.not-known") };
-    let stranger = KvClient::new(KvSettings { auth, ..kv.settings().clone() }).unwrap();
+    let stranger = KvClient::new(KvSettings { auth, ..kv.settings.clone() }).unwrap();
     assert!(matches!(stranger.read(NAME).await, Err(ExternalError::Unavailable(_))));
 }
 
@@ -114,6 +114,7 @@ async fn hashicorp_vault_that_is_sealed_in_use_is_silent_and_heals() {
     let secret = private(folder.path(), "secret-id", &lab.secret_id_of("1h"));
     for auth in [token, role(&lab, "1h", secret)] {
         let kv = KvClient::new(KvSettings::new(lab.address.clone(), MOUNT.to_owned(), auth)).unwrap();
+        let kv = std::sync::Arc::new(kv);
         found(kv.read(NAME).await);
         let (stop, stopped) = tokio::sync::watch::channel(false);
         let readers = (0..8).map(|_| {

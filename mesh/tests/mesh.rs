@@ -12,8 +12,8 @@ use quartermaster_mesh::mesh::{
     needs, prepare, publish_archive, read_entries, register, registry_faults, reports, unassign,
 };
 use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::need::Need;
 use quartermaster_proto::mesh::plan::{Digest, Placement, read_assignment, read_module_file};
+use quartermaster_proto::mesh::records::Need;
 use quartermaster_proto::mesh::report::{Outcome, Report};
 use quartermaster_proto::mesh::{Kind, key};
 use quartermaster_proto::time::WallClock;
@@ -141,7 +141,7 @@ async fn a_module_is_assigned_and_taken_off() {
     let all = Selection::default();
     let found = modules(&mesh.controller, &mesh.signer.public(), &all).await.unwrap();
     let [placed] = found.as_slice() else { panic!("{found:?}") };
-    assert_eq!((placed.disbelieved.as_ref(), placed.fault(), placed.serial), (None, None, second));
+    assert_eq!((placed.signature_error.as_ref(), placed.fault(), placed.serial), (None, None, second));
     assert_eq!(placed.assignment.plan().unwrap().templates.digest, published.digest);
     assert_eq!(mesh.keys(key::ASSIGNMENTS).await, ["web1=2Eexample.web"]);
 
@@ -190,7 +190,7 @@ async fn what_can_never_be_right_is_published_to_nobody() {
     let text = br#"{"node":"db1","module":"db","provisioning":{}}"#.to_vec();
     assign_unchecked(&mesh.controller, &mesh.signer, "db1", "db", text).await.unwrap();
     let found = modules(&mesh.controller, &mesh.signer.public(), &Selection::default()).await.unwrap();
-    assert!(found[0].fault().is_some() && found[0].disbelieved.is_none(), "{found:?}");
+    assert!(found[0].fault().is_some() && found[0].signature_error.is_none(), "{found:?}");
 }
 
 /// An account without permission gets an error, and nothing is written.

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 use std::time::Instant;
 
 use quartermaster::telemetry::plain_text;
-use quartermaster_proto::mesh::pattern::NamePattern;
+use quartermaster_proto::mesh::join::NamePattern;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use zeroize::Zeroizing;

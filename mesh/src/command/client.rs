@@ -1,17 +1,22 @@
-//! `quartermaster-mesh node …`: the client that fills in a machine's files.
+//! `quartermaster-mesh node …`: runs the client that fills in a machine's files, and shows the state of its modules.
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use crate::client::service::{self, NodeError, NodeMetrics, Running, Settings};
-use quartermaster_proto::mesh::signature::PublicNkey;
-
-use super::metrics::MetricsServer;
-use super::serve::{failed, serve, systemd_credential, watched};
-use super::status::{NodeStatusArgs, status};
 use quartermaster::cli::LogArgs;
 use quartermaster::cli::out::Out;
+use quartermaster::config::parse_cfg_duration;
 use quartermaster::exit::Exit;
+use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_proto::mesh::stamp;
+use quartermaster_proto::text::escape_bounded;
+
+use super::serve::{MetricsServer, failed, serve, systemd_credential, watched};
+use super::site::fail;
+use crate::client::service;
+use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
+use crate::near::{hint, near};
 
 /// Default of `--state-dir`.
 pub(super) const STATE: &str = "/var/lib/mesh-provisioner-client";
@@ -142,4 +147,212 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
 /// Returns the status text for systemd.
 fn in_words((modules, applied): (i64, i64)) -> String {
     format!("{applied} of {modules} modules applied")
+}
+
+/// Maximum length of each printed name or reason, in characters.
+const MAX_TEXT: usize = 1_024;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct NodeStatusArgs {
+    /// Only this module
+    #[arg(value_name = "MODULE")]
+    module: Option<String>,
+    /// Folder of the client's state
+    #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
+    state: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Wait until everything is applied; exit with 1 if something fails or is still missing after this long
+    #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration)]
+    applied_within: Option<Duration>,
+}
+
+/// Poll interval of `--applied-within`.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) fn status(args: &NodeStatusArgs, out: &mut Out) -> Exit {
+    let end = args.applied_within.map(|time| Instant::now() + time);
+    let asked = loop {
+        let asked = ask_status(&args.state);
+        let is_over = end.is_none_or(|end| Instant::now() >= end);
+        if is_over || asked.as_ref().is_ok_and(|status| is_settled(status, args.module.as_deref())) {
+            break asked;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+    let mut status = match asked {
+        Ok(status) => status,
+        Err(error) => return failed(&error),
+    };
+    if let Some(module) = &args.module {
+        if !status.modules.contains_key(module) {
+            return fail(&unknown(module, &status));
+        }
+        status.modules.retain(|name, _| name == module);
+    }
+    if args.json {
+        out.text(&format!("{}\n", serde_json::to_string_pretty(&status).unwrap_or_default()));
+    } else {
+        out.text(&status_text(&status));
+    }
+    // Without modules, the machine is only idle if the client is connected and nothing was refused.
+    let is_idle = status.modules.is_empty() && status.connected && status.refused.is_none();
+    if end.is_some() && !is_idle && (status.modules.is_empty() || !status.modules.values().all(is_done)) {
+        return Exit::Failure;
+    }
+    Exit::Success
+}
+
+/// Returns whether `--applied-within` can stop waiting: the selected modules are all done, or one of them failed.
+fn is_settled(status: &Status, module: Option<&str>) -> bool {
+    let meant = status.modules.iter().filter(|(name, _)| module.is_none_or(|module| *name == module));
+    let meant: Vec<&ModuleStatus> = meant.map(|(_, module)| module).collect();
+    let is_failed = meant.iter().any(|module| module.state == "failed");
+    !meant.is_empty() && (is_failed || meant.iter().all(|module| is_done(module)))
+}
+
+/// Returns whether the module's files are applied, or it has no plan and therefore no files.
+fn is_done(module: &ModuleStatus) -> bool {
+    ["applied", "unplanned"].contains(&module.state.as_str())
+}
+
+/// Returns the message for a module that the machine doesn't have. It suggests a similar name, if there is one.
+fn unknown(module: &str, status: &Status) -> String {
+    let meant = hint(near(module, status.modules.keys().map(String::as_str)).map(shown));
+    format!("{} has no module `{}`{meant}", shown(&status.node), shown(module))
+}
+
+fn status_text(status: &Status) -> String {
+    let bus = if status.connected { "connected" } else { "not connected to a broker" };
+    let mut lines = vec![format!("{}: {bus}, {} modules", status.node, status.modules.len())];
+    lines.extend(status.refused.as_ref().map(|refused| format!("  broker: {}", shown(refused))));
+    for (name, module) in &status.modules {
+        lines.push(format!("  {name}: {}", module_line(module)));
+        for missing in &module.waiting {
+            let waiting = &missing.waiting;
+            let (kind, name) = (shown(&waiting.kind), shown(&waiting.name));
+            let (why, since) = (waiting.why.name(), stamp::text(waiting.since));
+            let space = if name.is_empty() { "" } else { " " };
+            let looked = suffix("; expected ", missing.looked.as_deref());
+            let near = hint(missing.near.as_deref().map(shown));
+            lines.push(format!("    waits for {kind}{space}{name}: {why}, since {since}{looked}{near}"));
+        }
+        if let Some(reason) = &module.reason {
+            let retry = suffix("; next attempt at ", module.retry_at.as_deref());
+            lines.push(format!("    {}{retry}", shown(reason)));
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+fn module_line(module: &ModuleStatus) -> String {
+    let files = if module.files == 0 { String::new() } else { format!(", {} files", module.files) };
+    let wrote = suffix(", last write ", module.last_write.as_deref());
+    let looked = suffix(", last check ", module.last_look.as_deref());
+    format!("{}{files}{wrote}{looked}", shown(&module.state))
+}
+
+/// The text after a prefix, or nothing without a text.
+fn suffix(prefix: &str, text: Option<&str>) -> String {
+    text.map_or_else(String::new, |text| format!("{prefix}{}", shown(text)))
+}
+
+fn shown(text: &str) -> String {
+    escape_bounded(text, MAX_TEXT)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use quartermaster_proto::mesh::report::{MissingReason, MissingValue};
+    use quartermaster_proto::time::WallClock;
+
+    use super::*;
+    use crate::client::service::Missing;
+
+    fn module(state: &str) -> ModuleStatus {
+        ModuleStatus {
+            state: state.to_owned(),
+            revision: 1,
+            waiting: Vec::new(),
+            reason: None,
+            retry_at: None,
+            files: 0,
+            last_write: None,
+            last_look: None,
+        }
+    }
+
+    #[test]
+    fn the_status_says_what_is_waited_for_and_what_failed() {
+        let since = WallClock::from_seconds(1_795_975_200);
+        let missing = |kind: &str, name: &str, why| Missing {
+            waiting: MissingValue { kind: kind.to_owned(), name: name.to_owned(), why, since },
+            looked: None,
+            near: None,
+        };
+        let config = Missing {
+            looked: Some("web1.forge.Title in the bucket mesh-config_resolved".to_owned()),
+            near: Some("title".to_owned()),
+            ..missing("config", "Title", MissingReason::NoEntry)
+        };
+        let waiting = vec![
+            config,
+            missing("secret", "pw", MissingReason::Absent),
+            missing("engine", "", MissingReason::NoAnswer),
+        ];
+        let at = Some("2026-11-29T18:00:00Z".to_owned());
+        let modules = [
+            (
+                "db",
+                ModuleStatus { files: 2, last_write: at.clone(), last_look: at.clone(), ..module("applied") },
+            ),
+            ("forge", ModuleStatus { waiting, ..module("gathering") }),
+            ("hub", ModuleStatus { reason: Some("no\nroom".to_owned()), retry_at: at, ..module("failed") }),
+        ];
+        let modules: BTreeMap<_, _> = modules.map(|(name, module)| (name.to_owned(), module)).into();
+        let status = Status {
+            node: "web1".to_owned(),
+            run: "r".to_owned(),
+            connected: false,
+            refused: Some("authorization violation".to_owned()),
+            modules,
+        };
+        assert_eq!(
+            status_text(&status),
+            "web1: not connected to a broker, 3 modules\n\x20 broker: authorization violation\n\x20 db: \
+             applied, 2 files, last write 2026-11-29T18:00:00Z, last check 2026-11-29T18:00:00Z\n\x20 \
+             forge: gathering\n\x20   waits for config Title: no-entry, since 2026-11-29T18:00:00Z; \
+             expected web1.forge.Title in the bucket mesh-config_resolved; did you mean `title`?\n\x20   \
+             waits for secret pw: absent, since 2026-11-29T18:00:00Z\n\x20   waits for engine: no-answer, \
+             since 2026-11-29T18:00:00Z\n\x20 hub: failed\n\x20   no\\nroom; next attempt at \
+             2026-11-29T18:00:00Z\n"
+        );
+    }
+
+    #[test]
+    fn waiting_ends_when_all_is_applied_or_something_failed() {
+        let status = |states: &[&str]| {
+            let modules = states.iter().zip(["a", "b", "c"]);
+            let modules = modules.map(|(state, name)| (name.to_owned(), module(state))).collect();
+            Status { node: "web1".to_owned(), run: "r".to_owned(), connected: true, refused: None, modules }
+        };
+        let check = |states: &[&str], module: Option<&str>, is| {
+            assert_eq!(is_settled(&status(states), module), is, "{states:?} {module:?}");
+        };
+        check(&[], None, false);
+        check(&["applied", "applied"], None, true);
+        check(&["applied", "gathering"], None, false);
+        check(&["gathering", "failed"], None, true);
+        check(&["applied", "gathering"], Some("a"), true);
+        check(&["applied", "gathering"], Some("b"), false);
+        check(&["applied"], Some("x"), false);
+        check(&["applied", "unplanned"], None, true);
+        assert_eq!(
+            unknown("B", &status(&["applied", "applied"])),
+            "web1 has no module `B`; did you mean `b`?"
+        );
+    }
 }

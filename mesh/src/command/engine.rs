@@ -12,8 +12,7 @@ use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use serde_json::json;
 
-use super::metrics::MetricsServer;
-use super::serve::{failed, serve, watched};
+use super::serve::{MetricsServer, failed, serve, watched};
 use super::site::print;
 use quartermaster::cli::LogArgs;
 use quartermaster::cli::out::Out;

@@ -1,15 +1,13 @@
 //! `quartermaster-mesh group …`, and how other commands change what is declared for groups and machines.
 
-use std::fmt::Write as _;
-
 use quartermaster::cli::out::Out;
 use quartermaster::cli::{list, table};
 use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::is_bucket_name;
-use quartermaster_proto::mesh::pattern::NamePattern;
-use serde_json::{Value, json};
+use quartermaster_proto::mesh::join::NamePattern;
+use serde_json::json;
 
-use super::site::{SiteArgs, counted, escaped, print, run_async};
+use super::site::{CommandResult, SiteArgs, counted, escaped, print};
 use crate::mesh::{DeclaredState, Edit, MeshError, ModuleSetting, Site, declare};
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -59,10 +57,10 @@ fn group_name(text: &str) -> Result<String, &'static str> {
     is_bucket_name(name).then(|| format!("@{name}")).ok_or("use only letters, digits, `_` and `-`")
 }
 
-pub(super) fn group(place: &SiteArgs, command: &GroupCommand, out: &mut Out) -> Exit {
+pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mut Out) -> CommandResult {
     let args = match command {
         GroupCommand::Add { args, .. } | GroupCommand::Remove(args) => args,
-        GroupCommand::List { json } => return run_async(list_groups(place, *json, out)),
+        GroupCommand::List { json } => return list_groups(site_args, *json, out).await,
     };
     let edit = |declared: &DeclaredState| {
         let mut group = declared.groups.get(&args.group).cloned().unwrap_or_default();
@@ -75,11 +73,11 @@ pub(super) fn group(place: &SiteArgs, command: &GroupCommand, out: &mut Out) -> 
         }
         Ok(Edit::Group(group))
     };
-    run_async(change(place, &args.group, &edit, &args.change, out))
+    change(site_args, &args.group, &edit, &args.change, out).await
 }
 
-async fn list_groups(place: &SiteArgs, json: bool, out: &mut Out) -> Result<Exit, MeshError> {
-    let (broker, connections) = place.connect_service().await?;
+async fn list_groups(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
+    let (broker, connections) = site_args.connect_service().await?;
     let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
     let (mut table, mut rows) = (table(&["group", "priority", "machines", "modules"]), Vec::new());
     let groups = declared.ordered_groups().into_iter().filter(|(name, _)| *name != "@all");
@@ -105,8 +103,8 @@ async fn list_groups(place: &SiteArgs, json: bool, out: &mut Out) -> Result<Exit
 }
 
 /// Whether changes are declared first. On a broker with a fixed list of users, they are written directly.
-pub(super) fn is_declared(place: &SiteArgs, target: &str) -> Result<bool, MeshError> {
-    match place.own_broker()? {
+pub(super) fn is_declared(site_args: &SiteArgs, target: &str) -> Result<bool, MeshError> {
+    match site_args.own_broker()? {
         None if target.starts_with('@') => Err(MeshError::NoOwnBroker),
         broker => Ok(broker.is_some()),
     }
@@ -114,13 +112,13 @@ pub(super) fn is_declared(place: &SiteArgs, target: &str) -> Result<bool, MeshEr
 
 /// Sets or removes an assignment or a config value.
 pub(super) async fn change_value(
-    place: &SiteArgs,
+    site_args: &SiteArgs,
     target: &str,
     setting: ModuleSetting,
     value: Option<String>,
     args: &ChangeArgs,
     out: &mut Out,
-) -> Result<Exit, MeshError> {
+) -> CommandResult {
     let edit = |declared: &DeclaredState| {
         let name = setting.config.as_ref().unwrap_or(&setting.module);
         match declared.sources(&declared.targets(target), &setting).next() {
@@ -134,44 +132,39 @@ pub(super) async fn change_value(
             _ => Ok(Edit::Value(setting.clone(), value.clone())),
         }
     };
-    change(place, target, &edit, args, out).await
+    change(site_args, target, &edit, args, out).await
 }
 
 async fn change(
-    place: &SiteArgs,
+    site_args: &SiteArgs,
     target: &str,
     edit: &dyn Fn(&DeclaredState) -> Result<Edit, MeshError>,
     args: &ChangeArgs,
     out: &mut Out,
-) -> Result<Exit, MeshError> {
-    let _lock = Site::open(&place.site)?.lock()?;
-    let (broker, connections) = place.connect_service().await?;
+) -> CommandResult {
+    let _lock = Site::open(&site_args.site)?.lock()?;
+    let (broker, connections) = site_args.connect_service().await?;
     let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
-    let versions = place.site.join("versions.json");
+    let versions = site_args.site.join("versions.json");
     declared.check_versions(&versions)?;
     let edit = edit(&declared)?;
     let done = declare(&connections, &broker.controller, &declared, target, &edit, args.now).await?;
     DeclaredState::load(&connections.state, &broker.controller.public()).await?.check_versions(&versions)?;
-    let mut text = String::new();
+    let mut lines = Vec::new();
     if let Edit::Group(group) = &edit {
-        let _ = writeln!(text, "{target} has {}", counted(group.machines.len(), "machine"));
+        lines.push(format!("{target} has {}\n", counted(group.machines.len(), "machine")));
     }
-    if !done.changed.is_empty() || text.is_empty() && done.rollouts.is_empty() {
-        let _ = writeln!(text, "updated {}", counted(done.changed.len(), "machine"));
+    if !done.changed.is_empty() || lines.is_empty() && done.rollouts.is_empty() {
+        lines.push(format!("updated {}\n", counted(done.changed.len(), "machine")));
     }
+    let mut rollouts = Vec::new();
     for rollout in &done.rollouts {
-        let (machines, limit, module) =
-            (counted(rollout.machines, "machine"), rollout.limit(), escaped(&rollout.module));
-        let _ = writeln!(
-            text,
-            "rolling out to {machines}, {limit} at a time: see `quartermaster-mesh rollout status {module} --watch`"
-        );
+        let (machines, limit) = (counted(rollout.machines, "machine"), rollout.limit());
+        let watch = format!("quartermaster-mesh rollout status {} --watch", escaped(&rollout.module));
+        lines.push(format!("rolling out to {machines}, {limit} at a time: see `{watch}`\n"));
+        rollouts.push(json!({"module": rollout.module, "machines": rollout.machines}));
     }
-    let rollouts: Value = done
-        .rollouts
-        .iter()
-        .map(|rollout| json!({"module": rollout.module, "machines": rollout.machines}))
-        .collect();
-    print(out, args.json, &json!({"target": target, "updated": done.changed, "rollouts": rollouts}), &text);
+    let value = json!({"target": target, "updated": done.changed, "rollouts": rollouts});
+    print(out, args.json, &value, &lines.concat());
     Ok(Exit::Success)
 }

@@ -1,13 +1,15 @@
-//! `quartermaster-mesh init`: creates the keys, the NATS configuration, buckets, streams and the registry.
+//! `quartermaster-mesh init` and `accounts`: create keys, buckets, streams, the registry and the configuration of the broker.
 
-use crate::join::JoinTrust;
-use crate::mesh::{BrokerSettings, MeshError, PreparedStore, Site, prepare, prepare_service, register};
+use quartermaster::cli::out::{Out, say};
+use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use serde_json::{Value, json};
 
-use super::site::{SiteArgs, print, run_async};
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
+use super::site::{CommandResult, SiteArgs, print};
+use crate::join::JoinTrust;
+use crate::mesh::{
+    BrokerSettings, MeshError, PreparedStore, Site, User, configuration, prepare, prepare_service, register,
+};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
@@ -33,83 +35,163 @@ pub struct InitArgs {
     json: bool,
 }
 
-pub(super) fn init(place: &SiteArgs, args: &InitArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        let site = Site::create(&place.site)?;
-        let _lock = site.lock()?;
-        let mut settings = site.settings()?;
-        let is_first = args.broker.is_some() && settings.broker.is_none();
-        if is_first {
-            settings.broker = Some(BrokerSettings::default());
+pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
+    let site = Site::create(&site_args.site)?;
+    let _lock = site.lock()?;
+    let mut settings = site.settings()?;
+    let is_first = args.broker.is_some() && settings.broker.is_none();
+    if is_first {
+        settings.broker = Some(BrokerSettings::default());
+    }
+    if let Some(own) = &mut settings.broker {
+        settings.servers = args.broker.clone().or(settings.servers);
+        own.replicas = own.replicas.max(args.replicas.into());
+        own.generation += u32::from(args.replace_service_keys);
+        if args.trust != JoinTrust::default() {
+            own.trust = args.trust.clone();
         }
-        if let Some(own) = &mut settings.broker {
-            settings.servers = args.broker.clone().or(settings.servers);
-            own.replicas = own.replicas.max(args.replicas.into());
-            own.generation += u32::from(args.replace_service_keys);
-            if args.trust != JoinTrust::default() {
-                own.trust = args.trust.clone();
-            }
-        } else if args.trust != JoinTrust::default() || args.replace_service_keys {
-            return Err(MeshError::NoOwnBroker);
+    } else if args.trust != JoinTrust::default() || args.replace_service_keys {
+        return Err(MeshError::NoOwnBroker);
+    } else {
+        settings.servers = site_args.servers.clone().or(settings.servers);
+    }
+    settings.box_key = args.box_key.clone().or(settings.box_key);
+    site.remember(&settings)?;
+    let broker = site.write_broker()?;
+    let signer = site.signer()?;
+    let pin = signer.public().to_string();
+    let keys = format!(
+        "the keys of the mesh are in {}\npublic key of the controller, for --pin: {pin}\n",
+        site_args.site.display()
+    );
+    if settings.servers.is_none() || is_first {
+        let next = if is_first {
+            format!("next: start `nats-server -c {}` and `quartermaster-mesh serve`\n", broker.display())
         } else {
-            settings.servers = place.servers.clone().or(settings.servers);
-        }
-        settings.box_key = args.box_key.clone().or(settings.box_key);
-        site.remember(&settings)?;
-        let broker = site.write_broker()?;
-        let signer = site.signer()?;
-        let pin = signer.public().to_string();
-        let keys = format!(
-            "the keys of the mesh are in {}\npublic key of the controller, for --pin: {pin}\n",
-            place.site.display()
-        );
-        if settings.servers.is_none() || is_first {
-            let next = if is_first {
-                format!("next: start `nats-server -c {}` and `quartermaster-mesh serve`\n", broker.display())
-            } else {
-                format!(
-                    "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
+            format!(
+                "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
                  HOST:PORT` to create the buckets\n",
-                    broker.display()
-                )
-            };
-            let value = json!({"site": place.site, "pin": pin, "broker": broker});
-            print(out, args.json, &value, &(keys + &next));
-            return Ok(Exit::Success);
+                broker.display()
+            )
+        };
+        let value = json!({"site": site_args.site, "pin": pin, "broker": broker});
+        print(out, args.json, &value, &(keys + &next));
+        return Ok(Exit::Success);
+    }
+    if let Some(mut own) = site_args.own_broker()? {
+        own.update().await?;
+        prepare_service(&own.service().connect(false).await?, own.settings.replicas).await?;
+    }
+    let (_, bus) = site_args.connect(&Account::Controller).await.inspect_err(|error| {
+        // On the first run, the broker's configuration doesn't include the new keys yet.
+        if matches!(error, MeshError::Away { .. } | MeshError::Login { .. }) {
+            let broker = broker.display();
+            say(&format!("the keys were created; include {broker} in the broker's configuration\n"));
         }
-        if let Some(mut own) = place.own_broker()? {
-            own.update().await?;
-            prepare_service(&own.service().connect(false).await?, own.settings.replicas).await?;
-        }
-        let (_, bus) = place.connect(&Account::Controller).await.inspect_err(|error| {
-            // On the first run, the broker's configuration doesn't include the new keys yet.
-            if matches!(error, MeshError::Away { .. } | MeshError::Login { .. }) {
-                let broker = broker.display();
-                say(&format!("the keys were created; include {broker} in the broker's configuration\n"));
-            }
-        })?;
-        let stores = prepare(&bus, args.replicas.into()).await?;
-        let kinds = register(&bus, &signer, settings.box_key.as_deref(), args.anew).await?;
-        let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
-        let made: Vec<Value> = stores
-            .iter()
-            .map(|store| json!({"name": store.name, "new": store.is_new, "differs": store.differs}))
-            .collect();
-        let value = json!({
-            "site": place.site, "pin": pin, "broker": broker, "made": made, "registered": kinds,
-        });
-        let registry =
-            if kinds.is_empty() { "up to date".to_owned() } else { format!("wrote {}", kinds.join(" ")) };
-        let stores: String = stores.iter().map(line).collect();
-        print(out, args.json, &value, &format!("{keys}{stores}registry: {registry}\n"));
-        Ok(Exit::Success)
-    })
+    })?;
+    let stores = prepare(&bus, args.replicas.into()).await?;
+    let kinds = register(&bus, &signer, settings.box_key.as_deref(), args.anew).await?;
+    let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
+    let made: Vec<Value> = stores
+        .iter()
+        .map(|store| json!({"name": store.name, "new": store.is_new, "differs": store.differs}))
+        .collect();
+    let value = json!({
+        "site": site_args.site, "pin": pin, "broker": broker, "made": made, "registered": kinds,
+    });
+    let registry =
+        if kinds.is_empty() { "up to date".to_owned() } else { format!("wrote {}", kinds.join(" ")) };
+    let stores: String = stores.iter().map(store_line).collect();
+    print(out, args.json, &value, &format!("{keys}{stores}registry: {registry}\n"));
+    Ok(Exit::Success)
 }
 
-fn line(store: &PreparedStore) -> String {
+fn store_line(store: &PreparedStore) -> String {
     match (&store.differs, store.is_new) {
         (Some(differs), _) => format!("{}: not changed, but it {differs}\n", store.name),
         (None, true) => format!("{}: created\n", store.name),
         (None, false) => format!("{}: exists\n", store.name),
+    }
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct AccountsArgs {
+    /// Accounts with their public keys: `provisioner.web1=UABC...`. With --json, keys may be omitted
+    #[arg(value_name = "ACCOUNT[=NKEY]", required = true)]
+    accounts: Vec<String>,
+    /// Print the table as JSON instead of the broker's configuration
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn accounts(args: &AccountsArgs, out: &mut Out) -> Exit {
+    match permissions(&args.accounts, args.json) {
+        Ok(text) => {
+            out.text(&text);
+            Exit::Success
+        }
+        Err(why) => {
+            say(&format!("error: {why}\n"));
+            Exit::Usage
+        }
+    }
+}
+
+/// Length of a user's public key, in characters.
+const USER_KEY: usize = 56;
+
+fn permissions(accounts: &[String], json: bool) -> Result<String, String> {
+    let accounts: Vec<_> = accounts.iter().map(|text| account_and_key(text)).collect::<Result<_, _>>()?;
+    if json {
+        let row = |(account, _): &(Account, _)| {
+            let (name, inbox, grant) = (account.name(), account.inbox_prefix(), account.grant());
+            json!({"account": name, "inbox_prefix": inbox, "publish": grant.publish, "subscribe": grant.subscribe})
+        };
+        return Ok(format!("{:#}\n", accounts.iter().map(row).collect::<Value>()));
+    }
+    let mut users = Vec::new();
+    for (account, key) in accounts {
+        let name = account.name();
+        let key = key.ok_or_else(|| format!("{name}: the public key is missing: write {name}=U…"))?;
+        users.push(User { account, key: key.parse().map_err(|error| format!("{name}: {error}"))? });
+    }
+    Ok(configuration(&users))
+}
+
+/// Splits `ACCOUNT[=NKEY]`. Escaped characters in names also contain `=`.
+fn account_and_key(text: &str) -> Result<(Account, Option<&str>), String> {
+    let (name, key) = match text.rsplit_once('=') {
+        Some((name, key)) if key.len() == USER_KEY || Account::parse(text).is_err() => (name, Some(key)),
+        _ => (text, None),
+    };
+    Ok((Account::parse(name).map_err(|fault| format!("{name}: {fault}"))?, key))
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    const KEY: &str = "UAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+    fn check(accounts: &[&str], json: bool, says: &str) {
+        let accounts: Vec<String> = accounts.iter().map(|account| (*account).to_owned()).collect();
+        let text = permissions(&accounts, json).unwrap_or_else(|why| why);
+        assert!(text.contains(says), "{text}");
+    }
+
+    #[test]
+    fn accounts_are_listed_with_their_rows() {
+        let key = quartermaster_proto::mesh::signature::PublicNkey::user([0; 32]).to_string();
+        assert_eq!(key.len(), KEY.len());
+        check(&[&format!("provisioner.web1=2Eexample={key}")], false, "prov.ask.web1=2Eexample");
+        check(&["mesh-vault", "engine.web1=2Eexample"], true, "\"account\": \"engine.web1=2Eexample\"");
+    }
+
+    #[test]
+    fn what_is_no_account_or_has_no_key_is_named() {
+        check(&["root"], true, "root: ");
+        check(&["mesh-vault"], false, "mesh-vault: the public key is missing");
+        check(&["mesh-vault=UABC"], false, "mesh-vault: ");
     }
 }

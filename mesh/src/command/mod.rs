@@ -2,26 +2,144 @@
 //!
 //! [`MeshCommand`] lists the commands. `client`, `engine` and `vault` are the services; all others are for operators and use
 //! [`crate::mesh`].
-mod accounts;
-mod bind;
-mod check;
+
 mod client;
-mod config;
 mod engine;
 mod groups;
 mod init;
-mod joining;
 mod machines;
-mod metrics;
 mod modules;
-mod program;
 mod reports;
 mod rollout;
 mod serve;
 mod show;
 mod site;
-mod status;
+mod values;
 mod vault;
 
-pub use program::MeshCommand;
 pub use reports::summarize;
+
+use quartermaster::cli::out::Out;
+use quartermaster::cli::{LogArgs, Program, log_to_stderr};
+use quartermaster::exit::Exit;
+
+use self::client::{NodeArgs, node};
+use self::engine::{EngineArgs, engine};
+use self::groups::{GroupCommand, group};
+use self::init::{AccountsArgs, InitArgs, accounts, init};
+use self::machines::{
+    AcceptArgs, InviteArgs, JoinArgs, MachineArgs, MachineCommand, ServeArgs, accept, invite, join, machine,
+    run_service,
+};
+use self::modules::{
+    AssignArgs, CheckModulesArgs, PublishArgs, UnassignArgs, assign, check, publish, unassign,
+};
+use self::reports::{NeedsArgs, ReportArgs, needs, report};
+use self::rollout::{RolloutCommand, rollout};
+use self::show::{ShowArgs, show};
+use self::site::{Subcommands, WithSite, block_on, exit_code};
+use self::values::{BindArgs, ConfigCommand, bind, config};
+use self::vault::{VaultArgs, vault};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum MeshCommand {
+    /// Keep this machine's files up to date
+    Node(Box<NodeArgs>),
+    /// Write this machine's files for the client, with the necessary rights
+    Engine(Box<EngineArgs>),
+    /// Store the mesh's secrets and give each to the machines that need it
+    Vault(Box<VaultArgs>),
+    /// Let machines join, and run rollouts
+    Serve(WithSite<ServeArgs>),
+    /// Make this machine a member of a mesh
+    Join(JoinArgs),
+    #[command(flatten)]
+    Operator(Box<OperatorCommand>),
+}
+
+#[derive(Debug, Clone, clap::Subcommand)]
+pub enum OperatorCommand {
+    /// Create keys and the broker's configuration; with --server also buckets and streams
+    Init(WithSite<InitArgs>),
+    /// Print a token with which machines can join
+    Invite(WithSite<InviteArgs>),
+    /// Accept the new keys of a machine that has joined before
+    Accept(WithSite<AcceptArgs>),
+    /// Disconnect a machine and revoke its keys; the same as `machine remove`
+    Remove(WithSite<MachineArgs>),
+    /// Manage groups of machines
+    Group(Subcommands<GroupCommand>),
+    /// Show, pause and undo rollouts
+    Rollout(Subcommands<RolloutCommand>),
+    /// List, add and remove machines, replace their keys
+    Machine(Subcommands<MachineCommand>),
+    /// Upload templates and print their reference for plans
+    Publish(WithSite<PublishArgs>),
+    /// Assign a module to a machine or a group: check, sign and publish it
+    Assign(WithSite<AssignArgs>),
+    /// Remove a module from a machine or a group
+    Unassign(WithSite<UnassignArgs>),
+    /// Set, remove and explain config values
+    Config(Subcommands<ConfigCommand>),
+    /// Answer a module's provision request in place of the provider's helper
+    Bind(WithSite<BindArgs>),
+    /// Show the last report about each module
+    Report(WithSite<ReportArgs>),
+    /// Show what modules need, and who provides it
+    Needs(WithSite<NeedsArgs>),
+    /// Check a catalogue, a module's file or an assignment without a broker
+    Check(CheckModulesArgs),
+    /// Show assignments and their state, or everything about one module
+    Show(WithSite<ShowArgs>),
+    /// Print the permissions of each account as configuration of the broker
+    Accounts(AccountsArgs),
+}
+
+impl Program for MeshCommand {
+    const NAME: &'static str = "quartermaster-mesh";
+    const ABOUT: &'static str =
+        "Keeps configuration files of machines up to date with values and secrets from NATS";
+    const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `node`, `engine` or `vault` cannot start with this configuration.";
+    const EXAMPLES: &'static str = include_str!("examples.txt");
+
+    fn run(&self, log: &LogArgs) -> Exit {
+        let mut out = Out::stdout();
+        match self {
+            Self::Node(args) => node(args, log, &mut out),
+            Self::Engine(args) => engine(args, log, &mut out),
+            Self::Vault(args) => vault(args, log, &mut out),
+            Self::Serve(WithSite { site, args }) => run_service(site, args, log),
+            Self::Join(args) => block_on(join(args, log, &mut out)),
+            Self::Operator(command) => {
+                log_to_stderr(log);
+                command.run(&mut out)
+            }
+        }
+    }
+}
+
+impl OperatorCommand {
+    fn run(&self, out: &mut Out) -> Exit {
+        match self {
+            Self::Init(WithSite { site, args }) => block_on(init(site, args, out)),
+            Self::Invite(WithSite { site, args }) => exit_code(invite(site, args, out)),
+            Self::Accept(WithSite { site, args }) => block_on(accept(site, args, out)),
+            Self::Remove(WithSite { site, args }) => {
+                block_on(machine(site, &MachineCommand::Remove(args.clone()), out))
+            }
+            Self::Group(Subcommands { site, command }) => block_on(group(site, command, out)),
+            Self::Rollout(Subcommands { site, command }) => block_on(rollout(site, command, out)),
+            Self::Machine(Subcommands { site, command }) => block_on(machine(site, command, out)),
+            Self::Publish(WithSite { site, args }) => block_on(publish(site, args, out)),
+            Self::Assign(WithSite { site, args }) => block_on(assign(site, args, out)),
+            Self::Unassign(WithSite { site, args }) => block_on(unassign(site, args, out)),
+            Self::Config(Subcommands { site, command }) => block_on(config(site, command, out)),
+            Self::Bind(WithSite { site, args }) => block_on(bind(site, args, out)),
+            Self::Report(WithSite { site, args }) => block_on(report(site, args, out)),
+            Self::Needs(WithSite { site, args }) => block_on(needs(site, args, out)),
+            Self::Check(args) => check(args, out),
+            Self::Show(WithSite { site, args }) => block_on(show(site, args, out)),
+            Self::Accounts(args) => accounts(args, out),
+        }
+    }
+}

@@ -1,23 +1,26 @@
-//! `quartermaster-mesh publish`, `assign` and `unassign`: upload templates, and assign modules to machines.
+//! `quartermaster-mesh publish`, `assign`, `unassign` and `check`: upload templates, assign modules, and check them offline.
 
 use std::path::{Path, PathBuf};
 
-use crate::mesh::{
-    AssignResult, MeshError, ModuleSetting, NewAssignment, Published, assign as put_on, bundle,
-    check_assignment, object_name, plan_faults, plan_for, prepare_service, publish_archive, register,
-    unassign as take_off,
-};
-use crate::offline::{read_file, read_templates};
+use quartermaster::cli::out::{Out, say};
+use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::{Kind, key};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::groups::{ChangeArgs, change_value, is_declared};
-use super::site::{SiteArgs, escaped, print, run_async};
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
+use super::serve::failed;
+use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print, print_json};
+use crate::mesh;
+use crate::mesh::{
+    AssignResult, MeshError, ModuleSetting, NewAssignment, Published, bundle, check_assignment, object_name,
+    plan_faults, plan_for, prepare_service, publish_archive, register,
+};
+use crate::offline::{
+    Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
+};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct PublishArgs {
@@ -47,7 +50,7 @@ pub struct AssignArgs {
     #[arg(long, value_name = "REFERENCE|DIR", requires = "file")]
     templates: Option<String>,
     /// A placement value for this machine: `port.http=3000`, `dir.data=/var/lib/forge`; may be given more than once
-    #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = placed, requires = "file")]
+    #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = parse_placement, requires = "file")]
     placement: Vec<(Kind, String, Json)>,
     #[command(flatten)]
     change: ChangeArgs,
@@ -66,7 +69,7 @@ pub struct UnassignArgs {
 }
 
 /// Parses `KIND.NAME=VALUE`. A value that isn't valid JSON is a string.
-fn placed(text: &str) -> Result<(Kind, String, Json), String> {
+fn parse_placement(text: &str) -> Result<(Kind, String, Json), String> {
     let (name, value) = text.split_once('=').ok_or("write KIND.NAME=VALUE")?;
     let (kind, name) = name.split_once('.').ok_or("write KIND.NAME=VALUE")?;
     let kind = Kind::from_name(kind).filter(|kind| kind.is_placement());
@@ -77,31 +80,29 @@ fn placed(text: &str) -> Result<(Kind, String, Json), String> {
     Ok((kind, name.to_owned(), Json::read(value).unwrap_or_else(|| Json::string(value))))
 }
 
-pub(super) fn publish(place: &SiteArgs, args: &PublishArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        let (name, bytes) = packed(&args.templates)?;
-        let name = args.name.as_ref().unwrap_or(&name);
-        let (_, bus) = place.connect(&Account::Controller).await?;
-        let Published { reference, digest, is_new } = publish_archive(&bus, name, bytes).await?;
-        let (reference, digest) = (reference.to_string(), digest.to_string());
-        let text = format!("reference {reference}\ndigest {digest}\n");
-        print(out, args.json, &json!({"reference": reference, "digest": digest, "new": is_new}), &text);
-        Ok(Exit::Success)
-    })
+pub(super) async fn publish(site_args: &SiteArgs, args: &PublishArgs, out: &mut Out) -> CommandResult {
+    let (name, bytes) = pack(&args.templates)?;
+    let name = args.name.as_ref().unwrap_or(&name);
+    let (_, bus) = site_args.connect(&Account::Controller).await?;
+    let Published { reference, digest, is_new } = publish_archive(&bus, name, bytes).await?;
+    let (reference, digest) = (reference.to_string(), digest.to_string());
+    let text = format!("reference {reference}\ndigest {digest}\n");
+    print(out, args.json, &json!({"reference": reference, "digest": digest, "new": is_new}), &text);
+    Ok(Exit::Success)
 }
 
 /// Returns an archive of templates and its name in the object store. A folder is packed, an archive is read unchanged.
-fn packed(path: &Path) -> Result<(String, Vec<u8>), MeshError> {
+fn pack(path: &Path) -> Result<(String, Vec<u8>), MeshError> {
     if !path.is_dir() {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         return Ok((name, read_file(path)?));
     }
     let bytes = bundle(&read_templates(path)?)?;
-    Ok((object_name(&base(path), &Digest::of(&bytes)), bytes))
+    Ok((object_name(&archive_base_name(path), &Digest::of(&bytes)), bytes))
 }
 
 /// Returns the first part of a folder's object name: the folder's name, or that of its parent if it is called `templates`.
-fn base(folder: &Path) -> String {
+fn archive_base_name(folder: &Path) -> String {
     let folder = std::fs::canonicalize(folder).unwrap_or_else(|_| folder.to_owned());
     let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
     match name(&folder).filter(|name| name != "templates") {
@@ -110,64 +111,57 @@ fn base(folder: &Path) -> String {
     }
 }
 
-pub(super) fn assign(place: &SiteArgs, args: &AssignArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        let file = args.file.as_deref().map(module_file).transpose()?;
-        let mut placement = Placement::new();
-        for (kind, name, value) in &args.placement {
-            placement.entry(*kind).or_default().insert(name.clone(), value.clone());
-        }
-        let mut reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
-        let folder = args.templates.as_deref().filter(|_| reference.is_none());
-        let packed = folder.map(|folder| checked(args, file.as_ref(), &placement, Path::new(folder)));
-        let packed = packed.transpose()?;
-        let service =
-            if is_declared(place, &args.node)? { Some(place.connect_service().await?) } else { None };
-        if service.is_none() && file.as_ref().is_some_and(|file| file.contents.rollout.is_some()) {
-            return Err(MeshError::NoOwnBroker);
-        }
-        let (site, bus) = place.connect(&Account::Controller).await?;
-        if let Some((name, bytes)) = packed {
-            reference = Some(publish_archive(&bus, &name, bytes).await?.reference);
-        }
-        let (node, module) = (args.node.clone(), args.module.clone());
-        let order = NewAssignment { node, module, file, placement, reference };
-        if let Some((broker, connections)) = service {
-            let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
-            warn(&checked);
-            register(&bus, &broker.controller, site.settings()?.box_key.as_deref(), false).await?;
-            prepare_service(&connections, broker.settings.replicas).await?;
-            let (setting, value) = (
-                ModuleSetting { module: order.module, config: None },
-                String::from_utf8_lossy(&value).into_owned(),
-            );
-            return change_value(place, &args.node, setting, Some(value), &args.change, out).await;
-        }
-        let done = put_on(&bus, &site.signer()?, &order).await?;
-        warn(&done);
-        let digest = done.digest.map(|digest| digest.to_string());
-        let (serial, revision) = (done.serial, done.revision);
-        let value = json!({
-            "node": args.node, "module": args.module, "serial": serial, "revision": revision, "digest": digest,
-        });
-        let what = digest.map_or_else(
-            || "without a plan: none of its files are written".to_owned(),
-            |digest| format!("templates {digest}"),
-        );
-        let (node, module) = (escaped(&args.node), escaped(&args.module));
-        let text = format!("{module} is assigned to {node}, serial {serial}, revision {revision}, {what}\n");
-        print(out, args.change.json, &value, &text);
-        Ok(Exit::Success)
-    })
+pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Out) -> CommandResult {
+    let file = args.file.as_deref().map(module_file).transpose()?;
+    let mut placement = Placement::new();
+    for (kind, name, value) in &args.placement {
+        placement.entry(*kind).or_default().insert(name.clone(), value.clone());
+    }
+    let mut reference: Option<Reference> = args.templates.as_deref().and_then(|text| text.parse().ok());
+    let folder = args.templates.as_deref().filter(|_| reference.is_none());
+    let packed = folder.map(|folder| pack_checked(args, file.as_ref(), &placement, Path::new(folder)));
+    let packed = packed.transpose()?;
+    let service =
+        if is_declared(site_args, &args.node)? { Some(site_args.connect_service().await?) } else { None };
+    if service.is_none() && file.as_ref().is_some_and(|file| file.contents.rollout.is_some()) {
+        return Err(MeshError::NoOwnBroker);
+    }
+    let (site, bus) = site_args.connect(&Account::Controller).await?;
+    if let Some((name, bytes)) = packed {
+        reference = Some(publish_archive(&bus, &name, bytes).await?.reference);
+    }
+    let (node, module) = (args.node.clone(), args.module.clone());
+    let order = NewAssignment { node, module, file, placement, reference };
+    if let Some((broker, connections)) = service {
+        let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
+        warn(&checked);
+        register(&bus, &broker.controller, site.settings()?.box_key.as_deref(), false).await?;
+        prepare_service(&connections, broker.settings.replicas).await?;
+        let setting = ModuleSetting { module: order.module, config: None };
+        let value = String::from_utf8_lossy(&value).into_owned();
+        return change_value(site_args, &args.node, setting, Some(value), &args.change, out).await;
+    }
+    let done = mesh::assign(&bus, &site.signer()?, &order).await?;
+    warn(&done);
+    let digest = done.digest.map(|digest| digest.to_string());
+    let (serial, revision) = (done.serial, done.revision);
+    let value = json!({
+        "node": args.node, "module": args.module, "serial": serial, "revision": revision, "digest": digest,
+    });
+    let what = digest.map_or_else(
+        || "without a plan: none of its files are written".to_owned(),
+        |digest| format!("templates {digest}"),
+    );
+    let (node, module) = (escaped(&args.node), escaped(&args.module));
+    let text = format!("{module} is assigned to {node}, serial {serial}, revision {revision}, {what}\n");
+    print(out, args.change.json, &value, &text);
+    Ok(Exit::Success)
 }
 
 fn warn(done: &AssignResult) {
     for (path, other) in &done.shared {
-        say(&format!(
-            "warning: {} also belongs to {}; the engine uses the module whose name sorts first\n",
-            escaped(path),
-            escaped(other)
-        ));
+        let conflict = format!("{} also belongs to {}", escaped(path), escaped(other));
+        say(&format!("warning: {conflict}; the engine uses the module whose name sorts first\n"));
     }
     for what in &done.unserved {
         say(&format!("warning: {}\n", escaped(what)));
@@ -175,7 +169,7 @@ fn warn(done: &AssignResult) {
 }
 
 /// Packs a folder of templates and checks the plan with them, so that templates of an invalid plan aren't published.
-fn checked(
+fn pack_checked(
     args: &AssignArgs,
     file: Option<&ModuleFile>,
     placement: &Placement,
@@ -202,7 +196,7 @@ fn checked(
 /// Reads a module's file. Unknown members are printed.
 fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
     let (file, unknown) = read_module_file(&read_file(path)?)
-        .map_err(|fault| MeshError::Refused(vec![format!("{}: {fault}", path.display())]))?;
+        .map_err(|fault| MeshError::refused(format!("{}: {fault}", path.display())))?;
     for place in unknown {
         let place = escaped(&place);
         say(&format!("warning: {}: {place}: unknown member, ignored\n", path.display()));
@@ -210,43 +204,100 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
     Ok(file)
 }
 
-pub(super) fn unassign(place: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        if is_declared(place, &args.node)? {
-            let setting = ModuleSetting { module: args.module.clone(), config: None };
-            return change_value(place, &args.node, setting, None, &args.change, out).await;
+pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
+    if is_declared(site_args, &args.node)? {
+        let setting = ModuleSetting { module: args.module.clone(), config: None };
+        return change_value(site_args, &args.node, setting, None, &args.change, out).await;
+    }
+    let (site, bus) = site_args.connect(&Account::Controller).await?;
+    let revision = mesh::unassign(&bus, &site.signer()?, &args.node, &args.module).await?;
+    let (node, module) = (escaped(&args.node), escaped(&args.module));
+    let is_removed = revision.is_some();
+    let value =
+        json!({"node": args.node, "module": args.module, "removed": is_removed, "revision": revision});
+    let text = if is_removed { format!("{module} was removed from {node}\n") } else { String::new() };
+    print(out, args.change.json, &value, &text);
+    Ok(if is_removed { Exit::Success } else { fail(&format!("{module} is not assigned to {node}")) })
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct CheckModulesArgs {
+    /// A module's file, an assignment, a module's folder, or a catalogue: a folder with a folder for each module, which has a module.json and
+    /// a folder templates
+    #[arg(value_name = "FILE|DIR")]
+    path: PathBuf,
+    /// Its templates: an archive or a folder [default: the folder `templates` beside the file]
+    #[arg(long, value_name = "PATH", conflicts_with = "template")]
+    templates: Option<PathBuf>,
+    /// FILE is a single template
+    #[arg(long)]
+    template: bool,
+    /// With --template: allow filters in placeholders
+    #[arg(long, requires = "template")]
+    filters: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
+    match findings(args) {
+        Ok(found) if found.is_empty() => {
+            fail(&format!("{} contains neither {MODULE} nor a folder with one", args.path.display()))
         }
-        let (site, bus) = place.connect(&Account::Controller).await?;
-        let revision = take_off(&bus, &site.signer()?, &args.node, &args.module).await?;
-        let (node, module) = (escaped(&args.node), escaped(&args.module));
-        let is_removed = revision.is_some();
-        let value =
-            json!({"node": args.node, "module": args.module, "removed": is_removed, "revision": revision});
-        let text = if is_removed { format!("{module} was removed from {node}\n") } else { String::new() };
-        print(out, args.change.json, &value, &text);
-        if is_removed {
-            return Ok(Exit::Success);
+        Ok(found) => print_findings(&found, args.json, out),
+        Err(error) => failed(&error),
+    }
+}
+
+fn findings(args: &CheckModulesArgs) -> Result<Vec<Findings>, OfflineError> {
+    if !args.template {
+        return check_modules(&args.path, args.templates.as_deref());
+    }
+    let findings = check_template(&read_file(&args.path)?, args.filters);
+    Ok(vec![Findings { file: args.path.clone(), ..findings }])
+}
+
+fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
+    let count: usize = found.iter().map(|found| found.faults.len()).sum();
+    let needs = |found: &Findings| -> Vec<String> {
+        found.needs.iter().map(|(need, by)| format!("{need}, used by {}", by.join(", "))).collect()
+    };
+    if is_json {
+        let file = |found: &Findings| json!({"file": found.file, "faults": found.faults, "unknown": found.unknown, "needs": needs(found)});
+        print_json(out, &json!({"ok": count == 0, "files": found.iter().map(file).collect::<Value>()}));
+    } else {
+        for found in found {
+            let needs = needs(found);
+            let sections =
+                [("fault:", &found.faults), ("unknown member:", &found.unknown), ("needs", &needs)];
+            for (label, lines) in sections {
+                for line in lines {
+                    out.text(&format!("{}: {label} {}\n", found.file.display(), escaped(line)));
+                }
+            }
         }
-        say(&format!("error: {module} is not assigned to {node}\n"));
-        Ok(Exit::Failure)
-    })
+        out.text(&format!("checked {}, {}\n", counted(found.len(), "file"), counted(count, "fault")));
+    }
+    if count == 0 { Exit::Success } else { Exit::Failure }
 }
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]
     fn placement_is_read_from_the_command_line() {
         let check = |text: &str, kind: Kind, name: &str, value: &str| {
-            let (found, found_name, json) = placed(text).unwrap();
+            let (found, found_name, json) = parse_placement(text).unwrap();
             assert_eq!((found, found_name.as_str(), json.get()), (kind, name, value));
         };
         check("port.http=3000", Kind::Port, "http", "3000");
         check("dir.data=/var/lib/forge", Kind::Dir, "data", "\"/var/lib/forge\"");
         check("access.a.b==", Kind::Access, "a.b", "\"=\"");
         for bad in ["port.http", "port=1", "config.a=1", "port.=1", "x.y=1"] {
-            assert!(placed(bad).is_err(), "{bad}");
+            assert!(parse_placement(bad).is_err(), "{bad}");
         }
     }
 
@@ -255,7 +306,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("forge/templates");
         std::fs::create_dir_all(&folder).unwrap();
-        assert_eq!(base(&folder), "forge");
-        assert_eq!(base(&dir.path().join("forge")), "forge");
+        assert_eq!(archive_base_name(&folder), "forge");
+        assert_eq!(archive_base_name(&dir.path().join("forge")), "forge");
+    }
+
+    #[test]
+    fn what_holds_no_module_is_no_catalogue() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = CheckModulesArgs {
+            path: dir.path().to_owned(),
+            templates: None,
+            template: false,
+            filters: false,
+            json: false,
+        };
+        assert_eq!(check(&args, &mut Out::new(Box::new(Vec::new()))), Exit::Failure);
     }
 }

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use crate::client::bus::Bus;
-use crate::mesh::{MeshError, Selection, needs as read_needs, reports};
 use futures::StreamExt as _;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::report::{Outcome, ProgramResult, Report};
-use serde_json::json;
-
-use super::site::{SiteArgs, counted, escaped, print_json, run_async};
 use quartermaster::cli::out::Out;
 use quartermaster::cli::{list, table};
 use quartermaster::exit::Exit;
+use quartermaster::operate::rfc3339;
+use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_proto::mesh::report::{MissingValue, Outcome, ProgramResult, Report};
+use serde_json::json;
+
+use super::site::{CommandResult, SiteArgs, counted, escaped, print_json};
+use crate::client::bus::Bus;
+use crate::mesh::{MeshError, Selection, needs as read_needs, reports};
 
 /// The NATS subjects on which clients publish their reports.
 const SUBJECTS: &str = "prov.applied.>";
@@ -41,21 +42,19 @@ pub struct NeedsArgs {
     json: bool,
 }
 
-pub(super) fn report(place: &SiteArgs, args: &ReportArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        let (_, bus) = place.connect(&Account::Controller).await?;
-        if args.watch {
-            return watch(&bus, args, out).await;
-        }
-        let found = reports(&bus, &args.selection).await?;
-        if args.json {
-            print_json(out, &json!(found));
-        } else {
-            out.text(&overview(&found));
-        }
-        let is_bad = found.iter().any(|report| is_one_of(report, &args.fail_on));
-        Ok(if is_bad { Exit::Failure } else { Exit::Success })
-    })
+pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Out) -> CommandResult {
+    let (_, bus) = site_args.connect(&Account::Controller).await?;
+    if args.watch {
+        return watch(&bus, args, out).await;
+    }
+    let found = reports(&bus, &args.selection).await?;
+    if args.json {
+        print_json(out, &json!(found));
+    } else {
+        out.text(&overview(&found));
+    }
+    let is_bad = found.iter().any(|report| is_one_of(report, &args.fail_on));
+    Ok(if is_bad { Exit::Failure } else { Exit::Success })
 }
 
 fn is_one_of(report: &Report, states: &[String]) -> bool {
@@ -65,7 +64,7 @@ fn is_one_of(report: &Report, states: &[String]) -> bool {
 fn overview(reports: &[Report]) -> String {
     let mut table = table(&["machine", "module", "state", "at", "what"]);
     for report in reports {
-        let at = quartermaster::operate::rfc3339(report.at.seconds());
+        let at = rfc3339(report.at.seconds());
         let state = report.outcome.as_str().to_owned();
         table.add_row([escaped(&report.node), escaped(&report.module), state, at, summarize(report)]);
     }
@@ -95,28 +94,22 @@ pub fn summarize(report: &Report) -> String {
             if parts.is_empty() { "no files".to_owned() } else { parts.join(", ") }
         }
         Outcome::Waiting { waiting } => {
-            let parts: Vec<String> = waiting
-                .iter()
-                .map(|one| {
-                    let name =
-                        if one.name.is_empty() { String::new() } else { format!(" {}", escaped(&one.name)) };
-                    format!("{}{name} ({})", escaped(&one.kind), one.why.name())
-                })
-                .collect();
-            parts.join(", ")
+            let describe = |MissingValue { kind, name, why, .. }: &MissingValue| {
+                let space = if name.is_empty() { "" } else { " " };
+                format!("{}{space}{} ({})", escaped(kind), escaped(name), why.name())
+            };
+            waiting.iter().map(describe).collect::<Vec<_>>().join(", ")
         }
-        Outcome::Failed { reason, retry_at } => {
-            let again = retry_at
-                .map(|at| format!(", next attempt at {}", quartermaster::operate::rfc3339(at.seconds())))
-                .unwrap_or_default();
-            format!("{}{again}", escaped(reason))
+        Outcome::Failed { reason, retry_at: None } => escaped(reason),
+        Outcome::Failed { reason, retry_at: Some(at) } => {
+            format!("{}, next attempt at {}", escaped(reason), rfc3339(at.seconds()))
         }
         Outcome::Removed => String::new(),
     }
 }
 
 /// Prints the latest reports, then each new one. After a reconnect, reads the latest reports again to catch up on missed ones.
-async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> Result<Exit, MeshError> {
+async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
     let subscribed = bus.client().subscribe(SUBJECTS).await;
     let mut messages = subscribed.map_err(|_| MeshError::NoAnswer(SUBJECTS.to_owned()))?;
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
@@ -156,44 +149,31 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> Result<Exit, Mesh
 }
 
 fn line(report: &Report) -> String {
-    format!(
-        "{} {} {}: {} {}\n",
-        quartermaster::operate::rfc3339(report.at.seconds()),
-        escaped(&report.node),
-        escaped(&report.module),
-        report.outcome.as_str(),
-        summarize(report)
-    )
+    let (at, node, module) = (rfc3339(report.at.seconds()), escaped(&report.node), escaped(&report.module));
+    format!("{at} {node} {module}: {} {}\n", report.outcome.as_str(), summarize(report))
 }
 
-pub(super) fn needs(place: &SiteArgs, args: &NeedsArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        let (_, bus) = place.connect(&Account::Controller).await?;
-        let found = read_needs(&bus, &args.selection).await?;
-        if args.json {
-            print_json(out, &json!(found));
-            return Ok(Exit::Success);
-        }
-        let mut table = table(&["machine", "module", "kind", "name", "owner", "used by"]);
-        for need in found {
-            let owner = need.owner.as_deref().map_or_else(|| "nobody".to_owned(), escaped);
-            let by: Vec<String> = need.by.iter().map(|by| escaped(by)).collect();
-            table.add_row([
-                escaped(&need.node),
-                escaped(&need.module),
-                escaped(&need.kind),
-                escaped(&need.name),
-                owner,
-                by.join(", "),
-            ]);
-        }
-        out.text(&list(table));
-        Ok(Exit::Success)
-    })
+pub(super) async fn needs(site_args: &SiteArgs, args: &NeedsArgs, out: &mut Out) -> CommandResult {
+    let (_, bus) = site_args.connect(&Account::Controller).await?;
+    let found = read_needs(&bus, &args.selection).await?;
+    if args.json {
+        print_json(out, &json!(found));
+        return Ok(Exit::Success);
+    }
+    let mut table = table(&["machine", "module", "kind", "name", "owner", "used by"]);
+    for need in found {
+        let owner = need.owner.as_deref().map_or_else(|| "nobody".to_owned(), escaped);
+        let by: Vec<String> = need.by.iter().map(|by| escaped(by)).collect();
+        let names = [need.node, need.module, need.kind, need.name].map(|name| escaped(&name));
+        table.add_row(names.into_iter().chain([owner, by.join(", ")]));
+    }
+    out.text(&list(table));
+    Ok(Exit::Success)
 }
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn check(outcome: &str, expected: &str) {

@@ -10,11 +10,10 @@ use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::rollout::MaxParallel;
 use serde_json::{Value, json};
 
-use super::site::{SiteArgs, escaped, print, run_async};
+use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::client::bus::Bus;
 use crate::mesh::{MeshError, request};
 use crate::rollout::{MachineState, ModuleRollout, ModuleRolloutState, start_staged_secrets};
-use crate::service::Connections;
 
 /// Number of machines that are named in the text.
 const MAX_NAMED: usize = 10;
@@ -54,48 +53,38 @@ pub struct RolloutArgs {
     module: String,
 }
 
-pub(super) fn rollout(place: &SiteArgs, command: &RolloutCommand, out: &mut Out) -> Exit {
+pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out: &mut Out) -> CommandResult {
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
-    run_async(async {
-        let (_, connections) = place.connect_service().await?;
-        // The service may not have noticed a secret that was just set. It retries if this fails.
-        let _ = start_staged_secrets(&connections).await;
-        if request::<JoinReply>(
-            &connections.mesh,
-            key::RENEW,
-            &RenewRequest { node: String::new(), provider: None },
-        )
-        .await
-        .is_err()
-        {
-            say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
+    let (_, connections) = site_args.connect_service().await?;
+    // The service may not have noticed a secret that was just set. It retries if this fails.
+    let _ = start_staged_secrets(&connections).await;
+    let probe = RenewRequest { node: String::new(), provider: None };
+    if request::<JoinReply>(&connections.mesh, key::RENEW, &probe).await.is_err() {
+        say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
+    }
+    match command {
+        Status { module: Some(module), watch, json } => {
+            return status(&connections.state, module, *watch, *json, out).await;
         }
-        match command {
-            Status { module: Some(module), watch, json } => {
-                return status(&connections, module, *watch, *json, out).await;
+        Status { module: None, json, .. } => {
+            let all = ModuleRollout::all(&connections.state).await?;
+            if all.is_empty() {
+                say("there are no rollouts\n");
             }
-            Status { module: None, json, .. } => {
-                let all = ModuleRollout::all(&connections.state).await?;
-                if all.is_empty() {
-                    say("there are no rollouts\n");
-                }
-                for rollout in all {
-                    let (value, text) = describe(&connections.state, &rollout).await?;
-                    print(out, *json, &value, &text);
-                }
-            }
-            Pause(args) | Resume { args, .. } | Undo(args) | Finish(args) => {
-                let changed = ModuleRollout::update(&connections.state, &args.module, |rollout| {
-                    control(command, rollout)
-                })
-                .await?;
-                let changed =
-                    changed.ok_or_else(|| MeshError::refused(format!("{} has no rollout", args.module)))?;
-                out.text(&describe(&connections.state, &changed).await?.1);
+            for rollout in all {
+                let (value, text) = describe(&connections.state, &rollout).await?;
+                print(out, *json, &value, &text);
             }
         }
-        Ok(Exit::Success)
-    })
+        Pause(args) | Resume { args, .. } | Undo(args) | Finish(args) => {
+            let change = |rollout: &mut ModuleRollout| control(command, rollout);
+            let changed = ModuleRollout::update(&connections.state, &args.module, change).await?;
+            let changed =
+                changed.ok_or_else(|| MeshError::refused(format!("{} has no rollout", args.module)))?;
+            out.text(&describe(&connections.state, &changed).await?.1);
+        }
+    }
+    Ok(Exit::Success)
 }
 
 fn control(command: &RolloutCommand, rollout: &mut ModuleRollout) -> Result<(), MeshError> {
@@ -124,32 +113,21 @@ fn control(command: &RolloutCommand, rollout: &mut ModuleRollout) -> Result<(), 
     Ok(())
 }
 
-async fn status(
-    connections: &Connections,
-    module: &str,
-    watch: bool,
-    json: bool,
-    out: &mut Out,
-) -> Result<Exit, MeshError> {
+async fn status(bus: &Bus, module: &str, watch: bool, json: bool, out: &mut Out) -> CommandResult {
     let mut last = String::new();
     loop {
-        let Some(rollout) = ModuleRollout::load(&connections.state, module).await? else {
-            say(&format!(
-                "{} has had no rollout; `quartermaster-mesh report` shows its state\n",
-                escaped(module)
-            ));
+        let Some(rollout) = ModuleRollout::load(bus, module).await? else {
+            let module = escaped(module);
+            say(&format!("{module} has had no rollout; `quartermaster-mesh report` shows its state\n"));
             return Ok(Exit::Success);
         };
-        let (value, text) = describe(&connections.state, &rollout).await?;
+        let (value, text) = describe(bus, &rollout).await?;
         if text != last {
             print(out, json, &value, &text);
         }
         if !watch || !rollout.state.is_active() {
-            return Ok(if watch && rollout.state == ModuleRolloutState::RolledBack {
-                Exit::Failure
-            } else {
-                Exit::Success
-            });
+            let has_failed = watch && rollout.state == ModuleRolloutState::RolledBack;
+            return Ok(if has_failed { Exit::Failure } else { Exit::Success });
         }
         last = text;
         tokio::time::sleep(Duration::from_millis(250 + rollout.machines as u64 / 2)).await;

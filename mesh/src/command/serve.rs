@@ -1,17 +1,24 @@
-//! Code shared by all long-running commands: logging, signals and notifications to systemd.
+//! Code shared by all long-running commands: logging, signals, notifications to systemd, and the listener for metrics.
 
+use std::io::ErrorKind;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
-use quartermaster_actors::supervise::Heartbeat;
-use quartermaster_actors::text::causes;
-
+use actix_web::{HttpResponse, web};
+use prometheus::{Registry, TextEncoder};
 use quartermaster::app::Signals;
 use quartermaster::cli::LogArgs;
 use quartermaster::cli::out::say;
 use quartermaster::config::{LogConfig, LogLevel, LogTarget};
 use quartermaster::exit::Exit;
-use quartermaster::notify::{self, StatusReporter};
-use quartermaster::telemetry::{self, plain_text};
+use quartermaster::notify::StatusReporter;
+use quartermaster::telemetry::plain_text;
+use quartermaster::web::serve_http;
+use quartermaster::{notify, telemetry};
+use quartermaster_actors::supervise::Heartbeat;
+use quartermaster_actors::text::causes;
+
+use super::site::fail;
 
 /// Runs a program until it ends or receives a stop signal. `work` gets a future that resolves on the signal.
 ///
@@ -31,13 +38,8 @@ where
     // Can't fail, because no log file is opened.
     let _ = telemetry::init(&LogConfig { target: LogTarget::Stderr, level }, log.log_format, host);
     let done = actix::System::new().block_on(async {
-        let mut signals = match Signals::listen() {
-            Ok(signals) => signals,
-            Err(error) => {
-                say(&format!("error: cannot listen for signals: {error}\n"));
-                return Err(Exit::Failure);
-            }
-        };
+        let mut signals =
+            Signals::listen().map_err(|error| fail(&format!("cannot listen for signals: {error}")))?;
         let stop = async move {
             let signal = signals.next().await;
             tracing::info!("{signal}: stopping");
@@ -73,6 +75,79 @@ pub(super) fn systemd_credential(name: &str) -> Option<PathBuf> {
 
 /// Prints an error with its causes.
 pub(super) fn failed(error: &dyn std::error::Error) -> Exit {
-    say(&format!("error: {}\n", plain_text(&causes(error), false)));
-    Exit::Failure
+    fail(&plain_text(&causes(error), false))
+}
+
+/// Like [`failed`], for an error that a restart doesn't fix.
+pub(super) fn misconfigured(error: &dyn std::error::Error) -> Exit {
+    failed(error);
+    Exit::Config
+}
+
+const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// A bound listener that doesn't accept requests yet.
+pub(super) struct MetricsServer {
+    registry: Registry,
+    listener: TcpListener,
+}
+
+impl MetricsServer {
+    /// Binds the address and registers the metrics that `new` creates.
+    ///
+    /// # Errors
+    /// The exit code. The error has already been printed.
+    pub(super) fn bind<M>(
+        address: &str,
+        new: impl FnOnce(&Registry) -> Result<M, prometheus::Error>,
+    ) -> Result<(Self, M), Exit> {
+        let registry = Registry::new();
+        let metrics = new(&registry).map_err(|error| {
+            say(&format!("error: could not serve the metrics: {error}\n"));
+            Exit::Config
+        })?;
+        let listener = TcpListener::bind(address).map_err(|error| {
+            say(&format!("error: cannot listen on {address}: {error}\n"));
+            // A port in use may be free later, so a restart can help.
+            if error.kind() == ErrorKind::AddrInUse { Exit::Failure } else { Exit::Config }
+        })?;
+        Ok((Self { registry, listener }, metrics))
+    }
+
+    /// Serves the metrics on the current actix system until it stops. `refresh` is called before each response.
+    pub(super) fn serve(self, refresh: impl Fn() + Clone + Send + 'static) {
+        let Self { registry, listener } = self;
+        // Useful if the system chose the port.
+        if let Ok(address) = listener.local_addr() {
+            tracing::info!(%address, "serving metrics");
+        }
+        let routes = move |routes: &mut web::ServiceConfig| {
+            let page = move || {
+                refresh();
+                let text = TextEncoder::new().encode_to_string(&registry.gather());
+                std::future::ready(match text {
+                    Ok(text) => HttpResponse::Ok().content_type(CONTENT_TYPE).body(text),
+                    Err(_) => HttpResponse::InternalServerError().finish(),
+                })
+            };
+            routes.route("/metrics", web::get().to(page));
+        };
+        if let Err(error) = serve_http(vec![listener], None, routes) {
+            tracing::warn!(%error, "could not start the listener for metrics");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn a_port_in_use_may_be_free_the_next_time_and_a_wrong_address_stays_wrong() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let exit = |address: &str| MetricsServer::bind(address, |_| Ok(())).err().unwrap();
+        assert_eq!(exit(&taken.local_addr().unwrap().to_string()), Exit::Failure);
+        assert_eq!(exit("nonsense"), Exit::Config);
+    }
 }

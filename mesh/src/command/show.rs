@@ -1,17 +1,19 @@
 //! `quartermaster-mesh show`: lists the assignments and their state, or the details of one module.
 
-use crate::mesh::{AssignedModule, Selection, modules, needs, registry_faults};
-use crate::near::{hint, near};
+use quartermaster::cli::out::{Out, say};
+use quartermaster::cli::{list, table};
+use quartermaster::exit::Exit;
+use quartermaster::operate::rfc3339;
 use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::need::Need;
+use quartermaster_proto::mesh::plan::Assignment;
+use quartermaster_proto::mesh::records::Need;
 use quartermaster_proto::mesh::report::Outcome;
 use serde_json::{Value, json};
 
 use super::reports::summarize;
-use super::site::{SiteArgs, escaped, print_json, run_async};
-use quartermaster::cli::out::{Out, say};
-use quartermaster::cli::{list, table};
-use quartermaster::exit::Exit;
+use super::site::{CommandResult, SiteArgs, escaped, print_json};
+use crate::mesh::{AssignedModule, Selection, modules, needs, registry_faults};
+use crate::near::{hint, near};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ShowArgs {
@@ -23,125 +25,118 @@ pub struct ShowArgs {
     json: bool,
 }
 
-pub(super) fn show(place: &SiteArgs, args: &ShowArgs, out: &mut Out) -> Exit {
-    run_async(async {
-        let (site, bus) = place.connect(&Account::Controller).await?;
-        let pin = site.signer()?.public();
-        let selection = &args.selection;
-        let found = modules(&bus, &pin, selection).await?;
-        let registry = registry_faults(&bus, &pin).await?;
-        let is_one = selection.node.is_some() && selection.module.is_some();
-        if found.is_empty() && selection.node.is_some() {
-            // The selected machine or module wasn't found.
-            let all = modules(&bus, &pin, &Selection::default()).await?;
-            let what = if is_one { "error" } else { "warning" };
-            say(&format!("{what}: {}\n", escaped(&unknown(selection, &all))));
+pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -> CommandResult {
+    let (site, bus) = site_args.connect(&Account::Controller).await?;
+    let pin = site.signer()?.public();
+    let selection = &args.selection;
+    let found = modules(&bus, &pin, selection).await?;
+    let registry = registry_faults(&bus, &pin).await?;
+    let is_one = selection.node.is_some() && selection.module.is_some();
+    if found.is_empty() && selection.node.is_some() {
+        // The selected machine or module wasn't found.
+        let all = modules(&bus, &pin, &Selection::default()).await?;
+        let what = if is_one { "error" } else { "warning" };
+        say(&format!("{what}: {}\n", escaped(&unknown(selection, &all))));
+    }
+    if args.json {
+        let needs = needs(&bus, selection).await?;
+        let modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
+        let registry: Vec<Value> =
+            registry.iter().map(|(kind, what)| json!({"kind": kind, "fault": what})).collect();
+        print_json(out, &json!({"modules": modules, "registry": registry}));
+    } else if let (true, [assigned]) = (is_one, found.as_slice()) {
+        out.text(&details(assigned, &needs(&bus, selection).await?));
+    } else if !is_one {
+        out.text(&overview(&found));
+        for (kind, what) in &registry {
+            out.text(&format!("registry: {kind}: {}\n", escaped(what)));
         }
-        if args.json {
-            let needs = needs(&bus, selection).await?;
-            let modules: Vec<Value> = found.iter().map(|placed| module(placed, &needs)).collect();
-            let registry: Vec<Value> =
-                registry.iter().map(|(kind, what)| json!({"kind": kind, "fault": what})).collect();
-            print_json(out, &json!({"modules": modules, "registry": registry}));
-        } else if let (true, [placed]) = (is_one, found.as_slice()) {
-            out.text(&details(placed, &needs(&bus, selection).await?));
-        } else if !is_one {
-            out.text(&overview(&found));
-            for (kind, what) in &registry {
-                out.text(&format!("registry: {kind}: {}\n", escaped(what)));
-            }
-        }
-        Ok(if is_one && found.is_empty() { Exit::Failure } else { Exit::Success })
-    })
+    }
+    Ok(if is_one && found.is_empty() { Exit::Failure } else { Exit::Success })
 }
 
 /// Returns the message for a selection without assignments. It suggests a similar name, if there is one.
 fn unknown(selection: &Selection, all: &[AssignedModule]) -> String {
     let node = selection.node.as_deref().unwrap_or_default();
-    let of_node = all.iter().filter(|placed| placed.assignment.node == node);
-    let modules: Vec<&str> = of_node.map(|placed| placed.assignment.module.as_str()).collect();
+    let of_node = all.iter().filter(|assigned| assigned.assignment.node == node);
+    let modules: Vec<&str> = of_node.map(|assigned| assigned.assignment.module.as_str()).collect();
     let (what, like) = match selection.module.as_deref() {
         Some(module) if !modules.is_empty() => {
             (format!("{module} is not assigned to {node}"), near(module, modules))
         }
         _ => {
-            let nodes = all.iter().map(|placed| placed.assignment.node.as_str());
+            let nodes = all.iter().map(|assigned| assigned.assignment.node.as_str());
             (format!("nothing is assigned to {node}"), near(node, nodes))
         }
     };
     format!("{what}{}", hint(like))
 }
 
-fn module(placed: &AssignedModule, needs: &[Need]) -> Value {
-    let assignment = &placed.assignment;
+fn module_json(assigned: &AssignedModule, needs: &[Need]) -> Value {
+    let assignment = &assigned.assignment;
     let own: Vec<&Need> = needs
         .iter()
         .filter(|need| need.node == assignment.node && need.module == assignment.module)
         .collect();
     // The assignment as stored in NATS.
-    let assigned: Value = serde_json::from_slice(&assignment.encode()).unwrap_or_default();
-    let (state, what) = state_of(placed);
+    let stored: Value = serde_json::from_slice(&assignment.encode()).unwrap_or_default();
+    let (state, what) = state_of(assigned);
     json!({
         "node": assignment.node,
         "module": assignment.module,
         "state": state,
         "what": what,
-        "serial": placed.serial,
-        "revision": placed.revision,
-        "disbelieved": placed.disbelieved,
-        "fault": placed.fault(),
-        "provisioning": assigned.get("provisioning"),
-        "report": placed.report,
+        "serial": assigned.serial,
+        "revision": assigned.revision,
+        "disbelieved": assigned.signature_error,
+        "fault": assigned.fault(),
+        "provisioning": stored.get("provisioning"),
+        "report": assigned.report,
         "needs": own,
     })
 }
 
 fn overview(found: &[AssignedModule]) -> String {
     let mut table = table(&["machine", "module", "files", "state", "what"]);
-    for placed in found {
-        let files = placed.assignment.plan().map_or(0, |plan| crate::mesh::paths(plan).len());
-        let (state, what) = state_of(placed);
-        table.add_row([
-            escaped(&placed.assignment.node),
-            escaped(&placed.assignment.module),
-            files.to_string(),
-            state,
-            what,
-        ]);
+    for assigned in found {
+        let files = assigned.assignment.plan().map_or(0, |plan| crate::mesh::paths(plan).len());
+        let (state, what) = state_of(assigned);
+        let Assignment { node, module, .. } = &assigned.assignment;
+        table.add_row([escaped(node), escaped(module), files.to_string(), state, what]);
     }
     list(table)
 }
 
 /// Returns a module's state and the explanation of it.
-fn state_of(placed: &AssignedModule) -> (String, String) {
-    if let Some(why) = &placed.disbelieved {
+fn state_of(assigned: &AssignedModule) -> (String, String) {
+    if let Some(why) = &assigned.signature_error {
         return ("rejected".to_owned(), escaped(why));
     }
-    if let Some(fault) = placed.fault() {
+    if let Some(fault) = assigned.fault() {
         return ("failed".to_owned(), escaped(&fault));
     }
-    if placed.assignment.plan().is_none() {
+    if assigned.assignment.plan().is_none() {
         return ("unplanned".to_owned(), "it has no plan".to_owned());
     }
-    match &placed.report {
+    match &assigned.report {
         None => ("unknown".to_owned(), "no report from its client yet".to_owned()),
-        Some(report) if report.revision != placed.revision => {
+        Some(report) if report.revision != assigned.revision => {
             let state = report.outcome.as_str();
-            (state.to_owned(), format!("revision {}, not yet {}", report.revision, placed.revision))
+            (state.to_owned(), format!("revision {}, not yet {}", report.revision, assigned.revision))
         }
         Some(report) => (report.outcome.as_str().to_owned(), summarize(report)),
     }
 }
 
-fn details(placed: &AssignedModule, needs: &[Need]) -> String {
-    let assignment = &placed.assignment;
-    let (state, what) = state_of(placed);
+fn details(assigned: &AssignedModule, needs: &[Need]) -> String {
+    let assignment = &assigned.assignment;
+    let (state, what) = state_of(assigned);
     let mut lines = vec![
         format!("{} on {}", escaped(&assignment.module), escaped(&assignment.node)),
         format!("  state      {state}{}", if what.is_empty() { what } else { format!(": {what}") }),
-        format!("  serial     {}, revision {}", placed.serial, placed.revision),
+        format!("  serial     {}, revision {}", assigned.serial, assigned.revision),
     ];
-    if let Some(plan) = placed.assignment.plan() {
+    if let Some(plan) = assigned.assignment.plan() {
         lines.push(format!("  templates  {}", escaped(&plan.templates.reference.to_string())));
         lines.push(format!("             {}", plan.templates.digest));
         for path in crate::mesh::paths(plan) {
@@ -149,12 +144,8 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
         }
         for (kind, values) in &plan.placement {
             for (name, value) in values {
-                lines.push(format!(
-                    "  placement  {} {} = {}",
-                    kind.name(),
-                    escaped(name),
-                    escaped(value.get())
-                ));
+                let (name, value) = (escaped(name), escaped(value.get()));
+                lines.push(format!("  placement  {} {name} = {value}", kind.name()));
             }
         }
         for entry in &plan.contents.provisions {
@@ -170,22 +161,18 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
         let owner = need.owner.as_deref().map_or_else(|| "nobody".to_owned(), escaped);
         lines.push(format!("  needs      {} {} of {owner}", escaped(&need.kind), escaped(&need.name)));
     }
-    if let Some(report) = &placed.report {
-        let at = quartermaster::operate::rfc3339(report.at.seconds());
+    if let Some(report) = &assigned.report {
+        let at = rfc3339(report.at.seconds());
         lines.push(format!("  report     {at}, run {}", escaped(&report.run)));
         if let Outcome::Applied { files, .. } = &report.outcome {
             for file in files {
-                lines.push(format!(
-                    "    {} {} {}",
-                    file.action.name(),
-                    escaped(&file.path),
-                    escaped(&file.digest)
-                ));
+                let (path, digest) = (escaped(&file.path), escaped(&file.digest));
+                lines.push(format!("    {} {path} {digest}", file.action.name()));
             }
         }
         if let Outcome::Waiting { waiting } = &report.outcome {
             for one in waiting {
-                let since = quartermaster::operate::rfc3339(one.since.seconds());
+                let since = rfc3339(one.since.seconds());
                 let (kind, name) = (escaped(&one.kind), escaped(&one.name));
                 lines.push(format!("    waits for {kind} {name} ({}) since {since}", one.why.name()));
             }
@@ -196,29 +183,30 @@ fn details(placed: &AssignedModule, needs: &[Need]) -> String {
 
 #[cfg(test)]
 mod tests {
+
     use quartermaster_proto::mesh::plan::read_assignment;
     use quartermaster_proto::mesh::report::Report;
     use quartermaster_proto::time::WallClock;
 
     use super::*;
 
-    fn placed(provisioning: &str) -> AssignedModule {
+    fn assigned(provisioning: &str) -> AssignedModule {
         let text = format!(r#"{{"node":"web1","module":"forge"{provisioning}}}"#);
         let (assignment, _) = read_assignment("web1.forge", text.as_bytes()).unwrap();
-        AssignedModule { assignment, revision: 7, serial: 3, disbelieved: None, report: None }
+        AssignedModule { assignment, revision: 7, serial: 3, signature_error: None, report: None }
     }
 
     fn with_plan() -> AssignedModule {
-        placed(
+        assigned(
             r#","provisioning":{"templates":{"reference":"file:/t","digest":"sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"},"files":[{"path":"/etc/a","template":"a","owner-at-runtime":"owned"}],"placement":{"port":{"http":80}},"provisions":[{"provision":"sql","provider":"db","credential":"pair","local":"main"}]}"#,
         )
     }
 
     #[test]
     fn a_module_stands_as_its_entry_its_plan_and_its_client_say() {
-        let check = |placed: &AssignedModule, state: &str| assert_eq!(state_of(placed).0, state);
-        check(&placed(""), "unplanned");
-        check(&placed(r#","provisioning":{}"#), "failed");
+        let check = |assigned: &AssignedModule, state: &str| assert_eq!(state_of(assigned).0, state);
+        check(&assigned(""), "unplanned");
+        check(&assigned(r#","provisioning":{}"#), "failed");
         check(&with_plan(), "unknown");
         let report = |revision| Report {
             node: "web1".to_owned(),
@@ -232,7 +220,10 @@ mod tests {
         assert_eq!(state_of(&reported), ("failed".to_owned(), "why".to_owned()));
         let older = AssignedModule { report: Some(report(6)), ..with_plan() };
         assert_eq!(state_of(&older).1, "revision 6, not yet 7");
-        check(&AssignedModule { disbelieved: Some("it is not signed".to_owned()), ..reported }, "rejected");
+        check(
+            &AssignedModule { signature_error: Some("it is not signed".to_owned()), ..reported },
+            "rejected",
+        );
     }
 
     #[test]
@@ -264,7 +255,7 @@ mod tests {
         {
             assert!(text.contains(line), "{line} is missing in {text}");
         }
-        let shown = module(&with_plan(), &[need]);
+        let shown = module_json(&with_plan(), &[need]);
         assert_eq!(shown["needs"].as_array().unwrap().len(), 1);
         assert_eq!(shown["provisioning"]["files"][0]["path"], "/etc/a");
         assert_eq!(

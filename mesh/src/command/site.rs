@@ -3,18 +3,18 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::client::bus::Bus;
-use crate::mesh::{MeshError, OwnBroker, Site, api, prepare_service};
-use crate::service::Connections;
 use futures::FutureExt as _;
+use quartermaster::cli::out::{Out, say};
+use quartermaster::exit::Exit;
+use quartermaster::telemetry::plain_text;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::key;
 use serde_json::Value;
 
 use super::serve::failed;
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
-use quartermaster::telemetry::plain_text;
+use crate::client::bus::Bus;
+use crate::mesh::{MeshError, OwnBroker, Site, api, prepare_service};
+use crate::service::Connections;
 
 /// Default of `--site`.
 pub(super) const SITE: &str = "/etc/quartermaster/mesh";
@@ -22,13 +22,7 @@ pub(super) const SITE: &str = "/etc/quartermaster/mesh";
 #[derive(Debug, Clone, clap::Args)]
 pub struct SiteArgs {
     /// Folder of the mesh's keys
-    #[arg(
-        long,
-        global = true,
-        value_name = "DIR",
-        env = "QM_MESH_SITE",
-        default_value = SITE
-    )]
+    #[arg(long, global = true, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
     pub site: PathBuf,
     /// Brokers [default: those given to `init --server`]
     #[arg(long = "server", global = true, value_name = "HOST:PORT,...", env = "QM_MESH_SERVER")]
@@ -41,6 +35,14 @@ pub struct WithSite<A: clap::Args> {
     pub site: SiteArgs,
     #[command(flatten)]
     pub args: A,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Subcommands<C: clap::Subcommand> {
+    #[command(flatten)]
+    pub site: SiteArgs,
+    #[command(subcommand)]
+    pub command: C,
 }
 
 impl SiteArgs {
@@ -83,29 +85,34 @@ impl SiteArgs {
     }
 }
 
-/// Runs a command to completion on a new tokio runtime. Errors are printed.
-pub(super) fn run_async(command: impl Future<Output = Result<Exit, MeshError>>) -> Exit {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            say(&format!("error: could not start the runtime: {error}\n"));
-            return Exit::Failure;
-        }
-    };
-    runtime.block_on(command.boxed_local()).unwrap_or_else(|error| print_error(&error))
+pub(super) type CommandResult = Result<Exit, MeshError>;
+
+/// Runs a command to completion on a new tokio runtime.
+pub(super) fn block_on(command: impl Future<Output = CommandResult>) -> Exit {
+    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => exit_code(runtime.block_on(command.boxed_local())),
+        Err(error) => fail(&format!("could not start the runtime: {error}")),
+    }
 }
 
-/// Prints an error and returns the exit code.
-fn print_error(error: &MeshError) -> Exit {
-    match error {
-        MeshError::Refused(faults) => {
+/// Returns the exit code of a command, and prints its error.
+pub(super) fn exit_code(result: CommandResult) -> Exit {
+    match result {
+        Ok(exit) => exit,
+        Err(MeshError::Refused(faults)) => {
             for fault in faults {
-                say(&format!("refused: {}\n", escaped(fault)));
+                say(&format!("refused: {}\n", escaped(&fault)));
             }
             Exit::Failure
         }
-        error => failed(error),
+        Err(error) => failed(&error),
     }
+}
+
+/// Prints an error message, which must already be escaped.
+pub(super) fn fail(message: &str) -> Exit {
+    say(&format!("error: {message}\n"));
+    Exit::Failure
 }
 
 /// Escapes control characters, so that received text can't send control sequences to the terminal.

@@ -1,29 +1,29 @@
 //! `quartermaster-mesh vault`: runs the vault. Its subcommands send requests to a running vault, and never print secret values.
 
-use std::io::{self, Read};
+use std::io;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::client::bus::BusSettings;
-use crate::join::JoinTrust;
-use crate::mesh::{MeshError, OwnBroker, Site};
-use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
-use crate::vault::service::{
-    self, AdminClient, AdminReply, AdminRequest, RunningVault, SOCKET, ServiceError, VaultConfig,
-    VaultMetrics, VaultOptions,
-};
-use crate::vault::{ExternalStore, SecretValue, StoreKey};
+use quartermaster::cli::out::Out;
+use quartermaster::cli::{LogArgs, list, table};
+use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::vault::MAX_VALUE;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::metrics::MetricsServer;
-use super::serve::{failed, serve, systemd_credential, watched};
-use super::site::SITE;
-use quartermaster::cli::out::{Out, say};
-use quartermaster::cli::{LogArgs, list, table};
-use quartermaster::exit::Exit;
+use super::serve::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
+use super::site::{SITE, fail};
+use crate::client::bus::BusSettings;
+use crate::join::JoinTrust;
+use crate::mesh::{MeshError, OwnBroker, Site};
+use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
+use crate::vault::service::{
+    AdminClient, AdminReply, AdminRequest, RunningVault, SOCKET, ServiceError, VaultConfig, VaultMetrics,
+    VaultOptions,
+};
+use crate::vault::{SecretValue, StoreKey, service};
 
 const STORE: &str = "/var/lib/quartermaster-vault/store";
 /// Name of the systemd credential with the token for an external store.
@@ -192,7 +192,7 @@ pub struct KvArgs {
 
 impl KvArgs {
     /// Creates the client. Returns `None` without `--kv`.
-    fn store(&self) -> Result<Option<Arc<dyn ExternalStore>>, KvConfigError> {
+    fn store(&self) -> Result<Option<KvClient>, KvConfigError> {
         let Some(address) = self.kv.clone() else { return Ok(None) };
         let auth = if let (Some(role), Some(secret)) = (&self.kv_role, &self.kv_secret_file) {
             let mount = self.kv_role_mount.clone();
@@ -202,21 +202,14 @@ impl KvArgs {
             KvAuth::Token { file: file.unwrap_or_else(|| TOKEN.into()) }
         };
         let settings = KvSettings::new(address, self.kv_mount.clone(), auth);
-        let client = KvClient::new(KvSettings { ca: self.kv_ca.clone(), ..settings })?;
-        Ok(Some(Arc::new(client)))
+        KvClient::new(KvSettings { ca: self.kv_ca.clone(), ..settings }).map(Some)
     }
 }
 
 pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     let (socket, request, json) = match &args.command {
         None if args.servers.is_none() => {
-            return from_site(args).map_or_else(
-                |error| {
-                    failed(&error);
-                    Exit::Config
-                },
-                |args| run(&args, log),
-            );
+            return from_site(args).map_or_else(|error| misconfigured(&error), |args| run(&args, log));
         }
         None => return run(args, log),
         Some(VaultCommand::Init(store)) => {
@@ -250,16 +243,11 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
     };
     match ask(&socket.path(), &request) {
         Ok(reply) => {
-            out.text(&shown(reply, json));
+            out.text(&reply_text(reply, json));
             Exit::Success
         }
         Err(error) => fail(&error),
     }
-}
-
-fn fail(error: &str) -> Exit {
-    say(&format!("error: {error}\n"));
-    Exit::Failure
 }
 
 /// Completes the arguments from the operator's folder.
@@ -287,10 +275,7 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
     let Some(servers) = args.servers.clone() else { return Exit::Usage };
     let external = match args.kv.store() {
         Ok(external) => external,
-        Err(error) => {
-            failed(&error);
-            return Exit::Config;
-        }
+        Err(error) => return misconfigured(&error),
     };
     let bind = |address: &str| MetricsServer::bind(address, VaultMetrics::new);
     let (server, metrics) = match args.metrics.as_deref().map(bind).transpose() {
@@ -312,7 +297,7 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         if let Some(server) = server {
             server.serve(|| {});
         }
-        reporter = watched(running.heartbeat(), move || running.status().to_owned());
+        reporter = watched(running.heartbeat.clone(), move || running.status().to_owned());
     };
     let work = |stop| service::run(settings, Arc::new(quartermaster::clock::now), begun, stop);
     let exit = serve(log, None, work, exit);
@@ -362,7 +347,7 @@ fn ask(socket: &Path, request: &AdminRequest) -> Result<AdminReply, String> {
     }
 }
 
-fn shown(reply: AdminReply, json: bool) -> String {
+fn reply_text(reply: AdminReply, json: bool) -> String {
     match reply {
         AdminReply::Version(version) => format!("version {version}\n"),
         AdminReply::Staged(name) => format!(

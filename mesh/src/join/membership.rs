@@ -11,7 +11,7 @@ use quartermaster_proto::mesh::key;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::machine::connect_to_join;
+use super::connect_to_join;
 use crate::backoff::Backoff;
 use crate::client::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
 use crate::files;
@@ -59,14 +59,11 @@ impl Membership {
         let mut bus = Bus::start(settings, Some(login.subscribe()), true).await.map_err(BusError::Connect)?;
         bus.feed = Some(Arc::clone(&feed));
         let membership = Arc::new(Self { node, servers, file, login, provider: watch::Sender::new(None) });
-        tasks.add(
-            "membership",
-            &(Arc::clone(&membership), feed, bus.clone()),
-            async |(membership, feed, bus)| {
-                tokio::join!(feed.run(&bus), membership.keep_valid(&bus));
-                Ok(())
-            },
-        );
+        let shared = (Arc::clone(&membership), feed, bus.clone());
+        tasks.add("membership", &shared, async |(membership, feed, bus)| {
+            tokio::join!(feed.run(&bus), membership.keep_valid(&bus));
+            Ok(())
+        });
         Ok((bus, Some(membership)))
     }
 

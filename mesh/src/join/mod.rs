@@ -3,10 +3,244 @@
 //! It makes its keys and sends their public halves with a proof of its name ([`join`]). `quartermaster-mesh serve` checks the proof
 //! ([`JoinTrust`]) and replies with logins for the broker, which client and engine renew from then on (`Membership`).
 
-mod machine;
 mod membership;
 mod proof;
 
-pub use machine::{InvitationToken, JoinSettings, MeshAddress, join, run_machine};
 pub(crate) use membership::Membership;
 pub use proof::{JoinTrust, MachineIdentity};
+
+use std::fs;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quartermaster_actors::text::causes;
+use quartermaster_proto::choria::certificate::common_name;
+use quartermaster_proto::choria::token::parse_server;
+use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_proto::mesh::join::{
+    IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose,
+};
+use quartermaster_proto::mesh::key;
+use quartermaster_proto::mesh::message::{decode, encode};
+use quartermaster_proto::mesh::signature::PublicNkey;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+use zeroize::Zeroizing;
+
+use crate::backoff::Backoff;
+use crate::client::bus::{Bus, BusSettings, Credentials};
+use crate::client::service::{NodeMetrics, Settings};
+use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
+use crate::mesh::{MeshError, SigningNkey, connect, now, request};
+use crate::{client, engine, files};
+
+/// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry has the same.
+const MACHINE_KEY: &str = "machine.nk";
+/// The files that the systemd units read.
+const CLIENT_CREDENTIALS: &str = "provisioner-broker";
+const ENGINE_CREDENTIALS: &str = "engine.creds";
+const ENVIRONMENT: &str = "mesh.env";
+
+/// What all machines need to know to join.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct MeshAddress {
+    pub servers: String,
+    pub pin: PublicNkey,
+    /// A JWT that needs no key, and only allows requests for logins.
+    pub login: String,
+}
+
+impl MeshAddress {
+    /// The keys for `servers`, `pin` and `login` in a Choria server's configuration.
+    pub const CHORIA_KEYS: [&str; 3] = ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.login"];
+}
+
+/// What `invite` prints.
+#[derive(Serialize, Deserialize)]
+pub struct InvitationToken {
+    pub mesh: MeshAddress,
+    pub invitation: Invitation,
+    pub signature: String,
+    pub key: SigningNkey,
+}
+
+impl InvitationToken {
+    pub fn encode(&self) -> Zeroizing<String> {
+        Zeroizing::new(URL_SAFE_NO_PAD.encode(Zeroizing::new(encode(self))))
+    }
+}
+
+#[derive(Clone)]
+pub struct JoinSettings {
+    pub mesh: MeshAddress,
+    pub node: String,
+    pub identity: MachineIdentity,
+}
+
+impl JoinSettings {
+    /// Reads an invitation. If it is for several machines, this one's name is its host name.
+    pub fn from_invitation(token: &str) -> Result<Self, MeshError> {
+        let json = Zeroizing::new(URL_SAFE_NO_PAD.decode(token.trim()).unwrap_or_default());
+        let InvitationToken { mesh, invitation, signature, key } = decode(&json)
+            .map_err(|_| MeshError::refused("this is not a complete token of `quartermaster-mesh invite`"))?;
+        let node = match invitation.names.names().take(2).collect::<Vec<_>>().as_slice() {
+            [only] => only.clone(),
+            _ => rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        };
+        let identity = MachineIdentity::Ed25519(IdentityDocument::Invitation { invitation, signature }, key);
+        Ok(Self { mesh, node, identity })
+    }
+
+    /// Reads the configuration of a provisioned Choria server, and its token or certificate.
+    pub fn from_choria(config: &Path) -> Result<Self, MeshError> {
+        let read = |path: &Path| fs::read_to_string(path).map(Zeroizing::new).map_err(MeshError::read(path));
+        let text = read(config)?;
+        let setting = |name: &str| {
+            text.lines()
+                .rev()
+                .find_map(|line| Some(line.trim().strip_prefix(name)?.trim().strip_prefix('=')?.trim()))
+        };
+        let invalid = |what: &str| MeshError::refused(format!("{}: {what}", config.display()));
+        let needed = |name: &str| {
+            setting(name).ok_or_else(|| invalid(&format!("{name} is missing: add it to the helper's reply")))
+        };
+        let [servers, pin, login] = MeshAddress::CHORIA_KEYS.map(needed);
+        let mesh = MeshAddress {
+            servers: servers?.to_owned(),
+            pin: pin?.parse().map_err(|error| invalid(&format!("plugin.mesh.pin: {error}")))?,
+            login: login?.to_owned(),
+        };
+        let file =
+            |name, default| setting(name).map_or_else(|| config.with_file_name(default), PathBuf::from);
+        let token = file("plugin.security.choria.token_file", "server.jwt");
+        if setting("plugin.security.provider") != Some("choria")
+            && (setting("plugin.security.file.key").is_some() || !token.exists())
+        {
+            let certificate =
+                read(&file("plugin.security.file.certificate", "ssl/certificate.pem"))?.to_string();
+            let key = read(&file("plugin.security.file.key", "ssl/private.pem"))?;
+            let node =
+                CertificateDer::from_pem_slice(certificate.as_bytes()).ok().and_then(|der| common_name(&der));
+            let node = node.ok_or_else(|| invalid("the server's certificate has no common name"))?;
+            return Ok(Self { mesh, node, identity: MachineIdentity::X509 { certificate, key } });
+        }
+        let token = read(&token)?.trim().to_owned();
+        let node = parse_server(&token).map_err(|error| invalid(&error.to_string()))?.identity;
+        let mut seed = Zeroizing::new([0; 32]);
+        let digits = read(&file("plugin.security.choria.seed_file", "server.seed"))?;
+        hex::decode_to_slice(digits.trim(), seed.as_mut_slice())
+            .map_err(|_| invalid("the server's seed is not 64 hexadecimal digits"))?;
+        let identity = MachineIdentity::Ed25519(IdentityDocument::Token(token), SigningNkey::from_seed(seed));
+        Ok(Self { mesh, node, identity })
+    }
+
+    /// Creates the request for the client's, the engine's and the vault key.
+    pub fn request(&self, private: &[SigningNkey; 3]) -> Result<JoinRequest, MeshError> {
+        let [client, engine, vault] = private.each_ref().map(SigningNkey::public);
+        let keys = MachineKeys { mesh: self.mesh.pin, node: self.node.clone(), client, engine, vault };
+        let possession = private.each_ref().map(|key| key.sign(0, purpose::JOIN, &encode(&keys)));
+        Ok(JoinRequest { possession, proof: self.identity.prove(&keys)?, keys })
+    }
+}
+
+/// Connects with the login that all machines share.
+async fn connect_to_join(servers: &str, login: &str) -> Result<Bus, MeshError> {
+    connect(servers, Account::Join, Credentials::new(&SigningNkey::generate(), login.to_owned())).await
+}
+
+/// Joins a mesh and writes the credentials and settings of client and engine into `dir`. Retries until the `timeout`.
+pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Result<(), MeshError> {
+    let JoinSettings { mesh: MeshAddress { servers, pin, login }, node, .. } = settings;
+    let write = |name: &str, text: &str| {
+        files::replace(&dir.join(name), text.as_bytes()).map_err(MeshError::write(dir.join(name)))
+    };
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(MeshError::write(dir))?;
+    if !dir.join(MACHINE_KEY).exists() {
+        write(MACHINE_KEY, &SigningNkey::generate().text())?;
+    }
+    let (began, mut failed) = (Instant::now(), 0);
+    loop {
+        let machine_key = SigningNkey::read(&dir.join(MACHINE_KEY))?;
+        let keys = ["client", "engine", "vault"]
+            .map(|purpose| machine_key.derive(&format!("{purpose} {pin} {node}")));
+        let asked = settings.request(&keys)?;
+        let reply = async { request(&connect_to_join(servers, login).await?, key::JOIN, &asked).await };
+        let error = match reply.await {
+            Ok(JoinReply::Logins { client, engine }) => {
+                let [client_key, engine_key, vault_key] = keys;
+                write(ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
+                for (file, key, jwt, vault_key) in [
+                    (ENGINE_CREDENTIALS, engine_key, engine, None),
+                    (CLIENT_CREDENTIALS, client_key, client, Some(vault_key)),
+                ] {
+                    let mut credentials = Credentials::new(&key, jwt);
+                    (credentials.join_login, credentials.vault_key) = (Some(login.clone()), vault_key);
+                    write(file, &credentials.encode())?;
+                }
+                return Ok(());
+            }
+            Ok(JoinReply::Refused(reason)) => return Err(MeshError::refused(reason)),
+            Ok(JoinReply::Removed) => {
+                write(MACHINE_KEY, &SigningNkey::generate().text())?;
+                MeshError::refused(format!("{node} was removed from the mesh; the next attempt has new keys"))
+            }
+            Ok(JoinReply::Pending) => MeshError::refused(format!(
+                "{node} has joined with other keys before: an operator must run `quartermaster-mesh accept {node} --key {}`",
+                asked.keys.client
+            )),
+            Err(MeshError::NoAnswer(_)) => MeshError::NoService,
+            Err(error) => error,
+        };
+        let Some(left) = timeout.checked_sub(began.elapsed()) else { return Err(error) };
+        tracing::warn!(error = causes(&error), "could not join yet, will retry");
+        sleep(Backoff::ENGINE.delay(failed).min(left)).await;
+        failed += 1;
+    }
+}
+
+/// Runs client and engine of a machine that has joined, on this thread and as this user. Files are written below `dir/root`, and
+/// commands are in `dir/commands`. For trials and emulated machines.
+pub async fn run_machine(settings: &JoinSettings, dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    let JoinSettings { mesh: MeshAddress { servers, pin, .. }, node, .. } = settings;
+    let dir = fs::canonicalize(dir).map_err(MeshError::read(dir))?;
+    let root = dir.join("root").to_string_lossy().into_owned();
+    fs::create_dir_all(&root).map_err(MeshError::write(&root))?;
+    let options = EngineOptions {
+        state: dir.join("engine"),
+        socket: dir.join("fill.sock"),
+        roots: vec![root.clone()],
+        commands: Some(dir.join("commands")),
+        client: rustix::process::geteuid().as_raw().to_string(),
+        user_units: true,
+        prefix: Some(root),
+    };
+    let client = Settings {
+        node: node.clone(),
+        servers: servers.clone(),
+        credentials: dir.join(CLIENT_CREDENTIALS),
+        pins: vec![*pin],
+        socket: options.socket.clone(),
+        state: dir.join("client"),
+        allow_root: true,
+        pace: 1,
+    };
+    let bus = BusSettings {
+        servers: servers.clone(),
+        account: Account::Engine { node: node.clone() },
+        credentials: Some(dir.join(ENGINE_CREDENTIALS)),
+    };
+    let source = DeclarationSource::Mirror { bus, pins: vec![*pin] };
+    let engine = EngineConfig { node: node.clone(), options, source, metrics: None };
+    tokio::select! {
+        biased;
+        ended = engine::service::run_unsupervised(engine) => Ok(ended?),
+        ended = client::service::run_unsupervised(client, NodeMetrics::new()?, Arc::new(now)) => Ok(ended?),
+    }
+}

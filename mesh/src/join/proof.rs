@@ -4,14 +4,15 @@ use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_proto::choria::certificate::common_name;
 use quartermaster_proto::choria::token::{VerifyKey, verify_server};
 use quartermaster_proto::mesh::join::{
-    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, purpose,
+    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
 };
 use quartermaster_proto::mesh::message::encode;
-use quartermaster_proto::mesh::pattern::is_host_name;
 use quartermaster_proto::mesh::signature::{PublicNkey, verify};
 use quartermaster_proto::time::WallClock;
-use rustls::crypto::aws_lc_rs::{default_provider, sign::any_supported_type};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _};
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -49,7 +50,7 @@ impl MachineIdentity {
     }
 }
 
-/// Whose word counts for the name of a Choria server. The comments of the fields are help texts.
+/// The issuers and CAs that are trusted to name Choria servers. The comments of the fields are help texts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 pub struct JoinTrust {
     /// Public key of a Choria organisation issuer whose servers may join; may be given more than once
@@ -84,10 +85,8 @@ impl JoinTrust {
     /// Verifies that the keys in a request belong to the machine that it names. `pins` are the controller's keys.
     pub fn verify(&self, request: &JoinRequest, pins: &[PublicNkey], now: WallClock) -> Result<(), String> {
         let JoinRequest { keys, proof, .. } = request;
-        ensure(
-            is_host_name(&keys.node),
-            "the machine's name may only contain letters, digits, `.`, `-` and `_`",
-        )?;
+        let reason = "the machine's name may only contain letters, digits, `.`, `-` and `_`";
+        ensure(is_host_name(&keys.node), reason)?;
         ensure(pins.contains(&keys.mesh), "the pin belongs to another mesh")?;
         let (text, signature) = (encode(keys), hex::decode(&proof.signature).unwrap_or_default());
         let is_signed_by =
@@ -98,21 +97,15 @@ impl JoinTrust {
                 let Invitation { names, key, expires } = invitation;
                 let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
                 ensure(is_ours, "the invitation is not signed by this mesh")?;
-                ensure(
-                    now.seconds() < *expires,
-                    "the invitation has expired: create another with `quartermaster-mesh invite`",
-                )?;
-                ensure(
-                    names.contains(&keys.node),
-                    &format!("the invitation is only for {names}: use --node"),
-                )?;
+                let reason = "the invitation has expired: create another with `quartermaster-mesh invite`";
+                ensure(now.seconds() < *expires, reason)?;
+                let reason = format!("the invitation is only for {names}: use --node");
+                ensure(names.contains(&keys.node), &reason)?;
                 is_signed_by(key.bytes())
             }
             IdentityDocument::Certificate(pem) => {
-                ensure(
-                    !self.authorities.is_empty(),
-                    "the mesh trusts no CA: run `quartermaster-mesh init --ca FILE`",
-                )?;
+                let reason = "the mesh trusts no CA: run `quartermaster-mesh init --ca FILE`";
+                ensure(!self.authorities.is_empty(), reason)?;
                 let chain: Vec<_> = certificates(pem).collect();
                 let (first, intermediates) = chain.split_first().ok_or("the certificate is not PEM")?;
                 ensure(common_name(first).as_ref() == Some(&keys.node), "the certificate has another name")?;

@@ -1,8 +1,8 @@
 //! Packs templates into reproducible archives, and publishes them to the object store.
 
-use async_nats::HeaderMap;
-use async_nats::jetstream;
-use base64::{Engine as _, engine::general_purpose::URL_SAFE};
+use async_nats::{HeaderMap, jetstream};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
 use bytes::Bytes;
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::plan::{Digest, Reference};
@@ -10,37 +10,35 @@ use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
+use super::MeshError;
 use super::entries::publish;
-use super::error::MeshError;
-use crate::archive::{self, MAX_FETCHED, Templates};
+use crate::archive;
+use crate::archive::{MAX_FETCHED, Templates};
 use crate::client::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
 
 /// Creates a plain tar archive of these templates, sorted by name, without owners and times. Fails if a client would refuse it.
 pub fn bundle(templates: &Templates) -> Result<Vec<u8>, MeshError> {
-    let refused = |why: String| MeshError::Refused(vec![why]);
     let mut builder = Builder::new(Vec::new());
     for (name, content) in templates {
         let mut header = Header::new_ustar();
         header.set_entry_type(EntryType::Regular);
-        header.set_size(u64::try_from(content.len()).unwrap_or(u64::MAX));
+        header.set_size(content.len() as u64);
         header.set_mode(0o644);
         header.set_mtime(0);
-        builder
-            .append_data(&mut header, name, content.as_ref())
-            .map_err(|error| refused(format!("could not add {name} to the archive: {error}")))?;
+        let added = builder.append_data(&mut header, name, content.as_ref());
+        added.map_err(|error| MeshError::refused(format!("could not add {name} to the archive: {error}")))?;
     }
-    let bytes =
-        builder.into_inner().map_err(|error| refused(format!("could not create the archive: {error}")))?;
+    let failed = |error| MeshError::refused(format!("could not create the archive: {error}"));
+    let bytes = builder.into_inner().map_err(failed)?;
     if bytes.len() > MAX_FETCHED {
-        return Err(refused(format!(
-            "the archive has {} bytes, more than the limit of {MAX_FETCHED}",
-            bytes.len()
-        )));
+        let reason = format!("the archive has {} bytes, more than the limit of {MAX_FETCHED}", bytes.len());
+        return Err(MeshError::refused(reason));
     }
-    archive::read(&bytes).map_err(|error| refused(error.to_string()))?;
+    archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     Ok(bytes)
 }
 
@@ -62,27 +60,25 @@ pub struct Published {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
 struct ObjectInfo {
-    #[serde(default)]
     nuid: String,
-    #[serde(default)]
+
     digest: String,
-    #[serde(default)]
+
     deleted: bool,
 }
 
 /// Publishes an archive under a name. If the name already has the same content, nothing is written. Other content is replaced and
 /// deleted. Fails if a client would refuse the archive, or if the broker doesn't store it.
 pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Published, MeshError> {
-    archive::read(&bytes).map_err(|error| MeshError::Refused(vec![error.to_string()]))?;
+    archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     let bucket = key::TEMPLATES;
     let reference = Reference::NatsObject { bucket: bucket.to_owned(), name: name.to_owned() };
     let is_good = reference.to_string().parse() == Ok(reference.clone());
     if !is_good || name.is_empty() {
-        return Err(MeshError::Refused(vec![format!(
-            "`{}` is not a valid name for an archive",
-            name.escape_debug()
-        )]));
+        let name = name.escape_debug();
+        return Err(MeshError::refused(format!("`{name}` is not a valid name for an archive")));
     }
     let digest = Digest::of(&bytes);
     let as_stored = format!("SHA-256={}", URL_SAFE.encode(Sha256::digest(&bytes)));
@@ -93,11 +89,8 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
     }
     let nuid = Uuid::new_v4().simple().to_string();
     let bytes = Bytes::from(bytes);
-    let mut chunks = 0;
-    for start in (0..bytes.len()).step_by(CHUNK) {
-        let chunk = bytes.slice(start..bytes.len().min(start + CHUNK));
-        publish(bus, format!("$O.{bucket}.C.{nuid}"), HeaderMap::new(), chunk, name).await?;
-        chunks += 1;
+    for chunk in bytes.chunks(CHUNK) {
+        publish(bus, format!("$O.{bucket}.C.{nuid}"), HeaderMap::new(), bytes.slice_ref(chunk), name).await?;
     }
     let info = json!({
         "name": name,
@@ -105,7 +98,7 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
         "bucket": bucket,
         "nuid": nuid,
         "size": bytes.len(),
-        "chunks": chunks,
+        "chunks": bytes.len().div_ceil(CHUNK),
         "mtime": OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default(),
         "digest": as_stored,
     });
@@ -119,11 +112,8 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
 }
 
 async fn info(bus: &Bus, info_subject: &str) -> Result<Option<ObjectInfo>, MeshError> {
-    let target = StreamFilter {
-        stream: format!("OBJ_{}", key::TEMPLATES),
-        filter: info_subject.to_owned(),
-        is_bucket: false,
-    };
+    let stream = format!("OBJ_{}", key::TEMPLATES);
+    let target = StreamFilter { stream, filter: info_subject.to_owned(), is_bucket: false };
     let found = read_all(bus, &target, DeliverPolicy::LastPerSubject, 1, 64 * 1024).await;
     let found = found.map_err(|error| match error {
         ConsumerError::NoStream => MeshError::NoStream(format!("object store {}", key::TEMPLATES)),

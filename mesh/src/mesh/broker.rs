@@ -128,11 +128,8 @@ fn jwt(issuer: &SigningNkey, kind: KeyPairType, claims: Value) -> String {
 /// Signs a JWT that never expires.
 fn user(issuer: &SigningNkey, account: &Account, key: PublicNkey, more: Value) -> String {
     let nats = merged(merged(permissions(&account.grant()), json!({"type": "user", "version": 2})), more);
-    jwt(
-        issuer,
-        KeyPairType::Account,
-        json!({"name": account.name(), "sub": key, "iat": LONG_AGO, "nats": nats}),
-    )
+    let claims = json!({"name": account.name(), "sub": key, "iat": LONG_AGO, "nats": nats});
+    jwt(issuer, KeyPairType::Account, claims)
 }
 
 /// Connects without retries.
@@ -184,12 +181,8 @@ impl OwnBroker {
     pub fn service(&self) -> ServeSettings {
         let key = self.service_key("service");
         let login = |name, account| {
-            user(
-                &self.service_key(name),
-                &account,
-                key.public(),
-                json!({"issuer_account": self.account_id(name)}),
-            )
+            let issuer = json!({"issuer_account": self.account_id(name)});
+            user(&self.service_key(name), &account, key.public(), issuer)
         };
         ServeSettings {
             servers: self.servers.clone(),
@@ -285,32 +278,24 @@ impl OwnBroker {
         let claims = json!({"name": "mesh", "sub": operator.public_as(KeyPairType::Operator), "iat": LONG_AGO, "nats": nats});
         let host = if is_local(&self.servers.replace("tls://", "")) { "127.0.0.1" } else { "0.0.0.0" };
         let port = self.servers.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or(4222_u16);
-        let mut lines = vec![
-            "# Written once by `quartermaster-mesh init`. It contains no secrets, and you can edit it."
-                .to_owned(),
-            format!("listen: \"{host}:{port}\""),
-            "# The JWT of an account lists the keys of all machines that were removed in the last week."
-                .to_owned(),
-            "max_payload: 4MB".to_owned(),
-            "max_control_line: 16KB".to_owned(),
-            format!("jetstream {{ store_dir: {} }}", file("broker")),
-            format!("resolver {{ type: full, dir: {} }}", file("broker/accounts")),
-        ];
-        if wants_tls(&self.servers) {
-            lines.push(format!(
-                "tls {{ cert_file: {}, key_file: {} }}",
-                file("broker.crt"),
-                file("broker.key")
-            ));
-        }
-        lines.push(format!(
-            "operator: {}\nsystem_account: {system}\nresolver_preload {{",
-            jwt(&operator, KeyPairType::Operator, claims)
-        ));
-        lines.extend(
-            ["system", "mesh", "state"]
-                .map(|name| format!("  {}: {}", self.account_id(name), self.account(name, LONG_AGO))),
-        );
-        Ok(lines.join("\n") + "\n}\n")
+        let [store, accounts, cert, key] =
+            ["broker", "broker/accounts", "broker.crt", "broker.key"].map(file);
+        let tls = format!("tls {{ cert_file: {cert}, key_file: {key} }}\n");
+        let tls = if wants_tls(&self.servers) { tls.as_str() } else { "" };
+        let operator = jwt(&operator, KeyPairType::Operator, claims);
+        let preload = |name| format!("  {}: {}", self.account_id(name), self.account(name, LONG_AGO));
+        let preloaded = ["system", "mesh", "state"].map(preload).join("\n");
+        Ok(format!(
+            "# Written once by `quartermaster-mesh init`. It contains no secrets, and you can edit it.\n\
+             listen: \"{host}:{port}\"\n\
+             # The JWT of an account lists the keys of all machines that were removed in the last week.\n\
+             max_payload: 4MB\n\
+             max_control_line: 16KB\n\
+             jetstream {{ store_dir: {store} }}\n\
+             resolver {{ type: full, dir: {accounts} }}\n\
+             {tls}operator: {operator}\n\
+             system_account: {system}\n\
+             resolver_preload {{\n{preloaded}\n}}\n"
+        ))
     }
 }

@@ -5,8 +5,8 @@ use async_nats::jetstream::{self, context::PublishErrorKind, response::Response}
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quartermaster_proto::mesh::accounts::kv_stream;
-use quartermaster_proto::mesh::bound::Bound;
 use quartermaster_proto::mesh::message::{decode, encode};
+use quartermaster_proto::mesh::records::Bound;
 use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError, next_serial, verify};
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::vault::Binding;
@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::checks::names;
-use super::error::MeshError;
+use super::MeshError;
+use super::assign::check_names;
 use super::signer::SigningNkey;
 use crate::client::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 
@@ -61,13 +61,8 @@ pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Buc
     let row = |entry: StreamEntry| {
         let key = entry.subject.strip_prefix(&prefix)?.to_owned();
         let signature = entry.headers.get(HEADER).map(|value| value.as_str().to_owned());
-        Some(BucketEntry {
-            key,
-            revision: entry.revision,
-            value: entry.body,
-            subject: entry.subject,
-            signature,
-        })
+        let StreamEntry { revision, body: value, subject, .. } = entry;
+        Some(BucketEntry { key, revision, value, subject, signature })
     };
     Ok(found.into_iter().filter_map(row).collect())
 }
@@ -206,14 +201,8 @@ async fn write(
     if let Some(last) = last {
         headers.insert("Nats-Expected-Last-Subject-Sequence", last.to_string());
     }
-    publish(
-        bus,
-        key::kv_subject(bucket, key),
-        headers,
-        value.unwrap_or_default().into(),
-        &format!("{key} in {bucket}"),
-    )
-    .await
+    let what = format!("{key} in {bucket}");
+    publish(bus, key::kv_subject(bucket, key), headers, value.unwrap_or_default().into(), &what).await
 }
 
 /// Deletes an entry by writing a marker, and returns the marker's revision.
@@ -235,10 +224,7 @@ pub(crate) async fn publish(
     what: &str,
 ) -> Result<u64, MeshError> {
     let context = jetstream::new(bus.client().clone());
-    let stored = match context.publish_with_headers(subject, headers, body).await {
-        Ok(stored) => stored.await,
-        Err(error) => Err(error),
-    };
+    let stored = async { context.publish_with_headers(subject, headers, body).await?.await }.await;
     stored.map(|stored| stored.sequence).map_err(|error| match error.kind() {
         PublishErrorKind::StreamNotFound => MeshError::NoStream(format!("stream for {what}")),
         PublishErrorKind::WrongLastSequence => MeshError::Changed(what.to_owned()),
@@ -255,20 +241,20 @@ pub async fn set_config(
     name: &str,
     value: &Json,
 ) -> Result<u64, MeshError> {
-    names(node, module)?;
+    check_names(node, module)?;
     let key = key::config_key(node, module, name)?;
     put(bus, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await
 }
 
 /// Deletes a config value, with the account `mesh-config`.
 pub async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
-    names(node, module)?;
+    check_names(node, module)?;
     delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await
 }
 
 fn binding_key(binding: &Binding) -> Result<String, FieldError> {
     let Binding { provider, provision, node, module, local } = binding;
-    names(node, module)?;
+    check_names(node, module)?;
     if !is_bucket_name(provider) {
         return Err(FieldError::new("the provider", "must consist of letters, digits, `_` and `-`"));
     }

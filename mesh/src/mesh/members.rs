@@ -50,11 +50,8 @@ pub async fn accept(
         ))
     })?;
     if key.is_none() {
-        broker
-            .settings
-            .trust
-            .verify(&request, &[broker.controller.public()], now())
-            .map_err(MeshError::refused)?;
+        let pins = [broker.controller.public()];
+        broker.settings.trust.verify(&request, &pins, now()).map_err(MeshError::refused)?;
     }
     if let Some(old) = current.filter(|old| old.keys != request.keys) {
         revoke(broker, node, &old).await?;

@@ -1,8 +1,6 @@
 //! Creates what a mesh needs on the broker: buckets, the object store, a stream, and the registry, which lists the owner of each
 //! kind of value.
 
-use std::collections::BTreeMap;
-
 use async_nats::jetstream::{
     self, ErrorCode,
     context::{Context, CreateStreamErrorKind, GetStreamErrorKind, UpdateStreamError},
@@ -14,8 +12,8 @@ use quartermaster_proto::mesh::registry::{RegistryEntry, ValueSource};
 use quartermaster_proto::mesh::{Kind, key};
 use serde_json::{Value, json};
 
+use super::MeshError;
 use super::entries::{api, put, read_entries, serial_after};
-use super::error::MeshError;
 use super::signer::SigningNkey;
 use crate::client::bus::Bus;
 use crate::service::Connections;
@@ -102,6 +100,11 @@ pub(crate) async fn prepare_service(
     };
     make(&context, key::ROLLOUT_QUEUE, queue, |_| None).await?;
 
+    prepare_machines_stream(mesh, replicas).await
+}
+
+/// Creates or updates the stream into which the broker copies everything that machines follow.
+async fn prepare_machines_stream(mesh: &Bus, replicas: usize) -> Result<(), MeshError> {
     let streams: Result<Vec<String>, _> =
         jetstream::new(mesh.client().clone()).stream_names().try_collect().await;
     let streams = streams.map_err(|error| refused("the list of streams", &error))?;
@@ -115,11 +118,8 @@ pub(crate) async fn prepare_service(
     let buckets = streams.iter().filter_map(|stream| stream.strip_prefix("KV_")).filter(is_followed);
     let mut sources: Vec<Value> =
         buckets.map(|bucket| source(&kv_stream(bucket), format!("$KV.{bucket}"), bucket)).collect();
-    sources.push(source(
-        key::CHANGED_STREAM,
-        format!("{}.provisioner", key::SECRET_CHANGED),
-        key::CHANGED_STREAM,
-    ));
+    let changed = format!("{}.provisioner", key::SECRET_CHANGED);
+    sources.push(source(key::CHANGED_STREAM, changed, key::CHANGED_STREAM));
     let existing = api(mesh, format!("STREAM.INFO.{}", key::MACHINES), Value::Null).await?;
     let verb = if existing.is_some() { "UPDATE" } else { "CREATE" };
     let mut config = existing.and_then(|info| info.get("config").cloned()).unwrap_or_else(|| {
@@ -179,10 +179,9 @@ async fn make(
         let differs = (!differs.is_empty()).then(|| differs.join(", and "));
         return Ok(PreparedStore { name, is_new: false, differs });
     }
-    match context.create_stream(stream::Config { max_consumers: MAX_CONSUMERS, ..config }).await {
-        Ok(_) => Ok(PreparedStore { name, is_new: true, differs: None }),
-        Err(error) => Err(refused(&name, &error)),
-    }
+    let created = context.create_stream(stream::Config { max_consumers: MAX_CONSUMERS, ..config }).await;
+    created.map_err(|error| refused(&name, &error))?;
+    Ok(PreparedStore { name, is_new: true, differs: None })
 }
 
 /// Describes a stream whose consumer limit can't be changed. Some versions of nats-server refuse that.
@@ -228,25 +227,20 @@ pub async fn register(
 ) -> Result<Vec<Kind>, MeshError> {
     let public = signer.public();
     let rows = read_entries(bus, key::REGISTRY, ">").await?;
-    let own = rows.into_iter().filter_map(|row| Some((row.serial(&public).ok()?, row)));
-    let existing: BTreeMap<String, (u64, Option<RegistryEntry>)> = own
-        .map(|(serial, row)| {
-            let entry = row.value.and_then(|value| RegistryEntry::read(&row.key, &value).ok());
-            (row.key, (serial, entry))
-        })
-        .collect();
     let mut written = Vec::new();
-    for first in RegistryEntry::defaults(box_key) {
-        let kind = first.kind;
-        let (last, current) = existing.get(kind.name()).cloned().unwrap_or_default();
+    for default in RegistryEntry::defaults(box_key) {
+        let kind = default.kind;
+        let entries = rows.iter().filter(|row| row.key == kind.name());
+        let (last, row) = entries.rev().find_map(|row| Some((row.serial(&public).ok()?, row))).unzip();
+        let current = row.and_then(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());
         let entry = match current.clone().filter(|_| !reset) {
             Some(entry) => with_box_key(entry, box_key),
-            None => first,
+            None => default,
         };
         // `reset` also rewrites unchanged entries: if the bucket was restored from a backup, readers that saw a newer entry wait
         // for a higher serial number.
         if reset || current.as_ref() != Some(&entry) {
-            let signing = Some((signer, serial_after(last)));
+            let signing = Some((signer, serial_after(last.unwrap_or_default())));
             put(bus, key::REGISTRY, kind.name(), entry.encode(), signing, None).await?;
             written.push(kind);
         }

@@ -11,7 +11,7 @@ use quartermaster_proto::time::WallClock;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
-use super::error::MeshError;
+use super::MeshError;
 
 /// A private key. It is zeroed when dropped and never printed.
 #[derive(Clone)]

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
+use super::MeshError;
 use super::broker::{BrokerSettings, OwnBroker};
-use super::error::MeshError;
 use super::signer::SigningNkey;
 use crate::client::bus::{BusSettings, Credentials};
 
@@ -52,11 +52,8 @@ impl Site {
     pub fn create(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
         let accounts = site.dir.join(ACCOUNTS);
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&accounts)
-            .map_err(MeshError::write(&accounts))?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&accounts);
+        created.map_err(MeshError::write(&accounts))?;
         let controller = site.dir.join(CONTROLLER);
         if !controller.exists() {
             site.new_key(&controller)?;
@@ -198,10 +195,7 @@ impl Site {
     fn new_key(&self, path: &Path) -> Result<(), MeshError> {
         let seed = KeyPair::new_user().seed().map(Zeroizing::new);
         let seed = seed.map_err(|_| MeshError::NoSeed(path.to_owned()))?;
-        let mut line = Zeroizing::new(Vec::with_capacity(seed.len() + 1));
-        line.extend_from_slice(seed.as_bytes());
-        line.push(b'\n');
-        self.replace(path, &line, 0o600)
+        self.replace(path, &Zeroizing::new([seed.as_bytes(), b"\n"].concat()), 0o600)
     }
 
     /// Replaces a file atomically.

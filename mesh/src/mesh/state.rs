@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::mesh::need::Need;
 use quartermaster_proto::mesh::plan::{Assignment, Planned, read_assignment};
+use quartermaster_proto::mesh::records::Need;
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::report::Report;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::{Kind, esc, is_name, key};
 
+use super::MeshError;
 use super::entries::{BucketEntry, read_entries};
-use super::error::MeshError;
 use crate::client::bus::Bus;
 
 /// Selects modules. The comments of the fields are help texts of the command line.
@@ -48,7 +48,7 @@ pub struct AssignedModule {
     /// Serial number of the signature; 0 if there is no valid one.
     pub serial: u64,
     /// Why the signature is invalid. Readers that pin the controller's key ignore such an assignment.
-    pub disbelieved: Option<String>,
+    pub signature_error: Option<String>,
     /// Latest report of the node's client.
     pub report: Option<Report>,
 }
@@ -96,9 +96,15 @@ pub async fn modules(
         if selection.takes(&assignment.node, &assignment.module) {
             let report = latest.remove(&(assignment.node.clone(), assignment.module.clone()));
             let signed = row.serial(controller);
-            let disbelieved = signed.err().map(|error| error.to_string());
+            let signature_error = signed.err().map(|error| error.to_string());
             let serial = signed.unwrap_or_default();
-            found.push(AssignedModule { revision: row.revision, serial, disbelieved, report, assignment });
+            found.push(AssignedModule {
+                revision: row.revision,
+                serial,
+                signature_error,
+                report,
+                assignment,
+            });
         }
     }
     found.sort_by_cached_key(|placed| (placed.assignment.node.clone(), placed.assignment.module.clone()));

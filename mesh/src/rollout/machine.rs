@@ -48,12 +48,8 @@ impl RolloutPhase<'_> {
         if let (ModuleRolloutState::Running, MachineState::Failed, Some(reason)) =
             (self.phase, machine.state, machine.reason)
         {
-            tracing::warn!(
-                module = self.rollout.module,
-                machine = node,
-                reason,
-                "a machine failed in a rollout"
-            );
+            let module = &self.rollout.module;
+            tracing::warn!(module, machine = node, reason, "a machine failed in a rollout");
             let count = |rollout: &mut ModuleRollout| {
                 if self.is_current(rollout)
                     && rollout.failed.insert(node.clone())
@@ -64,7 +60,7 @@ impl RolloutPhase<'_> {
                 }
                 Ok(())
             };
-            ModuleRollout::update(bus, &self.rollout.module, count).await?;
+            ModuleRollout::update(bus, module, count).await?;
         }
         Ok(())
     }
@@ -94,14 +90,8 @@ impl RolloutPhase<'_> {
                 Some(ModuleHealth::Pending(_) | ModuleHealth::Failed(_)) => {}
             }
             machine.state = MachineState::Changing;
-            *revision = save(
-                &self.connections.state,
-                ROLLOUTS,
-                &self.rollout.progress_key(&node),
-                machine,
-                Some(*revision),
-            )
-            .await?;
+            let key = self.rollout.progress_key(&node);
+            *revision = save(&self.connections.state, ROLLOUTS, &key, machine, Some(*revision)).await?;
         }
         let mut expected = self.write_entries(&node).await?;
         expected.extend(self.ask_vault(StagingAction::Apply(node.clone())).await?);
@@ -136,10 +126,8 @@ impl RolloutPhase<'_> {
 
     /// The current state. It is an error if this phase is over.
     async fn state(&self) -> Result<ModuleRolloutState, MeshError> {
-        self.current()
-            .await?
-            .map(|rollout| rollout.state)
-            .ok_or_else(|| MeshError::Changed("the rollout".to_owned()))
+        let rollout = self.current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
+        Ok(rollout.state)
     }
 
     /// Writes a machine's new entries or, in a rollback, its old ones.
@@ -215,10 +203,8 @@ impl RolloutPhase<'_> {
         };
         match reply {
             Err(_) if !bus.is_connected() => lost(),
-            reply => Ok(reply
-                .ok()
-                .filter(|reply| reply.payload.len() <= MAX_REPLY)
-                .and_then(|reply| decode(&reply.payload).ok())),
+            Ok(reply) if reply.payload.len() <= MAX_REPLY => Ok(decode(&reply.payload).ok()),
+            _ => Ok(None),
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_nats::{HeaderMap, Message};
 use bytes::Bytes;
-use futures::stream::{self, FuturesUnordered};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _, stream};
 use quartermaster_actors::text::causes;
 use quartermaster_proto::mesh::esc;
 use quartermaster_proto::mesh::key::{ROLLOUT_QUEUE, ROLLOUTS};
@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-use super::records::ALL_ROLLOUTS;
-use super::{MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
+use super::ModuleRolloutState::{Done, Finishing, Paused, RolledBack, RollingBack, Running};
+use super::{ALL_ROLLOUTS, MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
 use crate::client::bus::{StreamEvent, StreamFilter, watch};
 use crate::mesh::{MeshError, api, load_all, publish};
 use crate::service::Connections;
@@ -83,13 +83,10 @@ pub(crate) async fn start_staged_secrets(connections: &Connections) -> Result<()
         let ask = |action| connections.ask_vault(ServiceRequest::Staged(secret.clone(), action));
         match ask(StagingAction::ListMachines).await? {
             ServiceReply::Machines(nodes, policy) => {
-                let rollout = ModuleRollout {
-                    secret: Some(secret.clone()),
-                    ..ModuleRollout::new(&module, format!("secret {name}"), policy, nodes.len())
-                };
-                rollout
-                    .start(&connections.state, nodes.into_iter().map(|node| (node, Vec::new())).collect())
-                    .await?;
+                let mut rollout = ModuleRollout::new(&module, format!("secret {name}"), policy, nodes.len());
+                rollout.secret = Some(secret.clone());
+                let changes = nodes.into_iter().map(|node| (node, Vec::new())).collect();
+                rollout.start(&connections.state, changes).await?;
             }
             // The module no longer has a policy.
             ServiceReply::Done => drop(ask(StagingAction::Commit).await?),
@@ -149,12 +146,8 @@ impl<'a> RolloutPhase<'a> {
         }
         // A failure only wastes space.
         let _ = self.consumer("DELETE", Value::Null).await;
-        let _ = api(
-            &self.connections.state,
-            format!("STREAM.PURGE.{ROLLOUT_QUEUE}"),
-            json!({"filter": self.subject("*")}),
-        )
-        .await;
+        let filter = json!({"filter": self.subject("*")});
+        let _ = api(&self.connections.state, format!("STREAM.PURGE.{ROLLOUT_QUEUE}"), filter).await;
         self.name
     }
 
@@ -202,7 +195,7 @@ impl<'a> RolloutPhase<'a> {
     pub(super) const fn needs(&self, machine: &MachineProgress) -> bool {
         use MachineState::{Changing, Failed, Healthy, NeverSeen, Offline, Unchecked, Waiting};
         match self.phase {
-            ModuleRolloutState::RollingBack => {
+            RollingBack => {
                 matches!(machine.state, Changing | Failed | Healthy | Unchecked)
             }
             _ => matches!(machine.state, Waiting | Changing | Offline | NeverSeen),
@@ -218,14 +211,12 @@ impl<'a> RolloutPhase<'a> {
                 "durable_name": self.name, "filter_subject": self.subject("*"), "ack_policy": "explicit",
                 "ack_wait": ACK_WAIT.as_nanos(), "max_ack_pending": rollout.limit(),
             });
-            info = self
-                .consumer("CREATE", json!({"stream_name": ROLLOUT_QUEUE, "config": config}))
-                .await?
-                .unwrap_or_default();
+            let request = json!({"stream_name": ROLLOUT_QUEUE, "config": config});
+            info = self.consumer("CREATE", request).await?.unwrap_or_default();
         }
         let is_empty =
             ["num_pending", "num_ack_pending"].iter().all(|count| info.get(count) == Some(&json!(0)));
-        if rollout.state == ModuleRolloutState::Paused {
+        if rollout.state == Paused {
             *offline = OfflineWait::default();
             return Ok(());
         }
@@ -235,17 +226,12 @@ impl<'a> RolloutPhase<'a> {
         let machines = rollout.progress(state).await?;
         let has = |state| machines.iter().any(|machine| machine.state == state);
         let left: Vec<_> = machines.iter().filter(|machine| self.needs(machine)).collect();
-        if self.phase != ModuleRolloutState::Running && left.is_empty() {
+        if self.phase != Running && left.is_empty() {
             return self.complete().await;
         }
-        if self.phase == ModuleRolloutState::Running
-            && !has(MachineState::Waiting)
-            && !has(MachineState::Changing)
-        {
+        if self.phase == Running && !has(MachineState::Waiting) && !has(MachineState::Changing) {
             if has(MachineState::Failed) && !has(MachineState::Healthy) {
-                return self
-                    .end(ModuleRolloutState::RollingBack, Some("no machine is healthy".to_owned()))
-                    .await;
+                return self.end(RollingBack, Some("no machine is healthy".to_owned())).await;
             }
             let is_late =
                 offline.since.get_or_insert_with(Instant::now).elapsed() >= rollout.policy.offline_timeout.0;
@@ -253,20 +239,14 @@ impl<'a> RolloutPhase<'a> {
                 !has(MachineState::Offline) || rollout.skips_offline || is_late && has(MachineState::Healthy);
             // Those that are left must have just been tried again.
             if left.is_empty() || may_finish && offline.retry.is_some() {
-                return self.end(ModuleRolloutState::Finishing, None).await;
+                return self.end(Finishing, None).await;
             }
             offline.retry =
                 Some(Instant::now() + OFFLINE_RETRY + Duration::from_millis(machines.len() as u64));
         }
         // Another worker may have added them already. Those that are missing are added in the next round.
-        let add = |machine: &'_ MachineProgress| {
-            publish(
-                state,
-                self.subject(&esc(&machine.node)),
-                HeaderMap::new(),
-                machine.node.clone().into(),
-                "a rollout",
-            )
+        let add = |MachineProgress { node, .. }: &MachineProgress| {
+            publish(state, self.subject(&esc(node)), HeaderMap::new(), node.clone().into(), "a rollout")
         };
         stream::iter(left).map(add).buffered(64).count().await;
         Ok(())
@@ -274,13 +254,13 @@ impl<'a> RolloutPhase<'a> {
 
     async fn complete(&self) -> Result<(), MeshError> {
         let Connections { mesh, state } = self.connections;
-        if self.phase == ModuleRolloutState::Finishing {
+        if self.phase == Finishing {
             self.ask_vault(StagingAction::Commit).await?;
             // The command that started the rollout may have been interrupted.
             if let Some(declared) = &self.rollout.declared {
                 self.write(state, &declared.apply).await?;
             }
-            return self.end(ModuleRolloutState::Done, None).await;
+            return self.end(Done, None).await;
         }
         self.ask_vault(StagingAction::Discard).await?;
         for undo in load_all(state, ROLLOUTS, &self.rollout.unstaged_key("*")).await? {
@@ -289,7 +269,7 @@ impl<'a> RolloutPhase<'a> {
         if let Some(declared) = &self.rollout.declared {
             self.write(state, &declared.undo).await?;
         }
-        self.end(ModuleRolloutState::RolledBack, None).await
+        self.end(RolledBack, None).await
     }
 
     /// Processes the machines that the broker hands out. One that fails with an error isn't acknowledged, so it comes again.

@@ -12,8 +12,8 @@ use quartermaster_proto::time::WallClock;
 use sha2::{Digest as _, Sha256};
 
 use super::audit::{AuditEntry, AuditOutcome, Operation};
-use super::core::{ADMIN, SecretError, Vault};
 use super::store::{SecretValue, StorageError};
+use super::{ADMIN, SecretError, Vault};
 use crate::join::JoinTrust;
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
@@ -57,11 +57,7 @@ pub enum RequesterError {
         "the vault has another key for {account}, or the request was modified ({why}): if the machine was \
          reinstalled, register the key that `quartermaster-mesh node key` prints there"
     )]
-    Signature {
-        /// For example `provisioner.web1`.
-        account: String,
-        why: SignatureError,
-    },
+    Signature { account: String, why: SignatureError },
     /// The difference between the machine's clock and the vault's is too large.
     #[error("the clocks of {account} and the vault differ by {seconds} s: synchronize them")]
     Clock { account: String, seconds: u64 },

@@ -1,9 +1,12 @@
-//! The keys that encrypt the store and the deposits.
+//! The keys of the store and of deposits, and the encryption of the store's rows.
 
 use std::fmt;
+use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
+use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use quartermaster_proto::time::WallClock;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
@@ -12,8 +15,8 @@ use super::store::{SecretStore, SecretValue, StorageError};
 use crate::files::is_private;
 use crate::sealed::BoxKey;
 
-pub const KEY_BYTES: usize = 32;
-pub(super) const ID_BYTES: usize = 8;
+const KEY_BYTES: usize = 32;
+const ID_BYTES: usize = 8;
 
 /// The row with the key for deposits. It is not a valid secret name, so it can't be requested.
 const BOX_KEY: &str = "box-key";
@@ -22,11 +25,7 @@ const BOX_KEY: &str = "box-key";
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     #[error("could not read the vault's key from {path}")]
-    Unreadable {
-        path: String,
-        #[source]
-        source: std::io::Error,
-    },
+    Unreadable { path: String, source: std::io::Error },
     /// Other users can read or write the file.
     #[error("the vault's key in {path} has mode {mode:04o}, but must have 0400 or 0600")]
     TooOpen { path: String, mode: u32 },
@@ -52,27 +51,19 @@ impl StoreKey {
     /// Reads a key from a file with 32 bytes, or 64 hexadecimal digits and an optional line feed. Only the owner may have
     /// access.
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
-        use std::io::Read as _;
         let name = || path.display().to_string();
         let unreadable = |source| KeyError::Unreadable { path: name(), source };
-        let mut file = std::fs::File::open(path).map_err(unreadable)?;
+        let file = std::fs::File::open(path).map_err(unreadable)?;
         let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o7777;
         if !is_private(path, mode) {
             return Err(KeyError::TooOpen { path: name(), mode });
         }
         // One byte more than the longest valid content, to detect files that are too long.
-        let mut content = Zeroizing::new(vec![0; 2 * KEY_BYTES + 2]);
-        let mut length = 0;
-        while let Some(rest) = content.get_mut(length..).filter(|rest| !rest.is_empty()) {
-            match file.read(rest) {
-                Ok(0) => break,
-                Ok(read) => length += read,
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(unreadable(error)),
-            }
-        }
-        let content = content.get(..length).unwrap_or_default();
-        Self::parse(content).ok_or_else(|| KeyError::Shape { path: name() })
+        let limit = 2 * KEY_BYTES + 2;
+        // The buffer is never full, so it doesn't grow and leave a copy in memory.
+        let mut content = Zeroizing::new(Vec::with_capacity(2 * limit));
+        file.take(limit as u64).read_to_end(&mut content).map_err(unreadable)?;
+        Self::parse(&content).ok_or_else(|| KeyError::Shape { path: name() })
     }
 
     fn parse(content: &[u8]) -> Option<Self> {
@@ -85,17 +76,11 @@ impl StoreKey {
         Some(Self(key))
     }
 
-    pub(super) fn bytes(&self) -> &[u8; KEY_BYTES] {
-        &self.0
-    }
-
     /// Identifies the key that a row is encrypted with. Derived from a hash, so it doesn't reveal the key.
-    pub(super) fn id(&self) -> [u8; ID_BYTES] {
+    fn id(&self) -> [u8; ID_BYTES] {
         let hash: [u8; 32] =
             Sha256::new().chain_update(b"qm-vault-key\0").chain_update(self.0.as_slice()).finalize().into();
-        let mut id = [0; ID_BYTES];
-        id.iter_mut().zip(hash).for_each(|(to, from)| *to = from);
-        id
+        hash.first_chunk().copied().unwrap_or_default()
     }
 }
 
@@ -121,6 +106,79 @@ pub fn box_key(store: &mut SecretStore) -> Result<BoxKey, StorageError> {
     Ok(key)
 }
 
+/// Version of the row format.
+const ROW_FORMAT: u8 = 1;
+const NONCE_BYTES: usize = 24;
+/// Length of the header before the encrypted value: format version, key ID and nonce.
+const HEAD_BYTES: usize = 1 + ID_BYTES + NONCE_BYTES;
+/// Length of the authentication tag at the end.
+const TAG_BYTES: usize = 16;
+
+/// Why a row could not be decrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SealError {
+    /// The format is newer than this version.
+    #[error("it is encrypted in an unknown format")]
+    Format,
+    /// The row was encrypted with another key.
+    #[error("it is encrypted with another key")]
+    OtherKey,
+    /// The row is damaged, or was encrypted for another name or version.
+    #[error("it belongs to another name or version")]
+    Mismatch,
+}
+
+/// The authenticated data. It ensures that a row can only be decrypted with its own name and version.
+fn associated_data(name: &str, version: u64) -> Vec<u8> {
+    [b"qm-vault/1\0".as_slice(), name.as_bytes(), b"\0", &version.to_be_bytes()].concat()
+}
+
+/// Encrypts a value for a name and version.
+///
+/// # Errors
+/// [`SealError::Format`] if the value is too long for the cipher, which can't happen here.
+pub(super) fn seal(key: &StoreKey, name: &str, version: u64, value: &[u8]) -> Result<Vec<u8>, SealError> {
+    let nonce: [u8; NONCE_BYTES] = rand::random();
+    // Encrypt in place in a buffer that is large enough, so that no plaintext copy is left in memory.
+    let mut row = Zeroizing::new(Vec::with_capacity(HEAD_BYTES + value.len() + TAG_BYTES));
+    row.push(ROW_FORMAT);
+    row.extend_from_slice(&key.id());
+    row.extend_from_slice(&nonce);
+    row.extend_from_slice(value);
+    let cipher = XChaCha20Poly1305::new((&*key.0).into());
+    let body = row.get_mut(HEAD_BYTES..).ok_or(SealError::Format)?;
+    let tag = cipher
+        .encrypt_in_place_detached(XNonce::from_slice(&nonce), &associated_data(name, version), body)
+        .map_err(|_| SealError::Format)?;
+    row.extend_from_slice(&tag);
+    Ok(std::mem::take(&mut *row))
+}
+
+/// Decrypts a row that [`seal`] created for the same name and version.
+pub(super) fn open(
+    key: &StoreKey,
+    name: &str,
+    version: u64,
+    row: &[u8],
+) -> Result<Zeroizing<Vec<u8>>, SealError> {
+    let row = match row.split_first() {
+        Some((&ROW_FORMAT, rest)) => rest,
+        Some((&format, _)) if format > ROW_FORMAT => return Err(SealError::Format),
+        _ => return Err(SealError::Mismatch),
+    };
+    let (id, row) = row.split_first_chunk::<ID_BYTES>().ok_or(SealError::Mismatch)?;
+    let (nonce, row) = row.split_first_chunk::<NONCE_BYTES>().ok_or(SealError::Mismatch)?;
+    if *id != key.id() {
+        return Err(SealError::OtherKey);
+    }
+    let (body, tag) = row.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Mismatch)?;
+    let mut value = Zeroizing::new(body.to_vec());
+    XChaCha20Poly1305::new((&*key.0).into())
+        .decrypt_in_place_detached(nonce.into(), &associated_data(name, version), &mut value, tag.into())
+        .map_err(|_| SealError::Mismatch)?;
+    Ok(value)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -134,7 +192,7 @@ mod tests {
         fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
         let said = match StoreKey::from_file(&path) {
-            Ok(key) => hex::encode(key.bytes()),
+            Ok(key) => hex::encode(key.0.as_slice()),
             Err(error) => error.to_string(),
         };
         assert!(said.contains(expected), "{said}");
@@ -162,5 +220,29 @@ mod tests {
         let key = StoreKey::new([7; 32]);
         assert_eq!(format!("{key:?}"), "StoreKey([redacted])");
         assert_ne!(key.id(), StoreKey::new([8; 32]).id());
+    }
+
+    #[test]
+    fn a_row_opens_under_its_own_name_and_version_alone() {
+        let key = StoreKey::new([1; 32]);
+        let row = seal(&key, "own/a/b", 3, b"value").unwrap();
+        assert_eq!(open(&key, "own/a/b", 3, &row).unwrap().as_slice(), b"value");
+        assert_eq!(open(&key, "own/a/c", 3, &row), Err(SealError::Mismatch));
+        assert_eq!(open(&key, "own/a/b", 2, &row), Err(SealError::Mismatch));
+        assert_eq!(open(&StoreKey::new([2; 32]), "own/a/b", 3, &row), Err(SealError::OtherKey));
+        assert!(!row.windows(5).any(|part| part == b"value"));
+        assert_ne!(row, seal(&key, "own/a/b", 3, b"value").unwrap(), "each sealing has a nonce of its own");
+    }
+
+    #[test]
+    fn a_changed_row_does_not_open() {
+        let key = StoreKey::new([1; 32]);
+        let row = seal(&key, "n", 1, b"").unwrap();
+        for at in 0..row.len() {
+            let mut changed = row.clone();
+            changed[at] ^= 1;
+            assert!(open(&key, "n", 1, &changed).is_err(), "{at}");
+            assert!(open(&key, "n", 1, &row[..at]).is_err(), "{at}");
+        }
     }
 }

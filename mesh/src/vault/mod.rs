@@ -2,16 +2,12 @@
 //!
 //! A good reading order is [`StoreKey`], the encrypted [`SecretStore`], the site's [`Rules`], the policy based on all assignments
 //! ([`may_get`]), the [`AuditLog`], and [`Vault`], which combines them. [`service`] receives requests and answers them. Values can
-//! also be kept in an [`ExternalStore`] instead of the vault's own file.
-mod announcements;
+//! also be kept in an external store ([`kv`]) instead of the vault's own file.
+
 mod audit;
-mod core;
-mod external;
 mod identity;
 mod key;
 mod policy;
-mod rules;
-mod seal;
 mod staging;
 mod store;
 
@@ -21,13 +17,327 @@ pub mod service;
 #[cfg(test)]
 mod tests;
 
-pub use self::core::{GENERATED_BYTES, MAX_RANDOM_BYTES, SecretError, Vault};
 pub use audit::{AuditEntry, AuditLog, AuditOutcome, Operation};
-pub use external::{
-    ExternalError, ExternalMetadata, ExternalStore, ExternalValue, ExternalVersion, StoreReply,
-};
 pub use identity::{Requester, RequesterError, SignedRequest};
-pub use key::{KEY_BYTES, KeyError, StoreKey, box_key};
-pub use policy::{AssignmentIndex, ReadAccess, may_get, may_put, readers};
-pub use rules::{Rules, RulesError};
+pub use key::{KeyError, StoreKey, box_key};
+pub use kv::wire::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion};
+pub use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put, readers};
 pub use store::{Announcement, SecretStore, SecretValue, StorageError};
+
+use std::collections::HashMap;
+use std::io;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use quartermaster_proto::mesh::key::{SECRET_CHANGED, secret_changed_subject};
+use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_proto::mesh::vault::{
+    GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName,
+};
+use quartermaster_proto::time::WallClock;
+use zeroize::Zeroizing;
+
+use self::identity::RecentRequests;
+use crate::sealed::{BoxKey, seal};
+
+/// Number of random bytes in a value that the vault generates on first use.
+pub const GENERATED_BYTES: usize = 32;
+/// Maximum number of random bytes in a value generated for an operator.
+pub const MAX_RANDOM_BYTES: usize = 4 * 1024;
+/// The account name of operators in the audit log.
+const ADMIN: &str = "admin";
+
+/// Why a request failed. Accounts get no reply and retry; operators get the message.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error(transparent)]
+    Store(#[from] StorageError),
+    /// The external store returned an error.
+    #[error(transparent)]
+    External(#[from] ExternalError),
+    /// The audit entry couldn't be written. No value may be sent without one.
+    #[error("could not write the audit file")]
+    Audit(#[source] io::Error),
+    /// The same key has signed a newer deposit of this value.
+    #[error("a newer value has been deposited since")]
+    NewerDeposit,
+    /// The processing panicked or was cancelled.
+    #[error("the request handler panicked or was cancelled: {0}")]
+    Lost(String),
+    #[error("`{0}` is not a valid name in the vault: it must begin with own/, provision/ or pair/")]
+    Name(String),
+    #[error("the value {0} does not exist")]
+    Absent(String),
+    /// The account can't request values.
+    #[error(
+        "`{0}` is not an account of the vault: use provisioner.MACHINE, or provider.MACHINE.MODULE for a provider's helper"
+    )]
+    Account(String),
+    #[error("not a public key: copy the 56 letters and digits that `quartermaster-mesh node key` prints")]
+    Key,
+    #[error(
+        "another value of {0} is being rolled out: wait for it, run `quartermaster-mesh rollout undo`, or use --now"
+    )]
+    Staged(String),
+    #[error(
+        "the vault has not loaded the assignments and cannot tell whether this needs a rollout: try again, or use --now"
+    )]
+    NotLoaded,
+    #[error("no key is registered for {0}")]
+    NoKey(String),
+    /// The value is too long, or the requested number of random bytes is out of range.
+    #[error("a value can have at most {MAX_VALUE} bytes, a generated one at most {MAX_RANDOM_BYTES}")]
+    TooLong,
+}
+
+/// A value that answers a request.
+#[derive(Debug)]
+pub struct FoundValue {
+    pub value: SecretValue,
+    /// The highest change number of all values that determine the answer, when the value was read.
+    pub version: u64,
+}
+
+/// Checks deposits, accesses the store and writes the audit log, without NATS or sockets. Callers authorize reads with [`may_get`].
+pub struct Vault {
+    store: SecretStore,
+    audit: AuditLog,
+    rules: Rules,
+    assignments: AssignmentIndex,
+    /// False from `forget_assignments` until `know_assignments`. A missing assignment then doesn't mean that there is none.
+    assignments_loaded: bool,
+    recent: RecentRequests,
+    box_key: BoxKey,
+    /// The last deposit of each value: the key that signed it, and its time by that machine's clock.
+    deposits: HashMap<String, (PublicNkey, u64)>,
+}
+
+impl Vault {
+    /// Creates a vault with this store. A new store gets its key for deposits.
+    pub fn new(mut store: SecretStore, audit: AuditLog, rules: Rules) -> Result<Self, StorageError> {
+        Ok(Self {
+            box_key: box_key(&mut store)?,
+            store,
+            audit,
+            rules,
+            assignments: AssignmentIndex::default(),
+            assignments_loaded: true,
+            recent: RecentRequests::default(),
+            deposits: HashMap::new(),
+        })
+    }
+
+    /// The public key for encrypting deposits, in base64.
+    pub fn public_box_key(&self) -> String {
+        STANDARD.encode(self.box_key.public())
+    }
+
+    /// Writes an entry to the audit log.
+    pub fn record(&mut self, record: &AuditEntry) -> Result<(), SecretError> {
+        self.audit.write(record).map_err(SecretError::Audit)
+    }
+
+    /// Records a request that isn't answered, or whose sender isn't known.
+    pub fn reject(
+        &mut self,
+        op: Operation,
+        who: &str,
+        outcome: AuditOutcome,
+        reason: &str,
+        now: WallClock,
+    ) -> Result<(), SecretError> {
+        let record = AuditEntry::new(now, op, who, "", outcome);
+        let record = AuditEntry { reason: reason.to_owned(), ..record };
+        self.audit.write_rejected(&record, now).map_err(SecretError::Audit)
+    }
+
+    /// Records that a request was refused, and returns the reason for the reply.
+    pub fn refuse(
+        &mut self,
+        requester: &Requester,
+        op: Operation,
+        name: &SecretName,
+        reason: String,
+        now: WallClock,
+    ) -> Result<String, SecretError> {
+        let record = AuditEntry::of(requester, now, op, &name.to_string(), AuditOutcome::Refused);
+        let record = AuditEntry { reason, ..record };
+        self.audit.write_rejected(&record, now).map_err(SecretError::Audit)?;
+        Ok(record.reason)
+    }
+
+    /// Reads the first of these values that exists in the vault's own store, or generates one.
+    pub fn find(
+        &mut self,
+        requester: &Requester,
+        access: &ReadAccess,
+        now: WallClock,
+    ) -> Result<Option<FoundValue>, SecretError> {
+        let stored = access.names.iter().find_map(|name| self.store.get(name).transpose());
+        let mut found = stored.transpose()?;
+        if let (None, true, Some(name)) = (&found, access.is_generated, access.names.first()) {
+            let value = random_value(GENERATED_BYTES);
+            let version = self.store_value(name, &value, now)?;
+            self.record_generated(requester, name, version, now)?;
+            found = Some(value);
+        }
+        Ok(found.map(|value| FoundValue { value, version: self.store.version_among(&access.names) }))
+    }
+
+    /// Records that the vault generated a value because this account requested it.
+    fn record_generated(
+        &mut self,
+        requester: &Requester,
+        name: &str,
+        version: u64,
+        now: WallClock,
+    ) -> Result<(), SecretError> {
+        let record = AuditEntry::of(requester, now, Operation::Set, name, AuditOutcome::Made);
+        self.record(&AuditEntry { version, ..record })
+    }
+
+    /// Replies with the value, encrypted for the requester's key.
+    pub fn reply(
+        &mut self,
+        requester: &Requester,
+        request: &GetRequest,
+        found: Option<&FoundValue>,
+        now: WallClock,
+    ) -> Result<GetReply, SecretError> {
+        let record =
+            |outcome| AuditEntry::of(requester, now, Operation::Get, &request.name.to_string(), outcome);
+        let Some(FoundValue { value, version }) = found else {
+            self.record(&record(AuditOutcome::Absent))?;
+            return Ok(GetReply::Absent { reason: "not stored yet".to_owned() });
+        };
+        let version = *version;
+        let Ok(sealed) = seal(&request.key, &request.answer(version, value.expose())) else {
+            let reason = "the key is not one that a value can be encrypted with".to_owned();
+            let reason = self.refuse(requester, Operation::Get, &request.name, reason, now)?;
+            return Ok(GetReply::Refused { reason });
+        };
+        self.record(&AuditEntry { version, ..record(AuditOutcome::Sealed) })?;
+        Ok(GetReply::Sealed { sealed, version })
+    }
+
+    /// Checks and decrypts a deposit. Returns the name and the value to store.
+    ///
+    /// # Errors
+    /// The reason if it is rejected.
+    pub fn open_deposit(
+        &mut self,
+        requester: &Requester,
+        request: &PutRequest,
+    ) -> Result<(String, SecretValue), String> {
+        let name = may_put(&self.rules, &self.assignments, &requester.account, &request.name)?;
+        let value = self.box_key.open(&request.sealed).map_err(|error| error.to_string())?;
+        self.check_latest(&name, requester).map_err(|error| error.to_string())?;
+        self.deposits.insert(name.clone(), (requester.key, requester.signed_at));
+        Ok((name, SecretValue::new(value)))
+    }
+
+    /// Checks that the same key hasn't signed a newer deposit of this value. One that was delayed on its way doesn't replace it.
+    fn check_latest(&self, name: &str, requester: &Requester) -> Result<(), SecretError> {
+        match self.deposits.get(name) {
+            Some((key, last)) if *key == requester.key && *last > requester.signed_at => {
+                Err(SecretError::NewerDeposit)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Stores a value with its announcements. Returns the number of the change.
+    fn store_value(&mut self, name: &str, value: &SecretValue, now: WallClock) -> Result<u64, StorageError> {
+        let announcements = self.announcements(name, now);
+        self.store.put(name, value, now, &announcements)
+    }
+
+    /// Deletes a value and announces that. Returns false if it didn't exist.
+    fn delete_value(&mut self, name: &str, now: WallClock) -> Result<bool, StorageError> {
+        let announcements = self.announcements(name, now);
+        self.store.delete(name, now, &announcements)
+    }
+
+    /// The number of the last change of a value, including deletions.
+    fn change_of(&self, name: &str) -> u64 {
+        self.store.version_among(&[name])
+    }
+
+    /// Names and versions of all values.
+    pub fn list(&self) -> Vec<(String, u64)> {
+        self.store.list().into_iter().filter(|(name, _)| secret_name(name).is_ok()).collect()
+    }
+}
+
+/// Checks a name that an operator gave.
+fn secret_name(name: &str) -> Result<String, SecretError> {
+    match name.parse::<SecretName>() {
+        Ok(name) => Ok(name.to_string()),
+        Err(_) => Err(SecretError::Name(name.to_owned())),
+    }
+}
+
+/// Generates a value with this many random bytes, encoded as base64url.
+fn random_value(bytes: usize) -> SecretValue {
+    let mut plain = Zeroizing::new(vec![0; bytes]);
+    rand::fill(plain.as_mut_slice());
+    // Allocate the full size, so that the buffer doesn't grow and leave a copy in memory.
+    let mut text = Zeroizing::new(vec![0; bytes * 4 / 3 + 4]);
+    let length = URL_SAFE_NO_PAD.encode_slice(plain.as_slice(), text.as_mut_slice()).unwrap_or_default();
+    text.truncate(length);
+    SecretValue::new(text)
+}
+
+/// Every change is also announced with this as account and name, so that a store restored from a backup can detect that it is out
+/// of date. No real account has this name.
+const LAST_CHANGE: &str = "last";
+/// Prefix of the entries for changes whose readers aren't known yet, followed by the value's name. No NATS subject of the vault
+/// starts with it.
+const UNADDRESSED: char = '?';
+/// Number of changes processed at a time.
+const AT_ONCE: usize = 64;
+
+/// A change is announced to each account that may read the value. These are only known once all assignments are loaded.
+impl Vault {
+    /// Clears the assignments. Changes are not announced until they are loaded again.
+    pub fn forget_assignments(&mut self) {
+        self.assignments = AssignmentIndex::default();
+        self.assignments_loaded = false;
+    }
+
+    /// Call when all assignments are loaded. Creates the announcements for changes made in the meantime.
+    pub fn know_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
+        self.assignments_loaded = true;
+        loop {
+            let waiting = self.store.unsent(&UNADDRESSED.to_string(), AT_ONCE)?;
+            if waiting.is_empty() {
+                return Ok(());
+            }
+            for (change, entry) in waiting {
+                let name = entry.subject.trim_start_matches(UNADDRESSED);
+                let announcements = self.announcements_of(name, change, now);
+                self.store.replace_unsent(&entry.subject, change, &announcements)?;
+            }
+        }
+    }
+
+    /// The announcements for the next change of a value.
+    fn announcements(&self, name: &str, now: WallClock) -> Vec<Announcement> {
+        if !self.assignments_loaded {
+            return vec![Announcement { subject: format!("{UNADDRESSED}{name}"), payload: Vec::new() }];
+        }
+        self.announcements_of(name, self.store.next_change(now), now)
+    }
+
+    /// The announcements for a change with this number.
+    fn announcements_of(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
+        let readers = readers(&self.rules, &self.assignments, name).into_iter();
+        let readers = readers.map(|(account, name)| (account.name(), name));
+        let last = (LAST_CHANGE.to_owned(), LAST_CHANGE.to_owned());
+        let announcement = |(account, name): (String, String)| Announcement {
+            subject: secret_changed_subject(SECRET_CHANGED, &account, &name),
+            payload: SecretChanged { name, version, at: now }.encode(),
+        };
+        readers.chain([last]).map(announcement).collect()
+    }
+}

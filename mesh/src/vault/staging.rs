@@ -7,8 +7,9 @@ use quartermaster_proto::mesh::rollout::{RolloutPolicy, StagedSecret};
 use quartermaster_proto::mesh::vault::SecretName;
 use quartermaster_proto::time::WallClock;
 
-use super::core::{ADMIN, FoundValue};
-use super::{AuditEntry, AuditOutcome, Operation, SecretError, SecretValue, StorageError, Vault};
+use super::{
+    ADMIN, AuditEntry, AuditOutcome, FoundValue, Operation, SecretError, SecretValue, StorageError, Vault,
+};
 
 const STAGED: &str = "staged/";
 
@@ -93,11 +94,8 @@ impl Vault {
         now: WallClock,
     ) -> Result<u64, StorageError> {
         let (row, wanted) = (machine_row(&secret.name, node), marker(secret.version, is_applied));
-        if self
-            .store
-            .get(&row)?
-            .is_some_and(|found| found == wanted || found == marker(secret.version, false))
-        {
+        let current = self.store.get(&row)?;
+        if current.is_some_and(|found| found == wanted || found == marker(secret.version, false)) {
             return Ok(self.change_of(&row));
         }
         let announcements = self.announcements(&format!("{}/{node}", secret.name), now);

@@ -8,13 +8,13 @@ use quartermaster_proto::mesh::vault::{GetReply, GetRequest, PutReply, PutReques
 use quartermaster_proto::time::WallClock;
 
 use super::audit::{AuditLog, AuditOutcome, Operation};
-use super::core::{SecretError, Vault};
 use super::identity::{Requester, RequesterError, SignedRequest};
 use super::key::StoreKey;
+use super::policy::Rules;
 use super::policy::{AssignmentIndex, may_get, readers};
-use super::rules::Rules;
 use super::service::operations::VaultService;
 use super::store::{SecretStore, SecretValue};
+use super::{SecretError, Vault};
 use crate::sealed::{BoxKey, seal};
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);

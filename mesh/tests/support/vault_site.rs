@@ -16,7 +16,7 @@ use quartermaster_mesh::{
     mesh::SigningNkey,
     sealed::BoxKey,
     vault::{
-        ExternalStore, SecretValue,
+        SecretValue,
         kv::{KvClient, KvSettings},
         service::{AdminClient, AdminReply, AdminRequest, ServiceError, VaultConfig, VaultOptions, run},
     },
@@ -133,8 +133,7 @@ impl Site {
         let settings = Self::settings_in(self.folder.path(), bus.servers, bus.credentials.unwrap());
         let audit = self.audit.clone().unwrap_or(settings.options.audit);
         let options = VaultOptions { audit, ..settings.options };
-        let external =
-            self.kv.clone().map(|kv| Arc::new(KvClient::new(kv).unwrap()) as Arc<dyn ExternalStore>);
+        let external = self.kv.clone().map(|kv| KvClient::new(kv).unwrap());
         VaultConfig { options, external, ..settings }
     }
 

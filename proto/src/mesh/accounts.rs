@@ -2,7 +2,7 @@
 
 use super::{
     FieldError, key,
-    token::{esc, is_bucket_name, is_name, unesc},
+    key::{esc, is_bucket_name, is_name, unesc},
 };
 
 /// The subject on which a broker accepts a new JWT of a NATS account.

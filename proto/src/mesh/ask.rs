@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, fields::Fields, kind::Kind, value::Json};
+use super::{FieldError, message::Fields, registry::Kind, value::Json};
 use crate::{
     json::{self, Limits, to_secret_bytes},
     named_enum,

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use super::{
     FieldError,
-    fields::Fields,
+    message::Fields,
     plan::Digest,
     report::{Action, ProgramReport},
     rollout::ProgramHealth,
@@ -84,12 +84,8 @@ impl fmt::Debug for FillFile {
 impl Request {
     /// Encodes the request as a line, including the line feed. Wiped when dropped.
     pub fn encode(&self) -> Zeroizing<Vec<u8>> {
-        let mut line = to_secret_bytes(self);
-        // Appending to `line` could reallocate it and leave a copy of secrets in memory.
-        let mut whole = Zeroizing::new(Vec::with_capacity(line.len() + 1));
-        whole.append(&mut line);
-        whole.push(b'\n');
-        whole
+        // Appending could reallocate the buffer and leave a copy of secrets in memory.
+        Zeroizing::new([to_secret_bytes(self).as_slice(), b"\n"].concat())
     }
 
     /// Decodes a line without its line feed.

@@ -1,12 +1,13 @@
-//! Messages with which a machine joins a mesh and renews its logins.
+//! Messages with which a machine joins a mesh and renews its logins, and patterns for the names of machines.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    message::encode,
-    pattern::NamePattern,
-    signature::{PublicNkey, verify},
-};
+use super::message::encode;
+use super::signature::{PublicNkey, verify};
 
 /// What a signature of a machine's keys says. These take the place of the subject in [`super::signature`].
 pub mod purpose {
@@ -110,4 +111,103 @@ pub struct MeshMember {
     pub request: JoinRequest,
     pub accepted: Option<String>,
     pub removed: Option<String>,
+}
+
+/// Maximum number of names in a range.
+const MAX_NAMES: u32 = 100_000;
+
+/// Whether a machine with this name can join a mesh. Such names need no quotes in configuration files.
+pub fn is_host_name(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    text.len() <= 200
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text.bytes().all(is_plain)
+}
+
+/// A name with at most one range of numbers, such as `web[0001-1000].example.net`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamePattern {
+    prefix: String,
+    numbers: RangeInclusive<u32>,
+    /// Minimum number of digits; 0 if there is no range.
+    width: usize,
+    suffix: String,
+}
+
+impl NamePattern {
+    pub fn names(&self) -> impl Iterator<Item = String> {
+        self.numbers.clone().map(|number| self.name(number))
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        let digits = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(&self.suffix));
+        let number = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
+        self.numbers.contains(&number) && self.name(number) == name
+    }
+
+    fn name(&self, number: u32) -> String {
+        let Self { prefix, width, suffix, .. } = self;
+        if *width == 0 { prefix.clone() } else { format!("{prefix}{number:0width$}{suffix}") }
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let Some((prefix, rest)) = text.split_once('[') else {
+            return Some(Self { prefix: text.to_owned(), numbers: 0..=0, width: 0, suffix: String::new() });
+        };
+        let (range, suffix) = rest.split_once(']')?;
+        let (first, last) = range.split_once('-')?;
+        let (width, first, last): (_, u32, u32) = (first.len(), first.parse().ok()?, last.parse().ok()?);
+        (width <= 10 && last.checked_sub(first)? < MAX_NAMES).then(|| Self {
+            prefix: prefix.to_owned(),
+            numbers: first..=last,
+            width,
+            suffix: suffix.to_owned(),
+        })
+    }
+}
+
+impl FromStr for NamePattern {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::parse(text)
+            .filter(|pattern| is_host_name(&pattern.name(*pattern.numbers.end())))
+            .ok_or("use a host name with at most one range of up to 100,000 numbers, such as web[001-250]")
+    }
+}
+
+impl fmt::Display for NamePattern {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { prefix, numbers, width, suffix } = self;
+        if *width == 0 {
+            return out.write_str(prefix);
+        }
+        write!(out, "{prefix}[{:0width$}-{:0width$}]{suffix}", numbers.start(), numbers.end())
+    }
+}
+
+super::message::as_string!(NamePattern);
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn a_pattern_contains_exactly_its_names() {
+        for (text, names, others) in [
+            ("web1", &["web1"][..], &["web", "web10", "web11"][..]),
+            ("web[09-10].net", &["web09.net", "web10.net"], &["web9.net", "web+9.net", "web11.net", "web09"]),
+            ("w[0-1]", &["w0", "w1"], &["w", "wx", "w00", "w*"]),
+        ] {
+            let pattern: NamePattern = text.parse().unwrap();
+            assert_eq!(pattern.to_string(), text);
+            assert_eq!(pattern.names().collect::<Vec<_>>(), names);
+            assert!(names.iter().all(|name| pattern.contains(name)), "{text}");
+            assert!(!others.iter().any(|name| pattern.contains(name)), "{text}");
+        }
+        for bad in ["", "*", "a>", "-a", "@web", "a[2-1]", "a[1-2", "a[1-2][1-2]", "a[0-100000]"] {
+            assert!(bad.parse::<NamePattern>().is_err(), "{bad}");
+        }
+    }
 }

@@ -1,9 +1,14 @@
-//! Encodes and decodes messages whose format is given by their types.
+//! Encodes and decodes messages: by their types, or member by member with errors that contain the place.
 
-use serde::{Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
 
-use super::FieldError;
-use crate::json::{self, JsonError, Limits, to_secret_bytes};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+
+use crate::json;
+use crate::json::{JsonError, Limits, Object, to_secret_bytes, type_name};
+use crate::text::escape_bounded;
 
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     std::mem::take(&mut to_secret_bytes(message))
@@ -32,3 +37,183 @@ macro_rules! as_string {
     };
 }
 pub(super) use as_string;
+
+/// Maximum length of a place in messages, in characters.
+const MAX_PLACE: usize = 160;
+
+/// An error and its place, such as `provisioning.files[2].path: is not absolute`. Doesn't repeat the value.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}{what}", shown(place))]
+pub struct FieldError {
+    /// The path to the value; empty for the whole document.
+    pub place: String,
+    pub what: String,
+}
+
+fn shown(place: &str) -> String {
+    if place.is_empty() { String::new() } else { format!("{}: ", escape_bounded(place, MAX_PLACE)) }
+}
+
+impl FieldError {
+    pub fn new(place: impl Into<String>, what: impl Into<String>) -> Self {
+        Self { place: place.into(), what: what.into() }
+    }
+
+    /// The document is not valid JSON or has the wrong fields.
+    pub(super) fn json(place: &str, error: &JsonError) -> Self {
+        Self::new(place, error.to_string())
+    }
+}
+
+/// Returns `what` as the problem with a value unless it `is_good`. For [`Fields::checked`].
+pub(super) const fn ensure(is_good: bool, what: &'static str) -> Result<(), &'static str> {
+    if is_good { Ok(()) } else { Err(what) }
+}
+
+/// Maximum length of a member's name in errors, in characters.
+const MAX_MEMBER: usize = 60;
+
+/// The members of an object that have not been read yet. `null` counts as missing.
+#[derive(Debug)]
+pub(super) struct Fields<'a> {
+    place: String,
+    members: BTreeMap<String, &'a RawValue>,
+}
+
+impl<'a> Fields<'a> {
+    /// Parses a whole document within `limits`.
+    pub fn read(bytes: &'a [u8], limits: &Limits) -> Result<Self, FieldError> {
+        json::object(bytes, limits)
+            .map(|members| Self { place: String::new(), members })
+            .map_err(|error| FieldError::json("", &error))
+    }
+
+    /// Reads an object inside a document that was already checked against limits.
+    pub fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
+        match type_name(value.get()) {
+            "object" => {}
+            found => return Err(FieldError::new(place, format!("is a {found}, not an object"))),
+        }
+        match serde_json::from_str::<Object<_>>(value.get()) {
+            Ok(Object(members)) => Ok(Self { place, members }),
+            Err(error) => Err(FieldError::json(&place, &JsonError::invalid(&error))),
+        }
+    }
+
+    /// The place of a member, for errors.
+    pub fn at(&self, member: &str) -> String {
+        let member = escape_bounded(member, MAX_MEMBER);
+        if self.place.is_empty() { member } else { format!("{}.{member}", self.place) }
+    }
+
+    pub fn fault(&self, member: &str, what: impl Into<String>) -> FieldError {
+        FieldError::new(self.at(member), what)
+    }
+
+    pub fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
+        if is_good { Ok(()) } else { Err(self.fault(member, what)) }
+    }
+
+    pub fn take(&mut self, member: &str) -> Option<&'a RawValue> {
+        self.members.remove(member).filter(|value| type_name(value.get()) != "null")
+    }
+
+    pub fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
+        let Some(value) = self.take(member) else { return Ok(None) };
+        if type_name(value.get()) != "string" {
+            return Err(self.fault(member, format!("is a {}, not a string", type_name(value.get()))));
+        }
+        serde_json::from_str(value.get()).map(Some).map_err(|_| self.fault(member, "is not a valid string"))
+    }
+
+    pub fn needed(&mut self, member: &str) -> Result<String, FieldError> {
+        self.text(member)?.ok_or_else(|| self.fault(member, "is missing"))
+    }
+
+    /// An optional string that must pass `is_good`, which returns the problem otherwise.
+    pub fn checked(
+        &mut self,
+        member: &str,
+        is_good: impl FnOnce(&str) -> Result<(), &'static str>,
+    ) -> Result<Option<String>, FieldError> {
+        let text = self.text(member)?;
+        text.as_deref().map_or(Ok(()), is_good).map_err(|what| self.fault(member, what))?;
+        Ok(text)
+    }
+
+    /// An optional string, converted by `parse`.
+    pub fn parsed<T>(
+        &mut self,
+        member: &str,
+        parse: impl FnOnce(&str) -> Result<T, &'static str>,
+    ) -> Result<Option<T>, FieldError> {
+        self.text(member)?.as_deref().map(parse).transpose().map_err(|what| self.fault(member, what))
+    }
+
+    pub fn needed_checked(
+        &mut self,
+        member: &str,
+        is_good: impl FnOnce(&str) -> Result<(), &'static str>,
+    ) -> Result<String, FieldError> {
+        self.checked(member, is_good)?.ok_or_else(|| self.fault(member, "is missing"))
+    }
+
+    /// A boolean; false if missing.
+    pub fn flag(&mut self, member: &str) -> Result<bool, FieldError> {
+        match self.take(member).map(RawValue::get) {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(other) => Err(self.fault(member, format!("is a {}, not a boolean", type_name(other)))),
+        }
+    }
+
+    /// An integer from 0 to 2^64-1.
+    pub fn count(&mut self, member: &str) -> Result<Option<u64>, FieldError> {
+        let Some(value) = self.take(member) else { return Ok(None) };
+        match value.get().parse() {
+            Ok(count) if type_name(value.get()) == "number" => Ok(Some(count)),
+            _ => Err(self.fault(member, "is not a non-negative integer")),
+        }
+    }
+
+    pub fn needed_count(&mut self, member: &str) -> Result<u64, FieldError> {
+        self.count(member)?.ok_or_else(|| self.fault(member, "is missing"))
+    }
+
+    /// The items of a list with their places; empty if missing.
+    pub fn list(&mut self, member: &str) -> Result<Vec<(String, &'a RawValue)>, FieldError> {
+        let Some(value) = self.take(member) else { return Ok(Vec::new()) };
+        let place = self.at(member);
+        if type_name(value.get()) != "list" {
+            return Err(FieldError::new(place, format!("is a {}, not a list", type_name(value.get()))));
+        }
+        let items = serde_json::from_str::<Vec<&RawValue>>(value.get());
+        let items = items.map_err(|error| FieldError::json(&place, &JsonError::invalid(&error)))?;
+        Ok(items.into_iter().enumerate().map(|(at, item)| (format!("{place}[{at}]"), item)).collect())
+    }
+
+    /// A list of strings with their places; empty if missing.
+    pub fn texts(&mut self, member: &str) -> Result<Vec<(String, String)>, FieldError> {
+        let text = |(place, item): (String, &RawValue)| match serde_json::from_str(item.get()) {
+            Ok(text) => Ok((place, text)),
+            Err(_) => Err(FieldError::new(place, format!("is a {}, not a string", type_name(item.get())))),
+        };
+        self.list(member)?.into_iter().map(text).collect()
+    }
+
+    /// An object; `None` if missing.
+    pub fn object(&mut self, member: &str) -> Result<Option<Fields<'a>>, FieldError> {
+        let place = self.at(member);
+        self.take(member).map(|value| Fields::of(value, place)).transpose()
+    }
+
+    /// All members that have not been read yet, including `null`.
+    pub fn rest(self) -> impl Iterator<Item = (String, &'a RawValue)> {
+        self.members.into_iter()
+    }
+
+    /// Adds the places of all members that have not been read to `unknown`.
+    pub fn note_unknown(&self, unknown: &mut Vec<String>) {
+        unknown.extend(self.members.keys().map(|member| self.at(member)));
+    }
+}

@@ -1,6 +1,6 @@
 //! The mesh: contents of its buckets, messages between its programs, and the protocol of the engine's socket. See docs/node.md.
 //!
-//! Suggested reading order: [`token`]s and [`key`]s; assignments with their [`plan`]; the [`registry`] of owners; [`value`]s;
+//! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners; [`value`]s;
 //! the [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket ([`fill`]); how machines [`join`]; and
 //! how changes reach them in a [`rollout`].
 //!
@@ -9,27 +9,21 @@
 
 pub mod accounts;
 pub mod ask;
-pub mod bound;
-pub mod collect;
-pub mod consumer;
-mod fields;
 pub mod fill;
 pub mod join;
 pub mod key;
-pub mod kind;
 pub mod message;
-pub mod need;
-pub mod pattern;
 pub mod plan;
+pub mod records;
 pub mod registry;
 pub mod report;
 pub mod rollout;
 pub mod signature;
 pub mod stamp;
-pub mod token;
 pub mod value;
 pub mod vault;
 
-pub use fields::FieldError;
-pub use kind::Kind;
-pub use token::{esc, is_bucket_name, is_name, unesc};
+pub use key::{esc, is_bucket_name, is_name, unesc};
+pub use message::FieldError;
+pub use registry::Kind;
+pub use {records as bound, records as collect, records as consumer, records as need};

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, fields::Fields, join::MeshMember, message::as_string};
+use super::{FieldError, join::MeshMember, message::Fields, message::as_string};
 
 /// How changes of a module reach its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

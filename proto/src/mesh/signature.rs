@@ -82,26 +82,17 @@ impl fmt::Debug for PublicNkey {
 #[error("not a NATS public key: copy the 56 letters and digits that `quartermaster-mesh init` prints")]
 pub struct NkeyError;
 
-impl From<NkeyError> for SignatureError {
-    fn from(NkeyError: NkeyError) -> Self {
-        Self::Malformed
-    }
-}
-
 impl FromStr for PublicNkey {
     type Err = NkeyError;
 
     fn from_str(text: &str) -> Result<Self, NkeyError> {
         let raw = from_base32(text).ok_or(NkeyError)?;
-        let Some((&[prefix, ref body @ ..], &[low, high])) = raw.split_last_chunk::<2>() else {
-            return Err(NkeyError);
-        };
-        let key = <[u8; 32]>::try_from(body).map_err(|_| NkeyError)?;
+        let [prefix, key @ .., _, _] = <[u8; 35]>::try_from(raw).map_err(|_| NkeyError)?;
         let found = Self { prefix, key };
         // Prefixes of operator, server, cluster, account and user keys. Seeds have another prefix.
         let is_public = [14 << 3, 13 << 3, 2 << 3, 0, 20 << 3].contains(&prefix);
-        let is_whole = crc16(raw.get(..33).unwrap_or_default()) == u16::from_le_bytes([low, high]);
-        if is_public && is_whole && found.to_string() == text { Ok(found) } else { Err(NkeyError) }
+        // Encoding the key again also verifies its checksum.
+        if is_public && found.to_string() == text { Ok(found) } else { Err(NkeyError) }
     }
 }
 
@@ -148,7 +139,7 @@ pub fn verify(
     else {
         return Err(SignatureError::Malformed);
     };
-    let key: PublicNkey = key.parse()?;
+    let key: PublicNkey = key.parse().map_err(|_| SignatureError::Malformed)?;
     let serial = serial.parse().map_err(|_| SignatureError::Malformed)?;
     let signature = STANDARD.decode(signature).ok().and_then(|bytes| Signature::from_slice(&bytes).ok());
     let signature = signature.ok_or(SignatureError::Malformed)?;
@@ -171,14 +162,10 @@ pub fn is_broker_answer(body: &[u8]) -> bool {
         serde_json::from_str::<String>(value.get())
             .is_ok_and(|text| text.starts_with("io.nats.jetstream.api."))
     });
+    let known = ["stream", "seq", "domain", "duplicate", "val", "batch", "count", "error"];
     let is_acknowledgement = members.contains_key("stream")
         && members.contains_key("seq")
-        && members.keys().all(|member| {
-            matches!(
-                member.as_str(),
-                "stream" | "seq" | "domain" | "duplicate" | "val" | "batch" | "count" | "error"
-            )
-        });
+        && members.keys().all(|member| known.contains(&member.as_str()));
     has_type || is_acknowledgement
 }
 

@@ -49,10 +49,6 @@ impl Json {
         self.0.get()
     }
 
-    pub fn raw(&self) -> &RawValue {
-        &self.0
-    }
-
     /// The text for files: strings without quotes and escapes, other values as JSON.
     ///
     /// # Errors

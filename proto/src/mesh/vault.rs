@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::{FieldError, fields::Fields, stamp, token::is_name};
+use super::{FieldError, key::is_name, message::Fields, stamp};
 use crate::{
     json::{self, Limits, to_secret_bytes},
     text::escape_bounded,
@@ -74,25 +74,16 @@ impl FromStr for SecretName {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad = || {
-            FieldError::new(
-                "name",
-                "is not a valid name in the vault: it must begin with own/, provision/ or pair/",
-            )
-        };
+        let what = "is not a valid name in the vault: it must begin with own/, provision/ or pair/";
+        let bad = || FieldError::new("name", what);
         let mut parts = text.split('/').map(|part| is_name(part).then(|| part.to_owned()));
         let mut next = || parts.next().flatten().ok_or_else(bad);
         let form = next()?;
         let found = match form.as_str() {
             "own" => Self::Own { module: next()?, name: next()?, node: next().ok() },
             "provision" | "pair" => {
-                let binding = Binding {
-                    provider: next()?,
-                    provision: next()?,
-                    node: next()?,
-                    module: next()?,
-                    local: next().ok(),
-                };
+                let (provider, provision, node, module) = (next()?, next()?, next()?, next()?);
+                let binding = Binding { provider, provision, node, module, local: next().ok() };
                 if form == "pair" { Self::Pair(binding) } else { Self::Provision(binding) }
             }
             _ => return Err(bad()),

@@ -1,8 +1,8 @@
 //! Tests with responses of HashiCorp's key-value plugin and of the server in front of it.
 
+use super::wire::VersionOrder;
 use super::wire::{done, metadata, names, own_token, read, write, written};
 use super::*;
-use crate::vault::external::VersionOrder;
 use crate::vault::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, SecretValue};
 
 fn envelope(data: &str) -> String {

@@ -1,4 +1,4 @@
-//! Builds requests and parses responses of a key-value store (version 2).
+//! Requests, responses and errors of a key-value store (version 2).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,10 +6,80 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde_json::{json, value::RawValue};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use zeroize::Zeroizing;
 
-use crate::vault::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, SecretValue};
+use crate::vault::SecretValue;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ExternalValue {
+    /// The latest version.
+    Found { value: SecretValue, version: ExternalVersion },
+    /// `last` is the version that was deleted, or 0. The next write must specify it.
+    Absent { last: u64 },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExternalMetadata {
+    /// The number of the latest version; 0 if there never was one.
+    pub last: u64,
+    /// `None` if the latest version is deleted or there never was one.
+    pub version: Option<ExternalVersion>,
+}
+
+/// A version of a value. The number alone is not unique, because it starts again at 1 after all versions of a value were deleted.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalVersion {
+    #[serde(rename = "version")]
+    pub number: u64,
+    /// Creation time, as returned by the store (RFC 3339).
+    pub created: String,
+}
+
+/// Why a value could not be read or written. None of these means that the value doesn't exist.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExternalError {
+    /// The store is unreachable or sealed, or its response is an error or invalid.
+    #[error("the key-value store is not available: {0}")]
+    Unavailable(String),
+    /// The store denied access, or the entry is not a valid value.
+    #[error("the key-value store: {0}")]
+    Refused(String),
+    /// The store has an older version of a value than before, so it was probably restored from a backup.
+    #[error("the key-value store was restored from a backup and has an old value of {0}: set it again")]
+    Restored(String),
+    /// Another client wrote the value at the same time.
+    #[error("the key-value store was changed by another client at the same time")]
+    Conflict,
+}
+
+impl ExternalError {
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        Self::Unavailable(reason.into())
+    }
+}
+
+/// How a version compares with the last known one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VersionOrder {
+    Same,
+    Newer,
+    Older,
+}
+
+impl ExternalVersion {
+    /// Compares this version with the last known one.
+    pub fn compare(&self, known: Option<&Self>) -> VersionOrder {
+        let Some(known) = known else { return VersionOrder::Newer };
+        if self == known {
+            return VersionOrder::Same;
+        }
+        let time = |version: &Self| OffsetDateTime::parse(&version.created, &Rfc3339).ok();
+        let is_older = self.number < known.number && time(self) <= time(known);
+        if is_older { VersionOrder::Older } else { VersionOrder::Newer }
+    }
+}
 
 #[derive(Deserialize)]
 struct Envelope<T> {
@@ -42,14 +112,6 @@ struct Version {
     destroyed: bool,
 }
 
-impl Version {
-    /// True for deleted and destroyed versions. Only used for metadata: a deletion time in the future also counts as deleted
-    /// there. When a value is read, the store itself omits deleted data.
-    fn is_gone(&self) -> bool {
-        self.destroyed || !self.deletion_time.is_empty()
-    }
-}
-
 #[derive(Deserialize)]
 struct Metadata {
     current_version: u64,
@@ -70,13 +132,8 @@ struct Errors {
 
 #[derive(Serialize)]
 struct WriteRequest<'a> {
-    options: Cas,
+    options: serde_json::Value,
     data: Content<'a>,
-}
-
-#[derive(Serialize)]
-struct Cas {
-    cas: u64,
 }
 
 #[derive(Serialize)]
@@ -96,29 +153,20 @@ fn parsed<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ExternalError> {
 /// Converts an error status.
 fn fault(status: u16, body: &[u8]) -> ExternalError {
     let errors = serde_json::from_slice::<Errors>(body).unwrap_or_default().errors.unwrap_or_default();
-    let said = errors.join("; ").chars().filter(|c| !c.is_control()).take(200).collect::<String>();
+    let message = errors.join("; ").chars().filter(|c| !c.is_control()).take(200).collect::<String>();
     match status {
-        403 => ExternalError::Refused(format!("permission denied for the vault's token ({said})")),
-        400 if said.contains("check-and-set") => ExternalError::Conflict,
-        503 => ExternalError::unavailable(format!("it is sealed or not ready ({said})")),
+        403 => ExternalError::Refused(format!("permission denied for the vault's token ({message})")),
+        400 if message.contains("check-and-set") => ExternalError::Conflict,
+        503 => ExternalError::unavailable(format!("it is sealed or not ready ({message})")),
         429 => ExternalError::unavailable("too many requests"),
-        _ => ExternalError::unavailable(format!("status {status} ({said})")),
+        _ => ExternalError::unavailable(format!("status {status} ({message})")),
     }
 }
 
 /// A 404 response with an empty list of errors means that the name doesn't exist. With errors, the mount doesn't exist.
 fn is_absent(body: &[u8]) -> bool {
     serde_json::from_slice::<Errors>(body)
-        .is_ok_and(|said| said.errors.is_some_and(|errors| errors.is_empty()))
-}
-
-/// Parses a JSON string. Returns `None` for other types.
-fn text(raw: &RawValue) -> Option<Zeroizing<String>> {
-    match serde_json::from_str::<&str>(raw.get()) {
-        Ok(plain) => Some(Zeroizing::new(plain.to_owned())),
-        // The string contains escapes. The library's buffer for them is not wiped.
-        Err(_) => serde_json::from_str::<String>(raw.get()).ok().map(Zeroizing::new),
-    }
+        .is_ok_and(|reply| reply.errors.is_some_and(|errors| errors.is_empty()))
 }
 
 /// Parses the response to reading a value.
@@ -137,7 +185,9 @@ pub(super) fn read(status: u16, body: &[u8]) -> Result<ExternalValue, ExternalEr
     let Data { data, metadata } = parsed(body)?;
     let Some(members) = data else { return Ok(ExternalValue::Absent { last: metadata.number }) };
     let refused = |why: &str| ExternalError::Refused(why.to_owned());
-    let text = members.value.and_then(text).ok_or_else(|| refused("the entry has no string `value`"))?;
+    // If the string contains escapes, the library's buffer for them is not wiped.
+    let text = members.value.and_then(|raw| serde_json::from_str::<String>(raw.get()).ok());
+    let text = text.map(Zeroizing::new).ok_or_else(|| refused("the entry has no string `value`"))?;
     let value = match members.encoding.as_deref() {
         None | Some("") => Zeroizing::new(text.as_bytes().to_vec()),
         Some("base64") => {
@@ -161,7 +211,9 @@ pub(super) fn metadata(status: u16, body: &[u8]) -> Result<ExternalMetadata, Ext
         _ => return Err(fault(status, body)),
     }
     let Metadata { current_version, versions } = parsed(body)?;
-    let current = versions.get(&current_version.to_string()).filter(|version| !version.is_gone());
+    // Unlike in `read`, a deletion time in the future also counts as deleted.
+    let exists = |version: &&Version| !version.destroyed && version.deletion_time.is_empty();
+    let current = versions.get(&current_version.to_string()).filter(exists);
     let version = current
         .map(|version| ExternalVersion { number: current_version, created: version.created_time.clone() });
     Ok(ExternalMetadata { last: current_version, version })
@@ -199,7 +251,7 @@ pub(super) fn write(value: &SecretValue, last: u64) -> Zeroizing<Vec<u8>> {
         encoded = Zeroizing::new(STANDARD.encode(value.expose()));
         (encoded.as_str(), Some("base64"))
     };
-    let body = WriteRequest { options: Cas { cas: last }, data: Content { value: text, encoding } };
+    let body = WriteRequest { options: json!({"cas": last}), data: Content { value: text, encoding } };
     // Reserve space for escaping every character, so that the buffer doesn't grow and leave a copy in memory.
     let mut out = Zeroizing::new(Vec::with_capacity(text.len() * 6 + 128));
     let _ = serde_json::to_writer(&mut *out, &body);

@@ -25,6 +25,7 @@ const REPLY_LIMIT: Duration = Duration::from_secs(30);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
 pub enum AdminRequest {
+    /// Store a value.
     Set {
         name: String,
         value: SecretValue,
@@ -41,22 +42,16 @@ pub enum AdminRequest {
         #[serde(default)]
         at_once: bool,
     },
-    Delete {
-        name: String,
-    },
+    /// Delete a value for all machines at once.
+    Delete { name: String },
     /// List the names and versions of all values.
     List,
     /// Get the public key for encrypting deposits.
     Key,
     /// Register the key with which an account signs its requests.
-    Register {
-        account: String,
-        key: String,
-    },
+    Register { account: String, key: String },
     /// Remove an account's key.
-    Unregister {
-        account: String,
-    },
+    Unregister { account: String },
     /// List all accounts and their keys.
     Keys,
 }

@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::jetstream;
+use futures::TryFutureExt as _;
 use quartermaster_actors::text::causes;
-use quartermaster_proto::mesh::key::{self, CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
-use quartermaster_proto::mesh::stamp;
+use quartermaster_proto::mesh::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
 use quartermaster_proto::mesh::vault::SecretChanged;
+use quartermaster_proto::mesh::{key, stamp};
 use quartermaster_proto::time::WallClock;
 
 use super::operations::VaultService;
 use crate::assigned::{Assigned, AssignmentWatcher};
 use crate::client::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
-use crate::vault::announcements::LAST_CHANGE;
-use crate::vault::{Announcement, SecretError};
+use crate::vault::{Announcement, LAST_CHANGE, SecretError};
 
 /// Number of changes read from the store at a time.
 const UNSENT_AT_ONCE: usize = 64;
@@ -60,12 +60,10 @@ pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher:
                     let now = service.now();
                     match service.on_vault(move |vault| Ok(vault.know_assignments(now)?)).await {
                         Ok(()) => service.changed.notify_one(),
-                        Err(error) => {
-                            tracing::error!(
-                                error = causes(&error),
-                                "could not determine who uses a changed value"
-                            );
-                        }
+                        Err(error) => tracing::error!(
+                            error = causes(&error),
+                            "could not determine who uses a changed value"
+                        ),
                     }
                     service.assigned.send_replace(Some(highest));
                 }
@@ -122,11 +120,8 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
             continue;
         }
         for (change, Announcement { subject, payload }) in unsent {
-            let stored = async {
-                let sent = jetstream.publish(subject.clone(), payload.into()).await;
-                sent.map_err(|error| error.to_string())?.await.map_err(|error| error.to_string())
-            };
-            let stored = tokio::time::timeout(CONFIRM_LIMIT, stored).await;
+            let stored = async { jetstream.publish(subject.clone(), payload.into()).await?.await };
+            let stored = tokio::time::timeout(CONFIRM_LIMIT, stored.map_err(|error| error.to_string())).await;
             if let Err(error) = stored.unwrap_or_else(|_| Err("no answer".to_owned())) {
                 tracing::debug!(error, "could not publish a change, will retry");
                 tokio::time::sleep(RETRY_DELAY).await;

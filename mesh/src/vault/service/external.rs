@@ -1,5 +1,7 @@
-//! Reads and writes values in an external store. The vault numbers and announces their changes; it is not locked during requests
-//! to the store.
+//! Reads and writes values that are kept in an external store. The vault is not locked during requests to it.
+//!
+//! The vault still checks access, writes the audit log, and numbers and announces changes. For that, it records the last known
+//! version of each value in its own store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,13 +11,17 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_proto::time::WallClock;
 
 use super::operations::VaultService;
-use crate::vault::core::{FoundValue, random_value, secret_name};
-use crate::vault::external::VersionOrder;
+use crate::vault::kv::KvClient;
+use crate::vault::kv::wire::VersionOrder;
 use crate::vault::{
-    ExternalError, ExternalStore, ExternalValue, GENERATED_BYTES, ReadAccess, Requester, SecretError,
-    SecretValue,
+    ExternalError, ExternalValue, ExternalVersion, FoundValue, GENERATED_BYTES, ReadAccess, Requester,
+    SecretError, SecretStore, SecretValue, StorageError, Vault, random_value, secret_name,
 };
 
+/// The row that marks a store for external values. It is not a valid secret name, so it can't be requested.
+const EXTERNAL_ROW: &str = "kept-elsewhere";
+/// The content of that row.
+const KV: &[u8] = b"kv-v2";
 /// Number of attempts to write a value if others write it at the same time.
 const WRITE_TRIES: usize = 3;
 /// Maximum number of concurrent requests when checking for changes.
@@ -27,7 +33,7 @@ const FOLDERS: [&str; 3] = ["own", "provision", "pair"];
 
 pub(super) struct ExternalValues<'a> {
     pub(super) service: &'a Arc<VaultService>,
-    pub(super) store: &'a dyn ExternalStore,
+    pub(super) store: &'a KvClient,
     pub(super) now: WallClock,
 }
 
@@ -78,8 +84,8 @@ impl ExternalValues<'_> {
     /// Reads a value and records its version.
     async fn read(&self, name: &str, access: &ReadAccess) -> Result<ReadValue, SecretError> {
         let now = self.now;
-        let mut is_second = false;
-        loop {
+        // A value may have been read before a change that was recorded in the meantime, so an older one is read again.
+        for _ in 0..2 {
             let row = name.to_owned();
             let change = self.service.on_vault(move |vault| Ok(vault.change_of(&row))).await?;
             let row = name.to_owned();
@@ -94,11 +100,6 @@ impl ExternalValues<'_> {
                     if order != VersionOrder::Older {
                         return Ok(ReadValue::Found(FoundValue { value, version }));
                     }
-                    // The value may have been read before a change that was recorded in the meantime, so read it again. If it is
-                    // still older, the store was restored from a backup.
-                    if std::mem::replace(&mut is_second, true) {
-                        return Err(ExternalError::Restored(name.to_owned()).into());
-                    }
                 }
                 ExternalValue::Absent { last } => {
                     self.service.on_vault(move |vault| Ok(vault.note_absent(&row, change, now)?)).await?;
@@ -106,6 +107,7 @@ impl ExternalValues<'_> {
                 }
             }
         }
+        Err(ExternalError::Restored(name.to_owned()).into())
     }
 
     /// Writes a value and returns the number of the change. A deposit is only written if its sender hasn't signed a newer one.
@@ -211,7 +213,7 @@ impl ExternalValues<'_> {
 /// Periodically checks the external store for changes made by others. Waits for the assignments first, which determine who is
 /// notified of a change.
 pub(super) async fn poll_external(service: &Arc<VaultService>) {
-    let Some(store) = service.external.as_deref() else { return };
+    let Some(store) = service.external.as_ref() else { return };
     let mut was_unavailable = false;
     loop {
         // Can't fail, because the sender lives as long as `service`.
@@ -228,8 +230,64 @@ pub(super) async fn poll_external(service: &Arc<VaultService>) {
         was_unavailable = checked.is_err();
         service.is_unavailable.store(was_unavailable, Ordering::Relaxed);
         if let Some(metrics) = &service.metrics {
-            metrics.is_reachable(!was_unavailable);
+            metrics.reachable.set(i64::from(!was_unavailable));
         }
-        tokio::time::sleep(store.poll_interval()).await;
+        tokio::time::sleep(store.settings.poll).await;
+    }
+}
+
+/// Checks that the store is always used with the same location for its values: its own file, or an external store. The first use
+/// with an external store is recorded.
+///
+/// Switching would hide the values stored in the other location.
+///
+/// # Errors
+/// [`StorageError::Elsewhere`] if it was used with the other location before.
+pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Result<(), StorageError> {
+    match (store.has(EXTERNAL_ROW), is_external) {
+        (true, true) | (false, false) => Ok(()),
+        (true, false) => {
+            Err(StorageError::Elsewhere("its values are in a key-value store: add --kv with its address"))
+        }
+        (false, true) if store.list().iter().any(|(name, _)| secret_name(name).is_ok()) => {
+            Err(StorageError::Elsewhere(
+                "it already contains values: delete them, or use a new store file together with --kv",
+            ))
+        }
+        (false, true) => {
+            let mark = SecretValue::new(KV.to_vec());
+            store.put(EXTERNAL_ROW, &mark, WallClock::from_seconds(0), &[]).map(drop)
+        }
+    }
+}
+
+impl Vault {
+    /// Records the version of a value found in the external store. A new version is announced as a change.
+    ///
+    /// `is_ours` means that the vault wrote this version itself. It then counts as new even if it looks older.
+    fn note_version(
+        &mut self,
+        name: &str,
+        version: &ExternalVersion,
+        is_ours: bool,
+        now: WallClock,
+    ) -> Result<VersionOrder, StorageError> {
+        let known = self.store.get(name)?;
+        let known = known.and_then(|known| serde_json::from_slice(known.expose()).ok());
+        let order = version.compare(known.as_ref());
+        if order == VersionOrder::Newer || (order == VersionOrder::Older && is_ours) {
+            let row = serde_json::to_vec(version).unwrap_or_default();
+            self.store_value(name, &SecretValue::new(row), now)?;
+        }
+        Ok(order)
+    }
+
+    /// Records that a value doesn't exist in the external store. `change` is the value's last change number before the check; the
+    /// result is ignored if the value changed since then.
+    fn note_absent(&mut self, name: &str, change: u64, now: WallClock) -> Result<(), StorageError> {
+        if self.change_of(name) == change {
+            self.delete_value(name, now)?;
+        }
+        Ok(())
     }
 }

@@ -1,13 +1,279 @@
-//! Runs the vault as a service: in NATS for machines and providers, and on a socket for operators.
+//! Starts and stops the vault, which answers machines and providers over NATS and operators on a socket, and defines its metrics.
+
 mod admin;
 mod changes;
 mod external;
-mod metrics;
 pub(super) mod operations;
 mod requests;
 mod rollouts;
-mod run;
 
 pub use admin::{AdminClient, AdminReply, AdminRequest};
-pub use metrics::VaultMetrics;
-pub use run::{RunningVault, SOCKET, ServiceError, VaultConfig, VaultOptions, init, open_store, run};
+
+use std::fs;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
+use quartermaster_actors::supervise::Heartbeat;
+use quartermaster_proto::mesh::signature::PublicNkey;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use self::changes::{announce_changes, follow_assignments};
+use self::external::{check_location, poll_external};
+use self::operations::VaultService;
+use self::requests::serve_requests;
+use self::rollouts::serve_rollouts;
+use crate::assigned::AssignmentWatcher;
+use crate::client::bus::{Bus, BusError, BusSettings, Credentials};
+use crate::client::seen::Seen;
+use crate::client::service::Clock;
+use crate::join::JoinTrust;
+use crate::peers::bind;
+use crate::tasks::Tasks;
+use crate::vault::kv::KvClient;
+use crate::vault::{
+    AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
+};
+
+/// Stop timeout of each task.
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+/// Mode of the operator socket.
+const SOCKET_MODE: u32 = 0o600;
+/// Extension of the file that records the seen assignments, so that older ones are rejected after a restart. It is next to the
+/// store.
+const SEEN: &str = "seen.json";
+
+/// The default socket for operators.
+pub const SOCKET: &str = "/run/quartermaster-vault/admin.sock";
+
+pub struct VaultConfig {
+    pub store: PathBuf,
+    pub key_file: PathBuf,
+    pub options: VaultOptions,
+    /// Connection with the vault's own credentials.
+    pub bus: BusSettings,
+    /// Holds the values instead of the vault's own store.
+    pub external: Option<KvClient>,
+    pub metrics: Option<VaultMetrics>,
+    /// Whose proofs are accepted from machines that join.
+    pub trust: JoinTrust,
+}
+
+/// Options of the vault. The comments are the help of `quartermaster-mesh vault`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct VaultOptions {
+    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than once
+    #[arg(long = "pin", value_name = "NKEY")]
+    pub pins: Vec<PublicNkey>,
+    /// Audit file: one JSON line for every request
+    #[arg(long, value_name = "FILE", default_value = "/var/lib/quartermaster-vault/audit.jsonl")]
+    pub audit: PathBuf,
+    /// File with additional rules: lines of `deny` or `allow`, an account, a name
+    #[arg(long, value_name = "FILE")]
+    pub rules: Option<PathBuf>,
+    /// Socket for operators
+    #[arg(long, value_name = "PATH", default_value = SOCKET)]
+    pub socket: PathBuf,
+}
+
+/// Errors that prevent the vault from running.
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Store(#[from] StorageError),
+    #[error(transparent)]
+    Rules(#[from] RulesError),
+    #[error(transparent)]
+    Bus(#[from] BusError),
+    #[error("cannot use {path}")]
+    File { path: String, source: std::io::Error },
+    #[error("the vault cannot continue: {0}")]
+    Fatal(String),
+}
+
+impl ServiceError {
+    /// True if the configuration must be changed, so that restarting doesn't help.
+    pub const fn is_configuration(&self) -> bool {
+        !matches!(self, Self::Fatal { .. })
+    }
+
+    fn file(path: &Path) -> impl FnOnce(std::io::Error) -> Self {
+        let path = path.display().to_string();
+        |source| Self::File { path, source }
+    }
+}
+
+/// Opens the store, or creates an empty one, with the key in `key_file`.
+pub fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
+    let key = StoreKey::from_file(key_file)?;
+    if let Some(folder) = store.parent() {
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+        created.map_err(ServiceError::file(folder))?;
+    }
+    Ok(SecretStore::open(store, key)?)
+}
+
+/// Creates the store if it doesn't exist. Returns the public key for encrypting deposits, in base64.
+pub fn init(store: &Path, key_file: &Path) -> Result<String, ServiceError> {
+    let key = box_key(&mut open_store(store, key_file)?)?;
+    Ok(STANDARD.encode(key.public()))
+}
+
+/// A running vault, for health checks.
+#[derive(Clone)]
+pub struct RunningVault {
+    pub heartbeat: Heartbeat,
+    service: Weak<VaultService>,
+}
+
+impl RunningVault {
+    /// The current state as a short text.
+    pub fn status(&self) -> &'static str {
+        self.service.upgrade().map_or("ending", |service| service.status())
+    }
+}
+
+/// Runs the vault on the current actix system until `stop` resolves.
+///
+/// `begun` is called when the vault is listening. NATS and the external store may be unreachable.
+pub async fn run(
+    settings: VaultConfig,
+    clock: Clock,
+    begun: impl FnOnce(RunningVault),
+    stop: impl Future<Output = ()>,
+) -> Result<(), ServiceError> {
+    let mut store = open_store(&settings.store, &settings.key_file)?;
+    check_location(&mut store, settings.external.is_some())?;
+    let VaultOptions { pins, audit, rules, socket: socket_path } = settings.options;
+    let rules = match &rules {
+        Some(path) => Rules::parse(&fs::read_to_string(path).map_err(ServiceError::file(path))?)?,
+        None => Rules::default(),
+    };
+    let audit = AuditLog::open(&audit).map_err(ServiceError::file(&audit))?;
+    let vault = Vault::new(store, audit, rules)?;
+    let socket = bind(&socket_path, SOCKET_MODE, None).map_err(ServiceError::file(&socket_path))?;
+    let socket = Arc::new(socket);
+    let (closing, closed) = oneshot::channel();
+    let mut service = VaultService::new(vault, settings.external, settings.metrics, clock, closing);
+    // A broker with a fixed list of users has no `quartermaster-mesh serve`.
+    let credentials = settings.bus.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
+    service.has_rollouts = credentials.is_some_and(|credentials| credentials.jwt.is_some());
+    let service = Arc::new(service);
+    let bus = Bus::connect(settings.bus).await?;
+    let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
+
+    let mut tasks = Tasks::default();
+    let (shared, seen) = ((Arc::clone(&service), bus, pins), settings.store.with_extension(SEEN));
+    tasks.add("vault", &shared, move |(service, bus, pins)| {
+        let assignments = AssignmentWatcher::new(bus.clone(), None, pins, Seen::open(seen.clone()));
+        async move {
+            futures::join!(
+                follow_assignments(&service, assignments),
+                serve_requests(&service, &bus),
+                announce_changes(&service, &bus),
+                poll_external(&service),
+            );
+            Ok(())
+        }
+    });
+    if service.has_rollouts {
+        tasks.add("vault-rollouts", &shared, move |(service, bus, pins)| {
+            serve_rollouts(service, bus, settings.trust.clone(), pins)
+        });
+    }
+    tasks.add("vault-admin", &service, move |service| admin::serve(Arc::clone(&socket), service));
+    let overseer = tasks.supervise("vault");
+    tracing::info!(socket = %socket_path.display(), "the vault is listening");
+    // A weak reference, so that it doesn't keep the store open.
+    begun(RunningVault { heartbeat: overseer.heartbeat(), service: Arc::downgrade(&service) });
+    tokio::pin!(stop);
+    let ended = loop {
+        tokio::select! {
+            () = &mut stop => break Ok(()),
+            ended = overseer.ended() => break Err(ServiceError::Fatal(ended.to_string())),
+            _ = hangups.recv() => {
+                if let Err(error) = service.vault().audit.reopen() {
+                    tracing::warn!(%error, "could not reopen the audit file");
+                }
+            }
+        }
+    };
+    overseer.stop(STOP_LIMIT).await;
+    drop((overseer, service, shared));
+    // Remove the socket, because the vault no longer answers.
+    let _ = fs::remove_file(&socket_path);
+    // Wait until the store is closed, so that the next vault can open it.
+    let _ = tokio::time::timeout(STOP_LIMIT, closed).await;
+    ended
+}
+
+/// Label values for requests.
+const OUTCOMES: [&str; 6] = ["sealed", "absent", "refused", "stored", "dropped", "none"];
+/// Histogram buckets for the response time, in seconds.
+const BUCKETS: [f64; 9] = [0.001, 0.002, 0.005, 0.01, 0.05, 0.1, 0.5, 2.0, 5.0];
+
+/// The vault's metrics. Clones share the same values. Labels never contain accounts or names of secrets.
+#[derive(Debug, Clone)]
+pub struct VaultMetrics {
+    requests: IntCounterVec,
+    seconds: Histogram,
+    values: IntGauge,
+    unreadable: IntGauge,
+    unsent: IntGauge,
+    reachable: IntGauge,
+}
+
+impl VaultMetrics {
+    /// Creates and registers all metrics, with every label value.
+    pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let gauge = |name: &str, help: &str| {
+            let gauge = IntGauge::new(name, help)?;
+            registry.register(Box::new(gauge.clone()))?;
+            Ok::<_, prometheus::Error>(gauge)
+        };
+        let help = "Requests by outcome: sealed is a value that was sent, none means no answer";
+        let requests =
+            IntCounterVec::new(Opts::new("quartermaster_vault_requests_total", help), &["outcome"])?;
+        for outcome in OUTCOMES {
+            requests.with_label_values(&[outcome]);
+        }
+        registry.register(Box::new(requests.clone()))?;
+        let help = "Seconds from a request to its answer, including the wait for the assignments";
+        let seconds =
+            HistogramOpts::new("quartermaster_vault_request_seconds", help).buckets(BUCKETS.to_vec());
+        let seconds = Histogram::with_opts(seconds)?;
+        registry.register(Box::new(seconds.clone()))?;
+        let reachable = gauge(
+            "quartermaster_vault_values_reachable",
+            "0 while the key-value store that keeps the values doesn't answer",
+        )?;
+        reachable.set(1);
+        Ok(Self {
+            requests,
+            seconds,
+            values: gauge("quartermaster_vault_values", "Names that have a value")?,
+            unreadable: gauge(
+                "quartermaster_vault_unreadable_values",
+                "Values that only a newer version can read",
+            )?,
+            unsent: gauge(
+                "quartermaster_vault_changes_unsaid",
+                "Change messages that the broker has not stored yet. Stays above 0 while the stream is missing",
+            )?,
+            reachable,
+        })
+    }
+
+    fn set_counts(&self, values: usize, unreadable: usize, unsent: u64) {
+        self.unreadable.set(i64::try_from(unreadable).unwrap_or(i64::MAX));
+        self.values.set(i64::try_from(values).unwrap_or(i64::MAX));
+        self.unsent.set(i64::try_from(unsent).unwrap_or(i64::MAX));
+    }
+}

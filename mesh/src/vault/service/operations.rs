@@ -12,10 +12,10 @@ use tokio::sync::{Notify, RwLock, oneshot, watch};
 use super::external::ExternalValues;
 use super::{AdminReply, AdminRequest, VaultMetrics};
 use crate::client::service::Clock;
-use crate::vault::core::{ADMIN, FoundValue, random_value, secret_name};
+use crate::vault::kv::KvClient;
 use crate::vault::{
-    AuditEntry, AuditOutcome, ExternalError, ExternalStore, MAX_RANDOM_BYTES, Operation, ReadAccess,
-    Requester, SecretError, SecretValue, Vault, may_get,
+    ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
+    Requester, SecretError, SecretValue, Vault, may_get, random_value, secret_name,
 };
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
@@ -23,7 +23,7 @@ pub(in crate::vault) struct VaultService {
     vault: Mutex<Vault>,
     clock: Clock,
     /// Holds the values instead of the vault's own store.
-    pub(super) external: Option<Arc<dyn ExternalStore>>,
+    pub(super) external: Option<KvClient>,
     pub(super) metrics: Option<VaultMetrics>,
     /// Signals that there may be changes to announce.
     pub(super) changed: Notify,
@@ -44,9 +44,9 @@ pub(in crate::vault) struct VaultService {
 }
 
 impl VaultService {
-    pub(in crate::vault) fn new(
+    pub fn new(
         mut vault: Vault,
-        external: Option<Arc<dyn ExternalStore>>,
+        external: Option<KvClient>,
         metrics: Option<VaultMetrics>,
         clock: Clock,
         closing: oneshot::Sender<()>,
@@ -87,7 +87,7 @@ impl VaultService {
     }
 
     /// For operations that don't access the disk. Others use [`VaultService::on_vault`].
-    pub(in crate::vault) fn vault(&self) -> MutexGuard<'_, Vault> {
+    pub fn vault(&self) -> MutexGuard<'_, Vault> {
         self.vault.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -102,14 +102,14 @@ impl VaultService {
     }
 
     fn external_values(self: &Arc<Self>, now: WallClock) -> Option<ExternalValues<'_>> {
-        self.external.as_deref().map(|store| ExternalValues { service: self, store, now })
+        self.external.as_ref().map(|store| ExternalValues { service: self, store, now })
     }
 
     /// Answers a request for a value.
     ///
     /// # Errors
     /// [`SecretError`]. No reply may be sent then.
-    pub(in crate::vault) async fn get(
+    pub async fn get(
         self: &Arc<Self>,
         requester: Requester,
         request: GetRequest,
@@ -141,7 +141,7 @@ impl VaultService {
     ///
     /// # Errors
     /// [`SecretError`]. No reply may be sent then.
-    pub(in crate::vault) async fn put(
+    pub async fn put(
         self: &Arc<Self>,
         requester: Requester,
         request: PutRequest,
@@ -198,18 +198,13 @@ impl VaultService {
             AdminRequest::List => self.list(now).await,
             AdminRequest::Key => Ok(AdminReply::BoxKey(self.vault().public_box_key())),
             AdminRequest::Register { account, key } => {
-                let registered = self.on_vault(move |vault| {
-                    vault.register(&account, key.parse().map_err(|_| SecretError::Key)?, now)?;
-                    Ok(AdminReply::Registered(account))
-                });
-                registered.await
+                let key = key.parse().map_err(|_| SecretError::Key)?;
+                let reply = AdminReply::Registered(account.clone());
+                self.on_vault(move |vault| vault.register(&account, key, now)).await.map(|()| reply)
             }
             AdminRequest::Unregister { account } => {
-                let removed = self.on_vault(move |vault| {
-                    vault.unregister(&account, now)?;
-                    Ok(AdminReply::Unregistered(account))
-                });
-                removed.await
+                let reply = AdminReply::Unregistered(account.clone());
+                self.on_vault(move |vault| vault.unregister(&account, now)).await.map(|()| reply)
             }
             AdminRequest::Keys => self.on_vault(|vault| Ok(AdminReply::Keys(vault.keys()))).await,
         }
@@ -224,7 +219,7 @@ impl VaultService {
     }
 
     /// Stores a value for an operator and returns its version.
-    pub(in crate::vault) async fn set(
+    pub async fn set(
         self: &Arc<Self>,
         name: &str,
         value: SecretValue,
@@ -239,7 +234,7 @@ impl VaultService {
     }
 
     /// Replaces a value with a new random one and returns its version.
-    pub(in crate::vault) async fn rotate(
+    pub async fn rotate(
         self: &Arc<Self>,
         name: &str,
         bytes: usize,
@@ -254,11 +249,7 @@ impl VaultService {
         self.store(&name, value, None, record, now).await
     }
 
-    pub(in crate::vault) async fn delete(
-        self: &Arc<Self>,
-        name: &str,
-        now: WallClock,
-    ) -> Result<(), SecretError> {
+    pub async fn delete(self: &Arc<Self>, name: &str, now: WallClock) -> Result<(), SecretError> {
         let name = secret_name(name)?;
         let external = self.external_values(now);
         let is_external = external.is_some();

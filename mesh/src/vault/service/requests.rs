@@ -114,7 +114,8 @@ impl VaultService {
     /// Counts a request by its outcome, including `none` for no reply.
     fn count(&self, outcome: &str, started: Instant) {
         if let Some(metrics) = &self.metrics {
-            metrics.answered(outcome, started.elapsed().as_secs_f64());
+            metrics.requests.with_label_values(&[outcome]).inc();
+            metrics.seconds.observe(started.elapsed().as_secs_f64());
         }
     }
 

@@ -16,8 +16,7 @@ use super::AdminReply;
 use super::operations::VaultService;
 use crate::client::bus::Bus;
 use crate::join::JoinTrust;
-use crate::vault::core::ADMIN;
-use crate::vault::{SecretError, SecretValue};
+use crate::vault::{ADMIN, SecretError, SecretValue};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;

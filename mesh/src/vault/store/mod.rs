@@ -1,9 +1,442 @@
 //! The vault's store: encrypted values with their versions, and the pending announcements of changes.
-mod file;
-mod types;
+//!
+//! Each change is one transaction, which also updates the head row. If it fails, nothing is changed.
 
 #[cfg(test)]
 mod tests;
 
-pub use file::SecretStore;
-pub use types::{Announcement, SecretValue, StorageError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::fs::OpenOptions;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use base64::Engine as _;
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
+use quartermaster_proto::mesh::signature::next_serial;
+use quartermaster_proto::time::WallClock;
+use redb::{
+    Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
+    TableDefinition, WriteTransaction,
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
+
+use crate::vault::key;
+use crate::vault::key::{SealError, StoreKey};
+
+/// Version of the table format.
+const FORMAT: u64 = 1;
+/// Size of the page cache.
+const CACHE_BYTES: usize = 8 << 20;
+/// The name that the head row is encrypted with. No value has an empty name.
+const HEAD_NAME: &str = "";
+
+const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
+const HEAD: TableDefinition<'_, (), (u64, &[u8])> = TableDefinition::new("head");
+const VALUES: TableDefinition<'_, &str, (u64, Option<&[u8]>)> = TableDefinition::new("values");
+const OUTBOX: TableDefinition<'_, &str, (u64, &[u8])> = TableDefinition::new("outbox");
+/// Copies of rows that this version can't read, by name and version. A row is copied here before it is overwritten.
+const UNREADABLE: TableDefinition<'_, (&str, u64), &[u8]> = TableDefinition::new("unreadable");
+
+/// The metadata of a row, which is available without decrypting it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct RowState {
+    /// The number of the change that wrote the row.
+    version: u64,
+    /// False if the value was deleted. The version is kept, so that versions never decrease.
+    exists: bool,
+}
+
+type Rows = BTreeMap<String, RowState>;
+
+/// The content of the head row: the last change number, and a hash of all names and states. Detects missing and outdated rows.
+fn head_content(changes: u64, rows: &Rows) -> Vec<u8> {
+    let mut hash = Sha256::new();
+    for (name, row) in rows {
+        // Include the length, so that different lists never produce the same bytes.
+        hash.update((name.len() as u64).to_be_bytes());
+        hash.update(name.as_bytes());
+        hash.update(row.version.to_be_bytes());
+        hash.update([u8::from(row.exists)]);
+    }
+    let mut content = changes.to_be_bytes().to_vec();
+    content.extend_from_slice(&hash.finalize());
+    content
+}
+
+fn write_head(
+    transaction: &WriteTransaction,
+    key: &StoreKey,
+    changes: u64,
+    rows: &Rows,
+) -> Result<(), StorageError> {
+    let sealed = key::seal(key, HEAD_NAME, changes, &head_content(changes, rows))
+        .map_err(|error| StorageError::sealing("the head row", error))?;
+    transaction.open_table(HEAD)?.insert((), (changes, sealed.as_slice()))?;
+    Ok(())
+}
+
+fn in_row(name: &str) -> impl FnOnce(SealError) -> StorageError {
+    move |error| StorageError::sealing(&format!("the row of {name}"), error)
+}
+
+/// The open store. Values are only decrypted when they are read.
+pub struct SecretStore {
+    database: Database,
+    key: StoreKey,
+    changes: u64,
+    rows: Rows,
+    /// Names of values that this version can't read.
+    unreadable: BTreeSet<String>,
+}
+
+impl SecretStore {
+    /// Opens the store at `path`, or creates an empty one with mode 0600.
+    ///
+    /// All rows are decrypted once, to detect rows that were moved, modified or replaced by older ones. Rows in the format of a
+    /// newer version are kept, but can't be read.
+    pub fn open(path: &Path, key: StoreKey) -> Result<Self, StorageError> {
+        let file = |source| StorageError::File { path: path.display().to_string(), source };
+        OpenOptions::new().create(true).append(true).mode(0o600).open(path).map_err(file)?;
+        let opened = std::panic::catch_unwind(|| {
+            let mut builder = Builder::new();
+            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
+            Self::with(builder.create(path)?, key)
+        });
+        // redb may panic if the file is damaged.
+        opened.unwrap_or_else(|_| {
+            Err(StorageError::Corrupt("the database could not interpret the file".to_owned()))
+        })
+    }
+
+    fn with(database: Database, key: StoreKey) -> Result<Self, StorageError> {
+        let transaction = database.begin_write()?;
+        let format = transaction.open_table(META)?.get("format")?.map(|value| value.value());
+        match format {
+            Some(FORMAT) => {}
+            Some(other) => return Err(StorageError::Corrupt(format!("it has the format {other}"))),
+            None => {
+                transaction.open_table(META)?.insert("format", FORMAT)?;
+                write_head(&transaction, &key, 0, &Rows::new())?;
+            }
+        }
+        transaction.open_table(VALUES)?;
+        transaction.open_table(OUTBOX)?;
+        transaction.commit()?;
+        let mut store = Self { database, key, changes: 0, rows: Rows::new(), unreadable: BTreeSet::new() };
+        store.load()?;
+        if let Some(first) = store.unreadable.first() {
+            tracing::error!(
+                values = store.unreadable.len(),
+                first,
+                "some values cannot be read, because a newer version wrote them; they are kept, but \
+                 requests for them are not answered"
+            );
+        }
+        Ok(store)
+    }
+
+    /// Decrypts all rows and compares them with the head row.
+    fn load(&mut self) -> Result<(), StorageError> {
+        let transaction = self.database.begin_read()?;
+        let head = transaction.open_table(HEAD)?;
+        let row = head.get(())?.ok_or_else(|| StorageError::tampered("the head row is missing"))?;
+        let (changes, sealed) = row.value();
+        let expected = key::open(&self.key, HEAD_NAME, changes, sealed)
+            .map_err(|error| StorageError::sealing("the head row", error))?;
+        self.changes = changes;
+        for row in transaction.open_table(VALUES)?.iter()? {
+            let (name, row) = row?;
+            let (name, (version, sealed)) = (name.value(), row.value());
+            match sealed.map(|sealed| key::open(&self.key, name, version, sealed)) {
+                None | Some(Ok(_)) => {}
+                Some(Err(SealError::Format)) => drop(self.unreadable.insert(name.to_owned())),
+                Some(Err(error)) => return Err(in_row(name)(error)),
+            }
+            self.rows.insert(name.to_owned(), RowState { version, exists: sealed.is_some() });
+        }
+        if head_content(changes, &self.rows) != expected.as_slice() {
+            return Err(StorageError::tampered("a row is missing or was replaced by an older one"));
+        }
+        Ok(())
+    }
+
+    /// Reads a value.
+    ///
+    /// # Errors
+    /// [`StorageError::Tampered`] if the row was modified since the store was opened.
+    pub fn get(&self, name: &str) -> Result<Option<SecretValue>, StorageError> {
+        let Some(state) = self.rows.get(name).filter(|state| state.exists) else { return Ok(None) };
+        let transaction = self.database.begin_read()?;
+        let table = transaction.open_table(VALUES)?;
+        let row = table.get(name)?;
+        let sealed = row.as_ref().and_then(|row| row.value().1);
+        let sealed = sealed.ok_or_else(|| StorageError::tampered(format!("the row of {name} is missing")))?;
+        let value = key::open(&self.key, name, state.version, sealed).map_err(in_row(name))?;
+        Ok(Some(SecretValue::new(value)))
+    }
+
+    /// True if the name has a value, even if this version can't read it.
+    pub fn has(&self, name: &str) -> bool {
+        self.rows.get(name).is_some_and(|state| state.exists)
+    }
+
+    /// The number of values that this version can't read.
+    pub fn count_unreadable(&self) -> usize {
+        self.unreadable.len()
+    }
+
+    /// The highest change number of these names, including deletions.
+    pub fn version_among(&self, names: &[impl AsRef<str>]) -> u64 {
+        let states = names.iter().filter_map(|name| self.rows.get(name.as_ref()));
+        states.map(|state| state.version).max().unwrap_or(0)
+    }
+
+    pub const fn last_change(&self) -> u64 {
+        self.changes
+    }
+
+    /// The number for the next change: the time in milliseconds, but always higher than the last number.
+    ///
+    /// In a store restored from a backup, new changes therefore get higher numbers than those lost since the backup.
+    pub fn next_change(&self, now: WallClock) -> u64 {
+        next_serial(self.changes, now)
+    }
+
+    /// All names that have a value, with their versions.
+    pub fn list(&self) -> Vec<(String, u64)> {
+        let existing = self.rows.iter().filter(|(_, state)| state.exists);
+        existing.map(|(name, state)| (name.clone(), state.version)).collect()
+    }
+
+    /// Like [`Self::list`], for the names with this prefix, which is removed.
+    pub fn list_below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+        let rows = self
+            .rows
+            .range(prefix.to_owned()..)
+            .map_while(move |(name, state)| Some((name.strip_prefix(prefix)?, state)));
+        rows.filter(|(_, state)| state.exists).map(|(name, state)| (name, state.version))
+    }
+
+    /// Stores a value and its announcements in one transaction. Returns the value's version.
+    pub fn put(
+        &mut self,
+        name: &str,
+        value: &SecretValue,
+        now: WallClock,
+        announcements: &[Announcement],
+    ) -> Result<u64, StorageError> {
+        self.change(name, Some(value), now, announcements)
+    }
+
+    /// Deletes a value and stores the announcements. Returns false if there was no value.
+    pub fn delete(
+        &mut self,
+        name: &str,
+        now: WallClock,
+        announcements: &[Announcement],
+    ) -> Result<bool, StorageError> {
+        if !self.has(name) {
+            return Ok(false);
+        }
+        self.change(name, None, now, announcements).map(|_| true)
+    }
+
+    fn change(
+        &mut self,
+        name: &str,
+        value: Option<&SecretValue>,
+        now: WallClock,
+        announcements: &[Announcement],
+    ) -> Result<u64, StorageError> {
+        if name == HEAD_NAME {
+            return Err(StorageError::tampered("a value without a name"));
+        }
+        let version = self.next_change(now);
+        let sealed = value
+            .map(|value| key::seal(&self.key, name, version, value.expose()))
+            .transpose()
+            .map_err(|error| StorageError::sealing(name, error))?;
+        let mut rows = self.rows.clone();
+        rows.insert(name.to_owned(), RowState { version, exists: sealed.is_some() });
+        let transaction = self.database.begin_write()?;
+        if let Some(row) = transaction.open_table(VALUES)?.insert(name, (version, sealed.as_deref()))?
+            && let (before, Some(old)) = row.value()
+            && self.unreadable.contains(name)
+        {
+            transaction.open_table(UNREADABLE)?.insert((name, before), old)?;
+        }
+        {
+            let mut outbox = transaction.open_table(OUTBOX)?;
+            for announcement in announcements {
+                outbox.insert(announcement.subject.as_str(), (version, announcement.payload.as_slice()))?;
+            }
+        }
+        write_head(&transaction, &self.key, version, &rows)?;
+        transaction.commit()?;
+        (self.changes, self.rows) = (version, rows);
+        self.unreadable.remove(name);
+        Ok(version)
+    }
+
+    /// Pending announcements for subjects with this prefix, with their change numbers; at most `most`.
+    pub fn unsent(&self, prefix: &str, most: usize) -> Result<Vec<(u64, Announcement)>, StorageError> {
+        let transaction = self.database.begin_read()?;
+        let table = transaction.open_table(OUTBOX)?;
+        let mut unsent = Vec::new();
+        for row in table.range(prefix..)?.take(most) {
+            let (subject, row) = row?;
+            if !subject.value().starts_with(prefix) {
+                break;
+            }
+            let (change, payload) = row.value();
+            let (subject, payload) = (subject.value().to_owned(), payload.to_vec());
+            unsent.push((change, Announcement { subject, payload }));
+        }
+        Ok(unsent)
+    }
+
+    /// The number of pending announcements.
+    pub fn count_unsent(&self) -> Result<u64, StorageError> {
+        Ok(self.database.begin_read()?.open_table(OUTBOX)?.len()?)
+    }
+
+    /// Replaces the pending entry `subject` of a change with these announcements, in one transaction.
+    ///
+    /// An announcement is skipped if a newer one is already pending for its subject.
+    pub fn replace_unsent(
+        &mut self,
+        subject: &str,
+        change: u64,
+        announcements: &[Announcement],
+    ) -> Result<(), StorageError> {
+        let transaction = self.database.begin_write()?;
+        let mut outbox = transaction.open_table(OUTBOX)?;
+        for Announcement { subject, payload } in announcements {
+            if outbox.get(subject.as_str())?.is_none_or(|row| row.value().0 <= change) {
+                outbox.insert(subject.as_str(), (change, payload.as_slice()))?;
+            }
+        }
+        outbox.remove(subject)?;
+        drop(outbox);
+        Ok(transaction.commit()?)
+    }
+
+    /// Removes an announcement that was sent, unless a newer one is pending for the same subject.
+    pub fn sent(&mut self, subject: &str, change: u64) -> Result<(), StorageError> {
+        let transaction = self.database.begin_write()?;
+        let mut outbox = transaction.open_table(OUTBOX)?;
+        if outbox.get(subject)?.is_some_and(|row| row.value().0 <= change) {
+            outbox.remove(subject)?;
+        }
+        drop(outbox);
+        Ok(transaction.commit()?)
+    }
+
+    /// Encrypts all rows with another key, in one transaction. Versions don't change.
+    pub fn rekey(&mut self, key: StoreKey) -> Result<(), StorageError> {
+        let transaction = self.database.begin_write()?;
+        let mut table = transaction.open_table(VALUES)?;
+        for (name, state) in &self.rows {
+            let Some(value) = self.get(name)? else { continue };
+            let sealed = key::seal(&key, name, state.version, value.expose()).map_err(in_row(name))?;
+            table.insert(name.as_str(), (state.version, Some(sealed.as_slice())))?;
+        }
+        drop(table);
+        write_head(&transaction, &key, self.changes, &self.rows)?;
+        transaction.commit()?;
+        self.key = key;
+        Ok(())
+    }
+}
+
+/// The bytes of a secret, as base64 in JSON. Wiped from memory when dropped, and never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SecretValue(Zeroizing<Vec<u8>>);
+
+impl fmt::Debug for SecretValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SecretValue([redacted])")
+    }
+}
+
+impl SecretValue {
+    pub fn new(bytes: impl Into<Zeroizing<Vec<u8>>>) -> Self {
+        Self(bytes.into())
+    }
+
+    pub fn expose(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Serialize for SecretValue {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_str(&Base64Display::new(self.expose(), &STANDARD))
+    }
+}
+
+impl<'de> Deserialize<'de> for SecretValue {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        // Base64 needs no escapes in JSON, so the text can be borrowed without a copy.
+        let text = <&str>::deserialize(from)?;
+        let mut bytes = Zeroizing::new(Vec::with_capacity(text.len() / 4 * 3 + 3));
+        STANDARD
+            .decode_vec(text, &mut bytes)
+            .map_err(|_| serde::de::Error::custom("the value is not valid base64"))?;
+        Ok(Self(bytes))
+    }
+}
+
+/// An announcement of a change. It is stored until NATS confirms it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Announcement {
+    /// The NATS subject. A newer announcement replaces a pending one for the same subject.
+    pub subject: String,
+    pub payload: Vec<u8>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    #[error("the vault's store cannot be used")]
+    Store(#[source] Box<redb::Error>),
+    #[error("could not create the vault's store at {path}")]
+    File { path: String, source: std::io::Error },
+    #[error("the vault's store is encrypted with another key")]
+    OtherKey,
+    /// A row was modified, moved, removed or replaced by an older one.
+    #[error("the vault's store was changed by somebody else: {0}")]
+    Tampered(String),
+    /// The row's format is newer than this version.
+    #[error("{0} was written by a newer version, which is needed to read it")]
+    Newer(String),
+    /// The file is damaged, or was written by an incompatible version.
+    #[error("the vault's store is corrupted: {0}")]
+    Corrupt(String),
+    /// The values are in another location than the configured one.
+    #[error("the vault's store cannot be used like this: {0}")]
+    Elsewhere(&'static str),
+}
+
+impl StorageError {
+    fn tampered(detail: impl Into<String>) -> Self {
+        Self::Tampered(detail.into())
+    }
+
+    fn sealing(what: &str, error: SealError) -> Self {
+        match error {
+            SealError::OtherKey => Self::OtherKey,
+            SealError::Format => Self::Newer(what.to_owned()),
+            SealError::Mismatch => Self::tampered(format!("{what}: {error}")),
+        }
+    }
+}
+
+impl<E: Into<redb::Error>> From<E> for StorageError {
+    fn from(error: E) -> Self {
+        Self::Store(Box::new(error.into()))
+    }
+}

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use quartermaster_proto::time::WallClock;
 use redb::ReadableDatabase as _;
 
-use super::file::{UNREADABLE, VALUES};
 use super::*;
+use super::{UNREADABLE, VALUES};
 use crate::vault::key::StoreKey;
 
 /// Early enough that changes are numbered from 1.

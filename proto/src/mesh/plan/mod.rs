@@ -1,12 +1,9 @@
-//! Assignments and their plans.
+//! Assignments and their plans, which name an archive of templates by [`Reference`] and [`Digest`].
 
-mod check;
-mod digest;
 mod read;
 mod shape;
 mod write;
 
-pub use digest::{Digest, Reference};
 pub use read::{ModuleFile, read_assignment, read_module_file};
 pub use shape::{
     Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
@@ -15,3 +12,102 @@ pub use shape::{
 
 #[cfg(test)]
 mod tests;
+
+use std::fmt;
+use std::str::FromStr;
+
+use sha2::{Digest as _, Sha256};
+
+/// A SHA-256 hash, written as `sha256:` and 64 lower-case hex digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Digest([u8; 32]);
+
+impl Digest {
+    pub fn of(bytes: &[u8]) -> Self {
+        Self(Sha256::digest(bytes).into())
+    }
+
+    /// The hex digits, without `sha256:`.
+    pub fn hex(&self) -> String {
+        hex::encode(self.0)
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "sha256:{}", self.hex())
+    }
+}
+
+impl FromStr for Digest {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let digits = text.strip_prefix("sha256:").ok_or("does not begin with sha256:")?;
+        let mut digest = [0; 32];
+        let is_lower = digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        match hex::decode_to_slice(digits, &mut digest) {
+            Ok(()) if is_lower => Ok(Self(digest)),
+            _ => Err("must be sha256: and 64 lower-case hexadecimal digits"),
+        }
+    }
+}
+
+/// The location of an archive.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reference {
+    /// An object in a JetStream object store.
+    NatsObject {
+        bucket: String,
+        /// May contain any character.
+        name: String,
+    },
+    /// The absolute path of a file on this machine.
+    File(String),
+    /// A URL that begins with `https://`.
+    Https(String),
+}
+
+impl FromStr for Reference {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.len() > 2_048 || text.contains(char::is_control) {
+            return Err("is too long or contains control characters");
+        }
+        if let Some(rest) = text.strip_prefix("nats-object:") {
+            return match rest.split_once('/') {
+                Some((bucket, name)) if super::is_bucket_name(bucket) && !name.is_empty() => {
+                    Ok(Self::NatsObject { bucket: bucket.to_owned(), name: name.to_owned() })
+                }
+                _ => Err("must have the form nats-object:<bucket>/<name>"),
+            };
+        }
+        if let Some(path) = text.strip_prefix("file:") {
+            read::check_path(path)?;
+            return Ok(Self::File(path.to_owned()));
+        }
+        match text.strip_prefix("https://") {
+            Some(rest)
+                if rest
+                    .split(['/', '?', '#'])
+                    .next()
+                    .is_some_and(|host| !host.is_empty() && !host.contains('@')) =>
+            {
+                Ok(Self::Https(text.to_owned()))
+            }
+            Some(_) => Err("must be an https address with a host and without credentials"),
+            None => Err("must begin with nats-object:, file: or https:"),
+        }
+    }
+}
+
+impl fmt::Display for Reference {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NatsObject { bucket, name } => write!(out, "nats-object:{bucket}/{name}"),
+            Self::File(path) => write!(out, "file:{path}"),
+            Self::Https(address) => out.write_str(address),
+        }
+    }
+}

@@ -1,20 +1,19 @@
-//! Decodes plans. Errors contain the place, and unknown members are reported.
+//! Decodes and validates plans. Errors contain the place, and unknown members are reported.
 
 use std::collections::BTreeSet;
 
-use super::{
-    check,
-    digest::{Digest, Reference},
-    shape::{
-        Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
-        MarkerPlace, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates,
-        WriteMode,
-    },
+use super::shape::{
+    Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
+    MarkerPlace, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
 };
-use crate::{
-    json::Limits,
-    mesh::{FieldError, fields::Fields, key, kind::Kind, rollout::RolloutPolicy, value::Json},
-};
+use super::{Digest, Reference};
+use crate::json::Limits;
+use crate::mesh::key::{is_bucket_name, is_name};
+use crate::mesh::message::{Fields, ensure};
+use crate::mesh::registry::Kind;
+use crate::mesh::rollout::RolloutPolicy;
+use crate::mesh::value::Json;
+use crate::mesh::{FieldError, key};
 
 /// Places of unknown members.
 type Unknown = Vec<String>;
@@ -34,7 +33,7 @@ pub fn read_assignment(key: &str, value: &[u8]) -> Result<(Assignment, Vec<Strin
         if fields.text(member)?.as_ref() != Some(expected) {
             return Err(fields.fault(member, "does not match the key"));
         }
-        check::name(expected).map_err(|what| fields.fault(member, what))?;
+        check_name(expected).map_err(|what| fields.fault(member, what))?;
     }
     let mut unknown = Unknown::new();
     let place = fields.at("provisioning");
@@ -91,10 +90,8 @@ fn templates(
     unknown: &mut Unknown,
 ) -> Result<(Option<Reference>, Option<Digest>), FieldError> {
     let Some(mut inner) = fields.object("templates")? else { return Ok((None, None)) };
-    let reference = inner.text("reference")?.map(|text| text.parse());
-    let reference = reference.transpose().map_err(|what| inner.fault("reference", what))?;
-    let digest = inner.text("digest")?.map(|text| text.parse());
-    let digest = digest.transpose().map_err(|what| inner.fault("digest", what))?;
+    let reference = inner.parsed("reference", str::parse)?;
+    let digest = inner.parsed("digest", str::parse)?;
     inner.note_unknown(unknown);
     Ok((reference, digest))
 }
@@ -138,14 +135,14 @@ fn contents(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, 
         each(fields, "provisions", unknown, |inner, unknown| provision(inner, unknown, &mut seen))?;
     let mut provides = Vec::new();
     for (place, name) in fields.texts("provides")? {
-        check::name(&name).map_err(|what| FieldError::new(place, what))?;
+        check_name(&name).map_err(|what| FieldError::new(place, what))?;
         provides.push(name);
     }
     let mut once = BTreeSet::new();
     let items = each(fields, "items", unknown, |inner, _| {
         let item = ItemPlan {
-            collection: inner.needed_checked("collection", check::line)?,
-            template: inner.needed_checked("template", check::line)?,
+            collection: inner.needed_checked("collection", check_line)?,
+            template: inner.needed_checked("template", check_line)?,
             format: text_format(inner)?,
         };
         inner.ensure(once.insert(item.collection.clone()), "collection", "is listed twice")?;
@@ -154,9 +151,9 @@ fn contents(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, 
     once.clear();
     let collections = each(fields, "collections", unknown, |inner, _| {
         let found = CollectionPlan {
-            collection: inner.needed_checked("collection", check::line)?,
-            comment: inner.needed_checked("comment", check::comment)?,
-            comment_end: inner.checked("comment-end", check::comment)?.filter(|end| !end.is_empty()),
+            collection: inner.needed_checked("collection", check_line)?,
+            comment: inner.needed_checked("comment", check_comment)?,
+            comment_end: inner.checked("comment-end", check_comment)?.filter(|end| !end.is_empty()),
         };
         inner.ensure(once.insert(found.collection.clone()), "collection", "is listed twice")?;
         Ok(found)
@@ -186,15 +183,13 @@ fn file(
     unknown: &mut Unknown,
     seen: &mut UsedNames,
 ) -> Result<FilePlan, FieldError> {
-    let path = fields.needed_checked("path", check::path)?;
+    let path = fields.needed_checked("path", check_path)?;
     seen.path(fields, &path)?;
-    let template = fields.needed_checked("template", check::line)?;
+    let template = fields.needed_checked("template", check_line)?;
     let mode = fields.needed("owner-at-runtime")?;
     let managed = fields.object("managed")?;
     let format = text_format(fields)?;
-    if format.is_some() && managed.is_some() {
-        return Err(fields.fault("format", "is already set in `managed`"));
-    }
+    fields.ensure(format.is_none() || managed.is_none(), "format", "is already set in `managed`")?;
     let write = match (mode.as_str(), managed) {
         ("owned", None) => WriteMode::Owned,
         ("seed", None) => WriteMode::Seed,
@@ -235,58 +230,50 @@ fn format_named(
 fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed, FieldError> {
     let word = fields.needed("format")?;
     let format = format_named(&fields, &word, Format::name)?;
-    let comment = fields.checked("comment", check::comment)?.filter(|comment| !comment.is_empty());
-    if format == Format::Block && comment.is_none() {
-        return Err(fields.fault("comment", "is missing"));
-    }
+    let comment = fields.checked("comment", check_comment)?.filter(|comment| !comment.is_empty());
+    fields.ensure(format != Format::Block || comment.is_some(), "comment", "is missing")?;
     let place = match fields.text("at")?.as_deref() {
         None | Some("end") => MarkerPlace::End,
         Some("start") => MarkerPlace::Start,
         Some(_) => return Err(fields.fault("at", "must be `start` or `end`")),
     };
-    let comment_end = fields.checked("comment-end", check::comment)?.filter(|end| !end.is_empty());
+    let comment_end = fields.checked("comment-end", check_comment)?.filter(|end| !end.is_empty());
     fields.note_unknown(unknown);
     Ok(Managed { format, comment, comment_end, place })
 }
 
 fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
-    let owner = fields.checked("owner", check::account)?;
-    let group = fields.checked("group", check::account)?;
-    let mode = match fields.text("mode")? {
-        None => None,
-        Some(text) => {
-            let mode = Mode::parse(&text);
-            Some(mode.ok_or_else(|| fields.fault("mode", "must be three octal digits, such as 0640"))?)
-        }
-    };
+    let owner = fields.checked("owner", check_account)?;
+    let group = fields.checked("group", check_account)?;
+    let mode =
+        fields.parsed("mode", |text| Mode::parse(text).ok_or("must be three octal digits, such as 0640"))?;
     Ok(Attributes { owner, group, mode })
 }
 
 /// The attributes of a file that contains only a secret.
 fn private_attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
     let attributes = attributes(fields)?;
-    match attributes.mode {
-        Some(mode) if mode.is_open_to_others() => {
-            Err(fields.fault("mode", "allows others to read a file with a secret"))
-        }
-        _ => Ok(attributes),
-    }
+    let is_private = !attributes.mode.is_some_and(Mode::is_open_to_others);
+    fields.ensure(is_private, "mode", "allows others to read a file with a secret")?;
+    Ok(attributes)
 }
 
 fn on_change(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Option<OnChange>, FieldError> {
     let Some(mut inner) = fields.object("on-change")? else { return Ok(None) };
-    let restart = inner.checked("restart", check::unit)?;
-    let reload = inner.checked("reload", check::unit)?;
+    let restart = inner.checked("restart", check_unit)?;
+    let reload = inner.checked("reload", check_unit)?;
     let command: Vec<String> = inner.texts("command")?.into_iter().map(|(_, word)| word).collect();
     let start = inner.flag("start")?;
     let found = match (restart, reload, command.first()) {
         (Some(unit), None, None) => OnChange::Restart { unit, start },
         (None, Some(unit), None) => OnChange::Reload { unit, start },
         (None, None, Some(program)) => {
-            check::path(program).map_err(|what| inner.fault("command[0]", what))?;
-            if command.iter().any(|word| word.contains('\0')) {
-                return Err(inner.fault("command", "contains a NUL byte"));
-            }
+            check_path(program).map_err(|what| inner.fault("command[0]", what))?;
+            inner.ensure(
+                !command.iter().any(|word| word.contains('\0')),
+                "command",
+                "contains a NUL byte",
+            )?;
             OnChange::Command(command)
         }
         _ => return Err(fields.fault("on-change", "must have exactly one of restart, reload and command")),
@@ -300,18 +287,14 @@ fn secret(
     unknown: &mut Unknown,
     seen: &mut UsedNames,
 ) -> Result<SecretPlan, FieldError> {
-    let name = fields.needed_checked("name", check::name)?;
+    let name = fields.needed_checked("name", check_name)?;
     seen.secret(fields, &name)?;
-    let path = fields.checked("path", check::path)?;
+    let path = fields.checked("path", check_path)?;
     if let Some(path) = &path {
         seen.path(fields, path)?;
     }
-    Ok(SecretPlan {
-        name,
-        path,
-        attributes: private_attributes(fields)?,
-        on_change: on_change(fields, unknown)?,
-    })
+    let attributes = private_attributes(fields)?;
+    Ok(SecretPlan { name, path, attributes, on_change: on_change(fields, unknown)? })
 }
 
 fn provision(
@@ -319,16 +302,16 @@ fn provision(
     unknown: &mut Unknown,
     seen: &mut UsedNames,
 ) -> Result<ProvisionPlan, FieldError> {
-    let provision = fields.needed_checked("provision", check::name)?;
-    let provider = fields.needed_checked("provider", check::provider)?;
+    let provision = fields.needed_checked("provision", check_name)?;
+    let provider = fields.needed_checked("provider", check_provider)?;
     let word = fields.needed("credential")?;
     let credential = Credential::from_name(&word);
     let credential = credential.ok_or_else(|| fields.fault("credential", "must be none, pair or issued"))?;
-    let local = fields.checked("local", check::name)?;
+    let local = fields.checked("local", check_name)?;
     let is_new = seen.provisions.insert((provision.clone(), local.clone()));
     fields.ensure(is_new, "provision", "is listed twice with the same `local`")?;
-    let name = fields.checked("name", check::name)?;
-    let path = fields.checked("path", check::path)?;
+    let name = fields.checked("name", check_name)?;
+    let path = fields.checked("path", check_path)?;
     if credential == Credential::None && (name.is_some() || path.is_some()) {
         let member = if name.is_some() { "name" } else { "path" };
         return Err(fields.fault(member, "is not allowed with credential `none`"));
@@ -347,9 +330,61 @@ fn provision(
         credential,
         local,
         name,
-        at: fields.checked("at", check::name)?,
+        at: fields.checked("at", check_name)?,
         path,
         attributes: private_attributes(fields)?,
         on_change: on_change(fields, unknown)?,
     })
+}
+
+/// Maximum length of a path, in bytes.
+const MAX_PATH: usize = 4_095;
+
+type Checked = Result<(), &'static str>;
+
+/// An absolute path without `.`, `..`, empty parts and control characters.
+pub(super) fn check_path(text: &str) -> Checked {
+    let parts = || text.split('/').skip(1);
+    ensure(text.starts_with('/'), "is not an absolute path")?;
+    ensure(text.len() <= MAX_PATH, "is longer than the maximum length of a path")?;
+    ensure(!text.contains(char::is_control), "contains control characters")?;
+    ensure(!parts().any(|part| matches!(part, "" | "." | "..")), "must not have empty parts, `.` or `..`")?;
+    ensure(parts().all(|part| part.len() <= 255), "has a part of more than 255 bytes")
+}
+
+fn check_name(text: &str) -> Checked {
+    ensure(is_name(text), "must be 1 to 255 bytes without `/` and control characters")
+}
+
+fn check_provider(text: &str) -> Checked {
+    ensure(is_bucket_name(text), "is not a valid provider name: use only letters, digits, `_` and `-`")
+}
+
+/// Any text on one line, such as the name of a template or a collection.
+fn check_line(text: &str) -> Checked {
+    let is_good = (1..=1_024).contains(&text.len()) && !text.contains(char::is_control);
+    ensure(is_good, "must be 1 to 1,024 bytes without control characters")
+}
+
+/// The start or end of a comment. May be empty.
+fn check_comment(text: &str) -> Checked {
+    let is_good = text.len() <= 64 && !text.contains(char::is_control);
+    ensure(is_good, "must be at most 64 bytes without control characters")
+}
+
+/// The name of a user or group.
+fn check_account(text: &str) -> Checked {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b'$');
+    let is_good = (1..=64).contains(&text.len()) && !text.starts_with('-') && text.bytes().all(is_plain);
+    ensure(is_good, "is not a valid user or group name")
+}
+
+fn check_unit(text: &str) -> Checked {
+    let is_plain =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b':' | b'_' | b'.' | b'\\' | b'@' | b'-');
+    let is_good = (1..=255).contains(&text.len())
+        && !text.starts_with('-')
+        && text.contains('.')
+        && text.bytes().all(is_plain);
+    ensure(is_good, "is not a valid unit name, such as forge.service")
 }

@@ -4,13 +4,10 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{
-    digest::{Digest, Reference},
-    write,
-};
+use super::{Digest, Reference, write};
 use crate::{
     json,
-    mesh::{FieldError, kind::Kind, rollout::RolloutPolicy, value::Json},
+    mesh::{FieldError, registry::Kind, rollout::RolloutPolicy, value::Json},
     named_enum,
 };
 
@@ -63,19 +60,28 @@ pub struct Templates {
 }
 
 /// The part of a plan that is the same on every machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Contents {
+    /// Encoded separately, because they come before the placement.
+    #[serde(skip)]
     pub files: Vec<FilePlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<SecretPlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub provisions: Vec<ProvisionPlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub provides: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub items: Vec<ItemPlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub collections: Vec<CollectionPlan>,
     /// Without a policy, a change reaches all machines at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutPolicy>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub struct FilePlan {
     /// Absolute path.
     pub path: String,
@@ -85,11 +91,7 @@ pub struct FilePlan {
     #[serde(flatten, serialize_with = "write::write_mode")]
     pub write: WriteMode,
     /// What to do after a change; `None` if the program notices changes itself.
-    #[serde(
-        rename = "on-change",
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "write::on_change"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
     pub on_change: Option<OnChange>,
     #[serde(flatten)]
     pub attributes: Attributes,
@@ -237,33 +239,24 @@ impl Serialize for Mode {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OnChange {
-    Restart {
-        unit: String,
-        /// Start the unit if it is stopped.
-        start: bool,
-    },
-    Reload {
-        unit: String,
-        /// Start the unit if it is stopped.
-        start: bool,
-    },
+    /// Restart a unit. With `start`, a stopped one is started.
+    Restart { unit: String, start: bool },
+    /// Reload a unit. With `start`, a stopped one is started.
+    Reload { unit: String, start: bool },
     /// Run a program with arguments.
     Command(Vec<String>),
 }
 
 /// A secret of the module.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub struct SecretPlan {
     /// Unique within the module.
     pub name: String,
     /// File that contains only the secret, if needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    #[serde(
-        rename = "on-change",
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "write::on_change"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
     pub on_change: Option<OnChange>,
     #[serde(flatten)]
     pub attributes: Attributes,
@@ -271,6 +264,7 @@ pub struct SecretPlan {
 
 /// A provision that the module needs from a provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
 pub struct ProvisionPlan {
     pub provision: String,
     /// The module that provides it.
@@ -288,11 +282,7 @@ pub struct ProvisionPlan {
     /// File that contains only the credential, if needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    #[serde(
-        rename = "on-change",
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "write::on_change"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
     pub on_change: Option<OnChange>,
     #[serde(flatten)]
     pub attributes: Attributes,

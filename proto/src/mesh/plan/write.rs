@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Serialize, Serializer};
+use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
 use super::shape::{
-    Assignment, CollectionPlan, Contents, FilePlan, Format, ItemPlan, MarkerPlace, OnChange, Plan,
-    ProvisionPlan, SecretPlan, Templates, WriteMode,
+    Assignment, Contents, FilePlan, Format, MarkerPlace, OnChange, Plan, Templates, WriteMode,
 };
-use crate::{
-    json::to_secret_bytes,
-    mesh::{rollout::RolloutPolicy, value::Json},
-};
+use crate::{json::to_secret_bytes, mesh::value::Json};
 
 impl Assignment {
     /// Encodes the entry of the assignments bucket. An invalid plan is omitted.
     pub fn encode(&self) -> Vec<u8> {
-        let provisioning = self.plan().map(PlanOut::new);
+        let provisioning = self.plan().map(|Plan { templates, placement, contents }| {
+            let placement = placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
+            PlanOut { templates, files: &contents.files, placement, contents }
+        });
         to_secret_bytes(&AssignmentOut { node: &self.node, module: &self.module, provisioning }).to_vec()
     }
 }
@@ -34,36 +33,8 @@ struct PlanOut<'a> {
     templates: &'a Templates,
     files: &'a [FilePlan],
     placement: BTreeMap<&'static str, &'a BTreeMap<String, Json>>,
-    #[serde(skip_serializing_if = "<[SecretPlan]>::is_empty")]
-    secrets: &'a [SecretPlan],
-    #[serde(skip_serializing_if = "<[ProvisionPlan]>::is_empty")]
-    provisions: &'a [ProvisionPlan],
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    provides: &'a [String],
-    #[serde(skip_serializing_if = "<[ItemPlan]>::is_empty")]
-    items: &'a [ItemPlan],
-    #[serde(skip_serializing_if = "<[CollectionPlan]>::is_empty")]
-    collections: &'a [CollectionPlan],
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rollout: Option<&'a RolloutPolicy>,
-}
-
-impl<'a> PlanOut<'a> {
-    fn new(plan: &'a Plan) -> Self {
-        let Contents { files, secrets, provisions, provides, items, collections, rollout } = &plan.contents;
-        let placement = plan.placement.iter().map(|(kind, values)| (kind.name(), values)).collect();
-        Self {
-            templates: &plan.templates,
-            files,
-            placement,
-            secrets,
-            provisions,
-            provides,
-            items,
-            collections,
-            rollout: rollout.as_ref(),
-        }
-    }
+    #[serde(flatten)]
+    contents: &'a Contents,
 }
 
 #[derive(Serialize)]
@@ -101,30 +72,19 @@ pub(super) fn write_mode<S: Serializer>(mode: &WriteMode, out: S) -> Result<S::O
     WriteModeOut { owner_at_runtime: mode.as_str(), managed }.serialize(out)
 }
 
-#[derive(Default, Serialize)]
-struct OnChangeOut<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    restart: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reload: Option<&'a str>,
-    #[serde(skip_serializing_if = "<[String]>::is_empty")]
-    command: &'a [String],
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    start: bool,
-}
-
 #[expect(clippy::ref_option, reason = "the form that serde's `serialize_with` asks for")]
 pub(super) fn on_change<S: Serializer>(on_change: &Option<OnChange>, out: S) -> Result<S::Ok, S::Error> {
-    let written = on_change.as_ref().map(|on_change| match on_change {
-        OnChange::Restart { unit, start } => {
-            OnChangeOut { restart: Some(unit), start: *start, ..OnChangeOut::default() }
-        }
-        OnChange::Reload { unit, start } => {
-            OnChangeOut { reload: Some(unit), start: *start, ..OnChangeOut::default() }
-        }
-        OnChange::Command(command) => OnChangeOut { command, ..OnChangeOut::default() },
-    });
-    written.serialize(out)
+    let mut members = out.serialize_map(None)?;
+    match on_change {
+        Some(OnChange::Restart { unit, .. }) => members.serialize_entry("restart", unit)?,
+        Some(OnChange::Reload { unit, .. }) => members.serialize_entry("reload", unit)?,
+        Some(OnChange::Command(command)) => members.serialize_entry("command", command)?,
+        None => {}
+    }
+    if let Some(OnChange::Restart { start: true, .. } | OnChange::Reload { start: true, .. }) = on_change {
+        members.serialize_entry("start", &true)?;
+    }
+    members.end()
 }
 
 #[expect(
