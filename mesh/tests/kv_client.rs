@@ -11,6 +11,7 @@ use crate::support::{
 use quartermaster_mesh::vault::{
     ExternalError, ExternalMetadata, ExternalValue, SecretValue,
     kv::{KvAuth, KvClient, KvSettings},
+    service::ExternalStore as _,
 };
 use serde_json::json;
 

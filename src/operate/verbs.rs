@@ -2,8 +2,7 @@
 //! endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};

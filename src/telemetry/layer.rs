@@ -18,8 +18,7 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
 use super::LogFormat;
-use super::sink::Sink;
-use super::sink::priority_prefix;
+use super::sink::{Sink, priority_prefix};
 use crate::config::LogLevel;
 
 const TIME: &[BorrowedFormatItem<'_>] =

@@ -10,8 +10,7 @@ use serde_json::json;
 
 use super::WebSite;
 use super::access::{Denied, Visitor};
-use super::html::Html;
-use super::html::in_url;
+use super::html::{Html, in_url};
 use super::live::{FleetParameters, HostsParameters, LiveView};
 use super::pages::{self, PageKind, Shell, parts};
 use super::routes::{html, uncached};

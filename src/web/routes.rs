@@ -12,10 +12,9 @@ use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::WebSite;
 use super::access::Denied;
 use super::html::Html;
-use super::{api, browse, live};
+use super::{WebSite, api, browse, live};
 use crate::operate::OperateError;
 
 /// The content type that Prometheus expects for version 0.0.4 of its text format.

@@ -14,8 +14,7 @@ use tokio::task::JoinSet;
 use super::connection::{Connector, FleetConnectError};
 use super::fault::FaultPlan;
 use super::group::{Group, GroupTask, PowerCommand};
-use super::network::KeyPool;
-use super::network::Network;
+use super::network::{KeyPool, Network};
 use super::record::{FleetStats, FleetTimes, ServerPhase, ServerRecord, Totals};
 use super::server::EmulatedServer;
 

@@ -9,8 +9,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::network::{CertificateError, create_authority};
-use super::network::{issued, provisioning_claims, seeded, sign};
+use super::network::{CertificateError, create_authority, issued, provisioning_claims, seeded, sign};
 use quartermaster::clock;
 
 #[derive(Debug, Clone)]

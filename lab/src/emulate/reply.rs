@@ -12,8 +12,7 @@ use rcgen::{BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, 
 use serde_json::{Map, Value, json};
 
 use super::agents::Refusal;
-use super::network::armour;
-use super::network::{Network, encode, encode_header, sign};
+use super::network::{Network, armour, encode, encode_header, sign};
 use super::server::EmulatedServer;
 
 /// A privileged name, which the provisioner must never accept from a server.

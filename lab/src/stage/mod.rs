@@ -1,5 +1,9 @@
 //! Shared by demos and measurements: errors, interruption, progress, and the provisioner's metrics.
 
+mod process;
+
+pub(crate) use process::{ChildProcess, NatsServerArg, Usage, free_port, quiet_port, start_broker};
+
 use std::error::Error;
 use std::io;
 use std::io::{IsTerminal as _, Write as _};
@@ -16,10 +20,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::emulate::PrepareError;
-
-mod process;
-
-pub(crate) use process::{ChildProcess, NatsServerArg, Usage, free_port, quiet_port, start_broker};
 
 #[cfg(feature = "mesh")]
 use quartermaster_mesh::{client::service::NodeError, mesh::MeshError};

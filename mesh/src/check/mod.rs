@@ -9,8 +9,8 @@ pub(crate) use resolve::{binding, provision_of, secret_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::need::Need;
 use quartermaster_proto::mesh::plan::{Contents, Format, Mode, Plan, WriteMode};
+use quartermaster_proto::mesh::records::Need;
 use quartermaster_proto::mesh::registry::RegistryEntry;
 
 use self::resolve::{meaning, similar_name};

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quartermaster_proto::mesh::bound::{Bound, Served};
-use quartermaster_proto::mesh::collect::CollectionItem;
 use quartermaster_proto::mesh::key::ConfigKey;
 use quartermaster_proto::mesh::plan::{Assignment, Credential};
+use quartermaster_proto::mesh::records::{Bound, CollectionItem, Served};
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::report::MissingReason;
 use quartermaster_proto::mesh::value::Json;

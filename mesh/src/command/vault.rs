@@ -20,8 +20,8 @@ use crate::join::JoinTrust;
 use crate::mesh::{MeshError, OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service::{
-    AdminClient, AdminReply, AdminRequest, RunningVault, SOCKET, ServiceError, VaultConfig, VaultMetrics,
-    VaultOptions,
+    AdminClient, AdminReply, AdminRequest, ExternalStore, RunningVault, SOCKET, ServiceError, VaultConfig,
+    VaultMetrics, VaultOptions,
 };
 use crate::vault::{SecretValue, StoreKey, service};
 
@@ -192,7 +192,7 @@ pub struct KvArgs {
 
 impl KvArgs {
     /// Creates the client. Returns `None` without `--kv`.
-    fn store(&self) -> Result<Option<KvClient>, KvConfigError> {
+    fn store(&self) -> Result<Option<Box<dyn ExternalStore>>, KvConfigError> {
         let Some(address) = self.kv.clone() else { return Ok(None) };
         let auth = if let (Some(role), Some(secret)) = (&self.kv_role, &self.kv_secret_file) {
             let mount = self.kv_role_mount.clone();
@@ -202,7 +202,7 @@ impl KvArgs {
             KvAuth::Token { file: file.unwrap_or_else(|| TOKEN.into()) }
         };
         let settings = KvSettings::new(address, self.kv_mount.clone(), auth);
-        KvClient::new(KvSettings { ca: self.kv_ca.clone(), ..settings }).map(Some)
+        Ok(Some(Box::new(KvClient::new(KvSettings { ca: self.kv_ca.clone(), ..settings })?)))
     }
 }
 

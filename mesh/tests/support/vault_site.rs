@@ -133,7 +133,7 @@ impl Site {
         let settings = Self::settings_in(self.folder.path(), bus.servers, bus.credentials.unwrap());
         let audit = self.audit.clone().unwrap_or(settings.options.audit);
         let options = VaultOptions { audit, ..settings.options };
-        let external = self.kv.clone().map(|kv| KvClient::new(kv).unwrap());
+        let external = self.kv.clone().map(|kv| Box::new(KvClient::new(kv).unwrap()) as _);
         VaultConfig { options, external, ..settings }
     }
 

@@ -26,4 +26,3 @@ pub mod vault;
 pub use key::{esc, is_bucket_name, is_name, unesc};
 pub use message::FieldError;
 pub use registry::Kind;
-pub use {records as bound, records as collect, records as consumer, records as need};

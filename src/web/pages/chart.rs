@@ -3,8 +3,7 @@
 
 use std::fmt::Write as _;
 
-use crate::web::html::{Html, Show};
-use crate::web::html::{grouped, time_of_day};
+use crate::web::html::{Html, Show, grouped, time_of_day};
 use crate::web::rate::{Range, Rate};
 
 /// Size of the plot area in SVG units.

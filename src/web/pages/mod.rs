@@ -5,10 +5,8 @@ mod hosts;
 mod overview;
 
 pub(super) use self::chart::chart;
-pub(super) use self::hosts::{host, host_parts};
-pub(super) use self::hosts::{hosts, list};
-pub(super) use self::overview::overview;
-pub(super) use self::overview::{PageData, Part, parts, title};
+pub(super) use self::hosts::{host, host_parts, hosts, list};
+pub(super) use self::overview::{PageData, Part, overview, parts, title};
 use crate::operate::{Button, ButtonPlace, VERBS};
 use crate::web::access::Visitor;
 use crate::web::html::{Html, Show, clock};

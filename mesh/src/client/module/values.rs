@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::consumer::{Consumer, encode_list};
 use quartermaster_proto::mesh::plan::{CollectionPlan, Plan};
+use quartermaster_proto::mesh::records::{Consumer, encode_list};
 use quartermaster_proto::mesh::report::MissingReason;
 use quartermaster_proto::mesh::value::{Json, ValueError};
 use quartermaster_proto::mesh::vault::SecretName;

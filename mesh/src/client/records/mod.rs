@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::collect::CollectionItem;
 use quartermaster_proto::mesh::key;
-use quartermaster_proto::mesh::need::Need;
 use quartermaster_proto::mesh::plan::Digest;
+use quartermaster_proto::mesh::records::{CollectionItem, Need};
 use quartermaster_proto::mesh::report::{Outcome, Report};
 use quartermaster_proto::time::WallClock;
 

@@ -24,6 +24,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use self::wire::OwnToken;
 use crate::files::is_private;
+use crate::vault::service::{ExternalStore, StoreReply};
 use crate::vault::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, SecretValue};
 
 /// Timeout of a request. Below the five seconds that the vault's clients wait.
@@ -89,43 +90,6 @@ impl KvClient {
         }
         let http = http.build().map_err(|error| KvConfigError::Client(error.to_string()))?;
         Ok(Self { http, settings, base, session: Mutex::default() })
-    }
-
-    pub async fn read(&self, name: &str) -> Result<ExternalValue, ExternalError> {
-        let (status, body) = self.send(Method::GET, &self.url("data", name)?, None).await?;
-        wire::read(status, &body)
-    }
-
-    pub async fn metadata(&self, name: &str) -> Result<ExternalMetadata, ExternalError> {
-        let (status, body) = self.send(Method::GET, &self.url("metadata", name)?, None).await?;
-        wire::metadata(status, &body)
-    }
-
-    /// Lists the names in a folder. Names that end with `/` are folders.
-    pub async fn list(&self, folder: &str) -> Result<Vec<String>, ExternalError> {
-        let mut url = self.url("metadata", folder)?;
-        url.set_query(Some("list=true"));
-        let (status, body) = self.send(Method::GET, &url, None).await?;
-        wire::names(status, &body)
-    }
-
-    /// Writes a value if `last` is still its latest version. Otherwise, the error is [`ExternalError::Conflict`].
-    pub async fn write(
-        &self,
-        name: &str,
-        value: &SecretValue,
-        last: u64,
-    ) -> Result<ExternalVersion, ExternalError> {
-        // The buffer is wiped when its last reference is dropped.
-        let body = Bytes::from_owner(wire::write(value, last));
-        let (status, body) = self.send(Method::POST, &self.url("data", name)?, Some(body)).await?;
-        wire::written(status, &body)
-    }
-
-    /// Deletes all versions of a value.
-    pub async fn delete(&self, name: &str) -> Result<(), ExternalError> {
-        let (status, body) = self.send(Method::DELETE, &self.url("metadata", name)?, None).await?;
-        wire::done(status, &body)
     }
 
     fn url(&self, verb: &str, name: &str) -> Result<Url, ExternalError> {
@@ -221,6 +185,56 @@ impl KvClient {
             path.pop_if_empty().extend(parts.iter().flat_map(|part| part.split('/')));
         }
         url
+    }
+}
+
+impl ExternalStore for KvClient {
+    fn read<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalValue> {
+        Box::pin(async move {
+            let (status, body) = self.send(Method::GET, &self.url("data", name)?, None).await?;
+            wire::read(status, &body)
+        })
+    }
+
+    fn metadata<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalMetadata> {
+        Box::pin(async move {
+            let (status, body) = self.send(Method::GET, &self.url("metadata", name)?, None).await?;
+            wire::metadata(status, &body)
+        })
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> StoreReply<'a, Vec<String>> {
+        Box::pin(async move {
+            let mut url = self.url("metadata", folder)?;
+            url.set_query(Some("list=true"));
+            let (status, body) = self.send(Method::GET, &url, None).await?;
+            wire::names(status, &body)
+        })
+    }
+
+    fn write<'a>(
+        &'a self,
+        name: &'a str,
+        value: &'a SecretValue,
+        last: u64,
+    ) -> StoreReply<'a, ExternalVersion> {
+        Box::pin(async move {
+            // The buffer is wiped when its last reference is dropped.
+            let body = Bytes::from_owner(wire::write(value, last));
+            let (status, body) = self.send(Method::POST, &self.url("data", name)?, Some(body)).await?;
+            wire::written(status, &body)
+        })
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> StoreReply<'a, ()> {
+        Box::pin(async move {
+            let (status, body) = self.send(Method::DELETE, &self.url("metadata", name)?, None).await?;
+            wire::done(status, &body)
+        })
+    }
+
+    fn poll_interval(&self) -> Duration {
+        self.settings.poll
     }
 }
 

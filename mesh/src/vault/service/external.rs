@@ -6,17 +6,40 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_proto::time::WallClock;
 
 use super::operations::VaultService;
-use crate::vault::kv::KvClient;
 use crate::vault::kv::wire::VersionOrder;
 use crate::vault::{
-    ExternalError, ExternalValue, ExternalVersion, FoundValue, GENERATED_BYTES, ReadAccess, Requester,
-    SecretError, SecretStore, SecretValue, StorageError, Vault, random_value, secret_name,
+    ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, FoundValue, GENERATED_BYTES, ReadAccess,
+    Requester, SecretError, SecretStore, SecretValue, StorageError, Vault, random_value, secret_name,
 };
+
+/// The reply of an external store.
+pub type StoreReply<'a, T> = BoxFuture<'a, Result<T, ExternalError>>;
+
+/// An external store for values. It must keep a version number for each value and detect conflicting writes.
+pub trait ExternalStore: Send + Sync {
+    fn read<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalValue>;
+    fn metadata<'a>(&'a self, name: &'a str) -> StoreReply<'a, ExternalMetadata>;
+    /// Lists the names in a folder. Names that end with `/` are folders.
+    fn list<'a>(&'a self, folder: &'a str) -> StoreReply<'a, Vec<String>>;
+    /// Writes a value if `last` is still its latest version. Otherwise, the error is [`ExternalError::Conflict`].
+    fn write<'a>(
+        &'a self,
+        name: &'a str,
+        value: &'a SecretValue,
+        last: u64,
+    ) -> StoreReply<'a, ExternalVersion>;
+    /// Deletes all versions of a value.
+    fn delete<'a>(&'a self, name: &'a str) -> StoreReply<'a, ()>;
+    /// Interval between checks for changes made by others.
+    fn poll_interval(&self) -> Duration;
+}
 
 /// The row that marks a store for external values. It is not a valid secret name, so it can't be requested.
 const EXTERNAL_ROW: &str = "kept-elsewhere";
@@ -33,7 +56,7 @@ const FOLDERS: [&str; 3] = ["own", "provision", "pair"];
 
 pub(super) struct ExternalValues<'a> {
     pub(super) service: &'a Arc<VaultService>,
-    pub(super) store: &'a KvClient,
+    pub(super) store: &'a dyn ExternalStore,
     pub(super) now: WallClock,
 }
 
@@ -213,7 +236,7 @@ impl ExternalValues<'_> {
 /// Periodically checks the external store for changes made by others. Waits for the assignments first, which determine who is
 /// notified of a change.
 pub(super) async fn poll_external(service: &Arc<VaultService>) {
-    let Some(store) = service.external.as_ref() else { return };
+    let Some(store) = service.external.as_deref() else { return };
     let mut was_unavailable = false;
     loop {
         // Can't fail, because the sender lives as long as `service`.
@@ -232,7 +255,7 @@ pub(super) async fn poll_external(service: &Arc<VaultService>) {
         if let Some(metrics) = &service.metrics {
             metrics.reachable.set(i64::from(!was_unavailable));
         }
-        tokio::time::sleep(store.settings.poll).await;
+        tokio::time::sleep(store.poll_interval()).await;
     }
 }
 

@@ -24,6 +24,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use self::changes::{announce_changes, follow_assignments};
+pub use self::external::{ExternalStore, StoreReply};
 use self::external::{check_location, poll_external};
 use self::operations::VaultService;
 use self::requests::serve_requests;
@@ -35,7 +36,6 @@ use crate::client::service::Clock;
 use crate::join::JoinTrust;
 use crate::peers::bind;
 use crate::tasks::Tasks;
-use crate::vault::kv::KvClient;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
 };
@@ -58,7 +58,7 @@ pub struct VaultConfig {
     /// Connection with the vault's own credentials.
     pub bus: BusSettings,
     /// Holds the values instead of the vault's own store.
-    pub external: Option<KvClient>,
+    pub external: Option<Box<dyn ExternalStore>>,
     pub metrics: Option<VaultMetrics>,
     /// Whose proofs are accepted from machines that join.
     pub trust: JoinTrust,

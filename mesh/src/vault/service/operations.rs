@@ -9,10 +9,9 @@ use quartermaster_proto::mesh::vault::{GetReply, GetRequest, MAX_VALUE, PutReply
 use quartermaster_proto::time::WallClock;
 use tokio::sync::{Notify, RwLock, oneshot, watch};
 
-use super::external::ExternalValues;
+use super::external::{ExternalStore, ExternalValues};
 use super::{AdminReply, AdminRequest, VaultMetrics};
 use crate::client::service::Clock;
-use crate::vault::kv::KvClient;
 use crate::vault::{
     ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
     Requester, SecretError, SecretValue, Vault, may_get, random_value, secret_name,
@@ -23,7 +22,7 @@ pub(in crate::vault) struct VaultService {
     vault: Mutex<Vault>,
     clock: Clock,
     /// Holds the values instead of the vault's own store.
-    pub(super) external: Option<KvClient>,
+    pub(super) external: Option<Box<dyn ExternalStore>>,
     pub(super) metrics: Option<VaultMetrics>,
     /// Signals that there may be changes to announce.
     pub(super) changed: Notify,
@@ -46,7 +45,7 @@ pub(in crate::vault) struct VaultService {
 impl VaultService {
     pub fn new(
         mut vault: Vault,
-        external: Option<KvClient>,
+        external: Option<Box<dyn ExternalStore>>,
         metrics: Option<VaultMetrics>,
         clock: Clock,
         closing: oneshot::Sender<()>,
@@ -102,7 +101,7 @@ impl VaultService {
     }
 
     fn external_values(self: &Arc<Self>, now: WallClock) -> Option<ExternalValues<'_>> {
-        self.external.as_ref().map(|store| ExternalValues { service: self, store, now })
+        self.external.as_deref().map(|store| ExternalValues { service: self, store, now })
     }
 
     /// Answers a request for a value.
