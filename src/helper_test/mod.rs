@@ -8,7 +8,7 @@ mod sample;
 #[cfg(test)]
 mod tests;
 
-pub use report::redact;
+pub use report::{REDACTED, redact};
 
 use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};

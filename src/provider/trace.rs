@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::CommandResult;
 use crate::exit::Exit;
+use crate::helper_test::REDACTED;
 
 /// The trace file can't be opened.
 #[derive(Debug, thiserror::Error)]
@@ -209,7 +210,7 @@ fn same(recorded: &Value, asked: &Value) -> bool {
 }
 
 fn is_masked(text: &str) -> bool {
-    text == "***" || text.starts_with("(secret;")
+    text == "***" || text == REDACTED
 }
 
 fn calls(file: &Path, provider: Option<&str>) -> std::io::Result<Vec<RecordedCall>> {
@@ -245,4 +246,16 @@ fn calls(file: &Path, provider: Option<&str>) -> std::io::Result<Vec<RecordedCal
         }
     }
     Ok(calls)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redacted_value_matches_any_value() {
+        let recorded = json!({"identity": "web1", "token": REDACTED});
+        assert!(same(&recorded, &json!({"identity": "web1", "token": "s3cret"})));
+        assert!(!same(&recorded, &json!({"identity": "web2", "token": "s3cret"})));
+    }
 }

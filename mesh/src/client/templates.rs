@@ -56,8 +56,9 @@ impl TemplateStore {
     pub async fn get(&self, plan: &TemplatesPlan) -> Result<Arc<Templates>, Unavailable> {
         let kept = {
             let mut all = self.kept.lock().await;
-            all.retain(|digest, kept| {
-                *digest == plan.digest || kept.try_lock().is_ok_and(|kept| kept.strong_count() > 0)
+            // Keep the archives that are being fetched or used.
+            all.retain(|_, kept| {
+                Arc::strong_count(kept) > 1 || kept.try_lock().is_ok_and(|kept| kept.strong_count() > 0)
             });
             Arc::clone(all.entry(plan.digest).or_default())
         };

@@ -161,3 +161,12 @@ fn what_no_plan_has_named_for_a_day_is_dropped() {
     cache.sweep(&BTreeSet::new());
     assert!(path(&digests[0]).exists(), "it was named a moment ago");
 }
+
+#[tokio::test]
+async fn a_request_for_another_archive_does_not_cause_a_second_fetch() {
+    let (folder, bytes) = (ArchiveFolder::new(), tar("a", "x"));
+    fs::write(folder.archive(), &bytes).unwrap();
+    let (store, plan, other) = (folder.keeper(), folder.plan(&bytes), folder.plan(b"other"));
+    let (first, _, second) = tokio::join!(store.get(&plan), store.get(&other), store.get(&plan));
+    assert!(Arc::ptr_eq(&first.unwrap(), &second.unwrap()));
+}
