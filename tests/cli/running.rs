@@ -83,7 +83,9 @@ fn a_hangup_opens_the_log_anew() {
 
 #[test]
 fn the_port_of_the_running_instance_is_free_for_its_next_start() {
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    // Below the range for outgoing connections, which could take the port.
+    let is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let port = (rand::random_range(11_000..11_900)..12_000).find(is_free).unwrap();
     let more = format!("logfile: FOLDER/q.log\nstate_dir: FOLDER/state\nlisten: 127.0.0.1:{port}\n");
     let site = Site::new(&format!("{YAML}{more}"), CFG);
     let running = Running::start(&site);

@@ -1,6 +1,5 @@
 //! Tests a cluster of three brokers that replicate the buckets when one of them is killed.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
@@ -10,13 +9,11 @@ use super::cluster_election::{ACCOUNTS, make_bucket, with_login};
 use super::cluster_shared::{repeated, shares};
 use super::cluster_site::{Member, members};
 use super::prove_site::{PATIENCE, Site};
-use super::support::{Broker, BrokerOptions, eventually_within, sized};
+use super::support::{Broker, BrokerOptions, eventually_within, free_port, sized};
 
 /// A site at the first of three brokers, and the other two.
 fn site(extra: &str) -> Option<(Site, Vec<Broker>, TempDir)> {
-    let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).collect();
-    let ports: Vec<u16> = listeners.iter().map(|one| one.local_addr().unwrap().port()).collect();
-    drop(listeners);
+    let ports = [(); 3].map(|()| free_port());
     let routes: Vec<_> = ports.iter().map(|port| format!("nats-route://127.0.0.1:{port}")).collect();
     let options = |number: usize| {
         let port = ports[number];

@@ -225,7 +225,12 @@ impl Provisioner {
 
     pub fn held(&self) -> Held {
         let pid = self.child.id();
-        let count = |what| fs::read_dir(format!("/proc/{pid}/{what}")).unwrap().count();
+        // Only root may list the provisioner's descriptors. Since Linux 6.2, their number is also the size of the directory.
+        let count = |what| {
+            let path = format!("/proc/{pid}/{what}");
+            let size = |_| usize::try_from(fs::metadata(&path).unwrap().len()).unwrap();
+            fs::read_dir(&path).map_or_else(size, Iterator::count)
+        };
         let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
         let line = text.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
         let kilobytes: u64 = line.split_whitespace().nth(1).unwrap().parse().unwrap();

@@ -244,7 +244,8 @@ async fn forge_answers(client: async_nats::Client) {
     });
 }
 
-#[tokio::test]
+// Reading the status blocks its thread, and a discovery ends when the forged answers pause.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_are_provisioned_while_one_connection_answers_for_thousands_of_others() {
     let Some(site) = Site::new() else { return };
     // Start before the first discovery, so that it finds them.

@@ -2,7 +2,7 @@
 
 mod process;
 
-pub(crate) use process::{ChildProcess, NatsServerArg, Usage, free_port, quiet_port, start_broker};
+pub(crate) use process::{ChildProcess, NatsServerArg, Usage, quiet_port, start_broker};
 
 use std::error::Error;
 use std::io;

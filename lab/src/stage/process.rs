@@ -225,14 +225,7 @@ pub(crate) async fn start_broker(
     Ok(broker)
 }
 
-pub(crate) fn free_port() -> Result<u16, StageError> {
-    TcpListener::bind(("127.0.0.1", 0))
-        .and_then(|listener| listener.local_addr())
-        .map(|address| address.port())
-        .map_err(|source| StageError::Setup { what: "a free port", source })
-}
-
-/// A free port below the range for outgoing connections, so that none of these takes it before the broker starts.
+/// A free port below the range for outgoing connections, so that none of these takes it before its program starts.
 pub(crate) fn quiet_port() -> Result<u16, StageError> {
     for _ in 0..200 {
         let port = rand::random_range(12_000..30_000);
@@ -240,7 +233,7 @@ pub(crate) fn quiet_port() -> Result<u16, StageError> {
             return Ok(port);
         }
     }
-    free_port()
+    Err(StageError::Setup { what: "a free port", source: std::io::ErrorKind::AddrInUse.into() })
 }
 
 #[cfg(test)]
