@@ -64,7 +64,6 @@ fn modules() -> BTreeMap<String, String> {
     }
     found
         .into_iter()
-        .filter(|path| !path.ends_with("mod.rs"))
         .map(|path| {
             let name = path.strip_prefix(&root).unwrap().with_extension("");
             let name = name.iter().map(|part| part.to_str().unwrap()).collect::<Vec<_>>().join("::");
@@ -75,6 +74,7 @@ fn modules() -> BTreeMap<String, String> {
             };
             (name, fingerprint)
         })
+        .filter(|(name, fingerprint)| !name.ends_with("::mod") || fingerprint != "none")
         .collect()
 }
 

@@ -34,7 +34,7 @@ pub(super) const MAX_VIEWERS: usize = 64;
 
 /// All shared parts at one time, each with the ID of its HTML element.
 #[derive(Default)]
-struct Frame {
+struct LiveFrame {
     /// For users who can only read.
     reader: Vec<(&'static str, Arc<str>)>,
     /// For users who can make changes.
@@ -50,7 +50,7 @@ struct LastOverview {
 pub(super) struct LivePages {
     rates: Mutex<Rates>,
     overview: Mutex<LastOverview>,
-    frames: watch::Sender<Frame>,
+    frames: watch::Sender<LiveFrame>,
     /// One permit for each live page that can still be opened.
     viewers: Arc<Semaphore>,
 }
@@ -60,7 +60,7 @@ impl LivePages {
         Self {
             rates: Mutex::default(),
             overview: Mutex::default(),
-            frames: watch::Sender::new(Frame::default()),
+            frames: watch::Sender::new(LiveFrame::default()),
             viewers: Arc::new(Semaphore::new(MAX_VIEWERS)),
         }
     }
@@ -110,7 +110,7 @@ impl WebSite {
             let parts = parts(&data, admin).into_iter().chain([("title", title(&data))]);
             parts.map(|(id, html)| (id, html.as_str().into())).collect()
         };
-        self.live.frames.send_replace(Frame { reader: render(false), admin: render(true) });
+        self.live.frames.send_replace(LiveFrame { reader: render(false), admin: render(true) });
     }
 }
 
@@ -235,7 +235,7 @@ const STREAM_LIMIT: Duration = CONNECTION_LIMIT.saturating_sub(BEAT_EVERY.satura
 struct Watcher {
     site: web::Data<WebSite>,
     view: LiveView,
-    frames: watch::Receiver<Frame>,
+    frames: watch::Receiver<LiveFrame>,
     admin: bool,
     sent: BTreeMap<&'static str, Arc<str>>,
     until: Instant,

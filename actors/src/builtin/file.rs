@@ -137,7 +137,7 @@ fn line_add(
     is_repeated: bool,
 ) -> Result<Executed, ProviderError> {
     let place = FileLocation::open(root, path, true)?;
-    let found = place.read()?.unwrap_or(ExistingFile { content: String::new(), mode: MODE });
+    let found = place.read()?.unwrap_or(PreviousFile { content: String::new(), mode: MODE });
     let before = found.content.split_inclusive('\n').filter(|known| is_line(known, line)).count() as u64;
     if before < count {
         let gap = if found.content.is_empty() || found.content.ends_with('\n') { "" } else { "\n" };
@@ -175,7 +175,7 @@ fn done(place: &FileLocation, changed: bool, undo: Invocation) -> Executed {
     Executed { outputs, undo: Some(undo) }
 }
 
-fn restore(path: &str, found: &ExistingFile) -> Invocation {
+fn restore(path: &str, found: &PreviousFile) -> Invocation {
     let mode = format!("{:04o}", found.mode);
     let content = found.content.as_str().into();
     call("write", [("path", path.into()), ("content", content), ("mode", mode.as_str().into())])
@@ -200,8 +200,7 @@ struct FileLocation {
     path: PathBuf,
 }
 
-/// An existing file.
-struct ExistingFile {
+struct PreviousFile {
     content: String,
     /// The permission bits, at most 0o777.
     mode: u32,
@@ -233,7 +232,7 @@ impl FileLocation {
     }
 
     /// Reads the file. Returns `None` if it doesn't exist, and an error if it isn't a regular text file.
-    fn read(&self) -> Result<Option<ExistingFile>, ProviderError> {
+    fn read(&self) -> Result<Option<PreviousFile>, ProviderError> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match openat(&self.folder, self.name.as_str(), flags, Mode::empty()) {
             Ok(file) => file,
@@ -257,7 +256,7 @@ impl FileLocation {
         if content.len() as u64 > MAX_SIZE {
             return Err(conflict("is too large to be restored by an undo"));
         }
-        Ok(Some(ExistingFile { content, mode: found.st_mode & 0o777 }))
+        Ok(Some(PreviousFile { content, mode: found.st_mode & 0o777 }))
     }
 
     /// Replaces the file atomically.

@@ -171,7 +171,6 @@ pub const MAX_NAME: usize = 255;
 /// assert_eq!(esc("shell:zsh:normal"), "shell=3Azsh=3Anormal");
 /// assert_eq!(esc("web1.example.com"), "web1=2Eexample=2Ecom");
 /// ```
-
 pub fn esc(text: &str) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     let digit = |nibble: u8| DIGITS.get(usize::from(nibble)).copied().map_or('0', char::from);
@@ -188,7 +187,6 @@ pub fn esc(text: &str) -> String {
 
 /// Reverses [`esc`]. Returns `None` for anything that [`esc`] can't produce, so that each text has exactly one token:
 /// lower-case hex digits, unnecessary or incomplete escapes, empty tokens, and invalid UTF-8.
-
 pub fn unesc(token: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(token.len());
     let mut rest = token.bytes();
@@ -222,14 +220,12 @@ const fn nibble(digit: u8) -> Option<u8> {
 
 /// Whether `text` is a valid name of a node, module, secret, provision or local: 1 to 255 bytes without `/` and control
 /// characters.
-
 pub fn is_name(text: &str) -> bool {
     (1..=MAX_NAME).contains(&text.len()) && !text.contains('/') && !text.contains(char::is_control)
 }
 
 /// Whether `text` is valid in the name of a bucket: 1 to 200 of `A-Z a-z 0-9 _ -`. This also applies to the module names of
 /// providers, because their buckets are named after them.
-
 pub fn is_bucket_name(text: &str) -> bool {
     (1..=200).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))

@@ -136,7 +136,7 @@ impl Values<'_> {
             match self.found.get(&Want::Vault(name)) {
                 None => gap.miss("consumers", provision, MissingReason::NotLoaded),
                 Some(ValueState::Missing(why)) if *why != MissingReason::Absent => {
-                    gap.miss("consumers", provision, *why)
+                    gap.miss("consumers", provision, *why);
                 }
                 Some(ValueState::Unproven(why)) => gap.refuse(format!("consumers {provision}: {why}"), None),
                 Some(ValueState::Missing(_) | ValueState::Here(_) | ValueState::Refused { .. }) => {}
