@@ -244,6 +244,9 @@ impl SecretRequests {
         }
         if (std::mem::take(&mut entry.again) || is_behind) && entry.wanted {
             entry.enqueue(name, &mut self.queue);
+        } else if is_behind {
+            // The value is out of date for the next module that wants it.
+            entry.current = None;
         }
     }
 }

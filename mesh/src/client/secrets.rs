@@ -327,6 +327,18 @@ mod tests {
     }
 
     #[test]
+    fn an_unused_answer_that_is_older_than_an_announced_change_is_no_fallback() {
+        let mut drive = TestSecrets::new();
+        drive.want("forge", &[A], 1);
+        drive.want("forge", &[], 1);
+        drive.secrets.handle(NOW, SecretEvent::Changed(A.parse().unwrap(), 2));
+        drive.value("old", 1);
+        drive.want("forge", &[A], 2);
+        drive.answer(VaultReply::NoReply);
+        assert_eq!(drive.known(), "no-answer");
+    }
+
+    #[test]
     fn with_a_new_key_all_is_requested_again_and_known_values_serve_until_there_is_a_better_answer() {
         let mut drive = TestSecrets::new();
         drive.want("forge", &[A], 1);
