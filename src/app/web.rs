@@ -247,7 +247,7 @@ mod tests {
             Mutex::new(LoadedCertificate { key: Arc::clone(&key), stamp: [None, None], checked: born });
         let certificate = ReloadingCertificate { files: files.clone(), current };
         write(&files, "two.example.net");
-        assert_eq!(certificate.now(born).cert, key.cert, "not checked at again yet");
+        assert_eq!(certificate.now(born).cert, key.cert, "not checked again yet");
         let second = certificate.now(born + CHECK_EVERY);
         assert_ne!(second.cert, key.cert);
         std::fs::write(&files.key, "nothing").unwrap();

@@ -51,9 +51,9 @@ pub fn proto_is_pure(tree: &Tree) -> Vec<Offence> {
 }
 
 pub fn plans_are_plain(tree: &Tree) -> Vec<Offence> {
-    let rule = "plan.rs, roster.rs and journal.rs decide in plain code: proto and std; time arrives as an argument, \
+    let rule = "plan.rs, policy.rs, the roster and journal.rs decide in plain code: proto and std; time arrives as an argument, \
                 randomness as a value";
-    let plan = ["plan.rs", "roster.rs", "journal.rs", "policy.rs"];
+    let plan = ["plan.rs", "journal.rs", "policy.rs"];
     let impure = |path: &str| any(path, &IMPURE) && !within(path, "std::time::Instant");
     // Data types of other folders are allowed, but not their handles, logging or metrics.
     names(tree, "", rule, |file, path| {

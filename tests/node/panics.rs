@@ -58,7 +58,7 @@ fn process_whose_client_panics() {
     let ended = actix::System::new().block_on(async move {
         for (kind, part) in [
             // When it receives a value.
-            (SignalKind::user_defined1(), "module::reconcile"),
+            (SignalKind::user_defined1(), "client::module::"),
             // When a reply of the vault has been decrypted.
             (SignalKind::user_defined2(), "vault_answered"),
         ] {
