@@ -11,6 +11,7 @@ pub(crate) use feed::MachineFeed;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -91,7 +92,11 @@ impl ConnectionState {
         self.refused.send_replace(Some(refusal.clone()));
         // Log each refusal once, however often the operation is retried and whatever else is refused in between.
         if logged.len() < MAX_LOGGED && logged.insert(refusal.clone()) {
-            tracing::warn!(account, refusal, "the broker refused an operation");
+            if matches!(event, Event::ClientError(_)) {
+                tracing::warn!(account, error = refusal, "could not connect to the broker");
+            } else {
+                tracing::warn!(account, refusal, "the broker refused an operation");
+            }
         }
     }
 }
@@ -203,6 +208,7 @@ fn options(
         }),
     };
     let name = account.name();
+    let is_first = AtomicBool::new(true);
     options
         // This also applies to the other addresses and to brokers that the first one announces.
         .require_tls(wants_tls(&servers))
@@ -210,7 +216,11 @@ fn options(
         .custom_inbox_prefix(account.inbox_prefix())
         .connection_timeout(CONNECT_LIMIT)
         .ping_interval(PING_EVERY)
-        .reconnect_delay_callback(|tries| {
+        .reconnect_delay_callback(move |tries| {
+            // The NATS client also asks before the first connection.
+            if is_first.swap(false, Ordering::Relaxed) {
+                return Duration::ZERO;
+            }
             let doubled =
                 Duration::from_millis(50).saturating_mul(1 << u32::try_from(tries.min(8)).unwrap_or(8));
             doubled.min(RECONNECT_CAP)
