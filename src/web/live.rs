@@ -1,5 +1,7 @@
 //! Live pages. Shared parts are rendered once for all viewers, at regular intervals and when the run state changes. `/events/…`
 //! sends the changed parts of the page at `/…` as server-sent events.
+//!
+//! Ordinary page loads (`browse.rs`) use the page data and the query parameters defined here, too.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};

@@ -125,7 +125,7 @@ pub struct HelperHandle {
 impl HelperHandle {
     /// Creates a handle. Its owner has to supervise [`HelperHandle::child`].
     pub fn new(parts: HelperParts) -> Self {
-        // Only tests use the slot's requests.
+        // This `Slot` holds the actor's address and is unrelated to `HelperSettings::slots`. Only tests use its request limit.
         Self { slot: Slot::new("helper", 16), parts: Arc::new(parts) }
     }
 

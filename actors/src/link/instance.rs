@@ -1,6 +1,6 @@
-//! One instance of the link: sends calls and messages, and handles the replies.
+//! The link (the connection to the broker) from one restart to the next: sends calls and messages, and handles the replies.
 //!
-//! They run as futures on the link's own thread. A panic in one of them fails only that request.
+//! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

@@ -34,7 +34,7 @@ pub async fn probe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
         return parse(builtin.schema_text().as_bytes())
             .map_err(|error| settings.error(CallOutcome::NotSent, HostCode::BadSchema, &error.message));
     }
-    let probe = SchemaProbe { settings, orphans, name: "schema", timeout: settings.timeouts.schema };
+    let probe = ProbeRun { settings, orphans, name: "schema", timeout: settings.timeouts.schema };
     let run = probe.run(&["schema"], b"", |output| Schema::from_probe(output).is_ok()).await?;
     probe.check_end(&run)?;
     if !run.status.is_some_and(|status| status.success()) {
@@ -55,7 +55,7 @@ pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -
     if settings.builtin.is_some() {
         return probe(settings, orphans).await;
     }
-    let probe = SchemaProbe { settings, orphans, name: "describe", timeout: settings.timeouts.describe };
+    let probe = ProbeRun { settings, orphans, name: "describe", timeout: settings.timeouts.describe };
     let run = probe.run(&[], REQUESTS, |output| first_result(output).is_some()).await?;
     let Some(result) = first_result(&run.stdout) else {
         probe.check_end(&run)?;
@@ -67,7 +67,7 @@ pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -
 }
 
 /// One run of a program to get its schema.
-struct SchemaProbe<'a> {
+struct ProbeRun<'a> {
     settings: &'a ProviderSettings,
     orphans: &'a Orphans,
     /// The subcommand or method, for error messages.
@@ -75,7 +75,7 @@ struct SchemaProbe<'a> {
     timeout: Duration,
 }
 
-impl SchemaProbe<'_> {
+impl ProbeRun<'_> {
     /// Checks the program and runs it.
     async fn run(
         &self,

@@ -1,4 +1,5 @@
-//! What the instances of a cluster share in JetStream: slots in a governor, stages and credentials in a bucket.
+//! What the instances of a cluster share in JetStream. A governor (Choria's semaphore) limits how many servers are changed
+//! at once. A bucket holds the state of staging and a record of each server's credential: dates and status, but no secret.
 
 use std::time::Duration;
 
@@ -86,7 +87,7 @@ impl SharedStore {
 }
 
 impl Rollout {
-    /// Writes changed credentials to the bucket, and follows the changes of other instances.
+    /// Writes changed credential records to the bucket, and follows the changes of other instances.
     pub(super) async fn share_credentials(&self) {
         let Some(shared) = &self.settings.shared else { return };
         let write = async {
@@ -112,7 +113,7 @@ impl Rollout {
         tokio::join!(write, follow);
     }
 
-    /// Moves a server's credential from the journal to the bucket.
+    /// Moves the record of a server's credential from the journal to the bucket.
     pub(super) async fn share(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         let own = self.lock().credentials.servers.get(host).cloned();

@@ -1,4 +1,5 @@
-//! `quartermaster-mesh init` and `accounts`: create keys, buckets, streams, the registry and the configuration of the broker.
+//! `quartermaster-mesh init` creates keys, buckets, streams, the registry and the configuration of the broker.
+//! `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
 
 use quartermaster::cli::out::{Out, say};
 use quartermaster::exit::Exit;

@@ -1,4 +1,4 @@
-//! A broker that belongs to the mesh. It trusts JWTs, so its configuration never changes.
+//! Keys, JWTs and `nats.conf` for the mesh's own NATS server. The server trusts JWTs, so its configuration never changes.
 //!
 //! It has two NATS accounts besides the system's: one for machines and everything they read, and one for groups, members and
 //! rollouts. They are separate because any user can make the broker write into its account's buckets, by naming them as reply subject.
@@ -246,7 +246,8 @@ impl OwnBroker {
         Ok(())
     }
 
-    /// Adds JWTs to the keys in the folder and writes the files of the service, the vault and the broker. Returns the broker's.
+    /// Adds JWTs to the keys in the folder and writes the files of the service, the vault and the broker. Returns the path of
+    /// `nats.conf`.
     pub(super) fn write_files(&self) -> Result<PathBuf, MeshError> {
         let site = &self.site;
         for account in site.accounts()? {

@@ -15,7 +15,7 @@ const RETRY_EVERY: u32 = 5;
 pub enum Priority {
     /// An earlier cycle was interrupted between two steps.
     Unfinished,
-    /// The server was called back or has updated itself.
+    /// The server was called back into provisioning mode or has updated itself.
     Returned,
     /// The server answered discovery.
     Answered,
@@ -94,8 +94,8 @@ impl Queue {
         self.take_unfinished().or_else(|| self.waiting.remove(&self.first(Priority::Returned)?))
     }
 
-    /// Removes and returns the next other server. Servers known only from a startup event are skipped unless `announced` is
-    /// true.
+    /// Removes and returns the next server that isn't urgent. Servers known only from a startup event are skipped unless
+    /// `announced` is true.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
         let position = match self.turn {

@@ -1,4 +1,5 @@
-//! A module of this node. [`Module::reconcile`] is what happens to it, from top to bottom.
+//! Keeps the files of one module of this node up to date: loads its templates, fills in the values, sends the files to the engine
+//! and reports the result. Start reading at [`Module::reconcile`].
 
 mod debounce;
 mod values;
@@ -255,7 +256,7 @@ impl Module {
         Ok(files)
     }
 
-    /// Sends the files to the engine that it doesn't have yet.
+    /// Sends the engine the files that it doesn't have yet, or all of them if a full write is due.
     async fn write(
         &mut self,
         assigned: &OwnAssignment,

@@ -1,4 +1,5 @@
-//! Keeps the records of this node's modules in the buckets of the mesh: needs, items and the latest reports.
+//! Keeps the records of this node's modules in the buckets of the mesh: the values they need, the items they contribute to
+//! collections, and their latest reports. This file works out what to write or delete; `task.rs` does it.
 
 mod task;
 

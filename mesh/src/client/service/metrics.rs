@@ -7,7 +7,7 @@ use super::status::{ModuleState, Statuses};
 use crate::client::engine::EngineReply;
 use crate::client::vault::VaultReply;
 
-/// Upper bounds of the histogram buckets for fill times, in seconds.
+/// Upper bounds of the histogram buckets for the time that the engine takes to answer a write, in seconds.
 const FILL_BUCKETS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.5, 2.0, 10.0];
 
 /// The metrics of the client. Clones share them.

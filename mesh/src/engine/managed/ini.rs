@@ -1,4 +1,6 @@
 //! Manages keys in INI files. Edits individual lines and preserves comments, order and all other content.
+//!
+//! Also lists the settings of an INI text, for the check that filled or merged content still has the expected keys.
 
 use std::collections::BTreeSet;
 
