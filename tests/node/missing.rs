@@ -213,7 +213,10 @@ async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
     let (code, out, _) = status(&site, &["--applied-within", "1"]);
     assert!(code == Some(1) && out.starts_with("web1: not connected to a broker, 0 modules\n"), "{out}");
     let log = site.web1().log();
-    let line = log.lines().find(|line| line.contains("authorization violation")).unwrap();
+    let line = log
+        .lines()
+        .find(|line| line.contains("the broker") && line.contains("authorization violation"))
+        .unwrap();
     assert!(line.contains("provisioner.web1") && line.contains(r#""level":"warning""#), "{line}");
 
     // The client may connect, but not read its machine's entries.

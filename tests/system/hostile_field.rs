@@ -28,7 +28,7 @@ pub enum Fate {
     Busy,
     /// Configured and restarted, but back in provisioning mode.
     CameBack,
-    /// There is no result during the test.
+    /// It never replies. The test doesn't wait for the last attempt, but may see it fail on a slow machine.
     Quiet,
 }
 
@@ -152,6 +152,7 @@ impl Field {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let lines = self.daemon.lines();
+        note_timeouts(&mut fates, &lines);
         let runs = std::fs::read_to_string(self.dir.path().join("runs")).unwrap();
         let wrong: Vec<String> = fates
             .iter()
@@ -160,17 +161,17 @@ impl Field {
         assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 
         // The counters are updated after the log, so they may lag a moment.
-        let expected = Self::expected_ends(&fates);
         let mut counted = BTreeMap::new();
         for _ in 0..50 {
             counted = self.daemon.metric("quartermaster_cycle_ends_total", "cause");
             counted.retain(|_, count| *count > 0);
-            if counted == expected {
+            note_timeouts(&mut fates, &self.daemon.lines());
+            if counted == Self::expected_ends(&fates) {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(counted, expected, "endings by cause");
+        assert_eq!(counted, Self::expected_ends(&fates), "endings by cause");
 
         let log = self.daemon.stderr();
         let raw: Vec<_> = log.lines().filter(|line| line.contains(|c: char| c.is_control())).collect();
@@ -261,4 +262,13 @@ impl Field {
 /// Whether this is the log line of a failed cycle.
 fn is_ending(line: &Value) -> bool {
     line.get("retry_in").is_some()
+}
+
+/// Expects a timeout for each quiet server whose cycle has ended.
+fn note_timeouts(fates: &mut [(String, &str, Fate)], lines: &[Value]) {
+    for (name, _, fate) in fates {
+        if *fate == Fate::Quiet && lines.iter().any(|line| line["host"] == *name && is_ending(line)) {
+            *fate = Fate::Refused("jwt", "failed after 3 attempts: no reply within");
+        }
+    }
 }

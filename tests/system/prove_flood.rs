@@ -252,7 +252,19 @@ async fn servers_are_provisioned_while_one_connection_answers_for_thousands_of_o
     forge_answers(publisher(&site).await).await;
     let mut process = site.run();
     process.ready().await;
-    eventually("hundreds wait", || process.fleet("waiting") >= 200).await;
+    // On a busy machine, a discovery can end before it has read that many answers.
+    let operator = publisher(&site).await;
+    for tick in 1.. {
+        if process.fleet("waiting") >= 200 {
+            break;
+        }
+        assert!(tick < 1000, "hundreds must wait:\n{}", process.log());
+        if tick % 80 == 0 {
+            let request = json!({"who": "ann", "why": "more answers"}).to_string();
+            operator.request("quartermaster.discover", request.into()).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     let fleet = site.servers("web", 5, |_| ()).await;
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
 }
