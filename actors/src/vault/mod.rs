@@ -2,7 +2,7 @@
 //! the process.
 //!
 //! [`VaultKeeper`] is the actor that receives requests and limits their number. The work, mostly signing, runs on the threads of
-//! a [`SyncArbiter`](actix::SyncArbiter), so that no actor waits for a signature or a disk. Files are checked on each use and
+//! a [`SyncArbiter`], so that no actor waits for a signature or a disk. Files are checked on each use and
 //! read again if they have changed: a renewed certificate, key or token needs no restart. [`examine()`] finds all problems with
 //! the files in advance, for `quartermaster check` and at startup.
 //!

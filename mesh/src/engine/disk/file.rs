@@ -78,7 +78,7 @@ impl ExistingFile {
     /// Reads the whole file.
     ///
     /// # Errors
-    /// [`FileCode::Io`] if it is larger than [`MAX_FILE_BYTES`] or can't be read.
+    /// [`FileCode::Io`] if it is larger than `MAX_FILE_BYTES` or can't be read.
     pub fn read(self, name: &str) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         if self.size > MAX_FILE_BYTES as u64 {
             return Err(FileFailure::new(
