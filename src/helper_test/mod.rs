@@ -121,8 +121,7 @@ fn configuration(args: &HelperTestArgs) -> Option<Config> {
 }
 
 fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestError> {
-    let now = crate::clock::now().seconds();
-    let (input, server) = input(args, config, now)?;
+    let (input, server) = input(args, config, crate::clock::now().seconds())?;
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     let reply = match config.helper_protocol {
@@ -143,7 +142,8 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
                 upgrades_repository: &config.upgrades_repository,
                 upgrades_optional: config.upgrades_optional,
                 token: config.token.expose_secret(),
-                now,
+                // After the helper has run: a certificate is valid from the moment when it was signed.
+                now: crate::clock::now().seconds(),
             };
             let mut outcome = outcome::outcome(&reply, &server, &site);
             outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());

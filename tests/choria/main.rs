@@ -22,6 +22,7 @@ mod mesh;
 #[allow(dead_code, reason = "shared with the tests of the mesh")]
 mod nats_server;
 mod networks;
+mod readme;
 mod renewal;
 mod samples;
 mod support;

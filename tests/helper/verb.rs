@@ -88,6 +88,25 @@ fn a_good_helper_is_shown_whole_without_its_secrets() {
 }
 
 #[test]
+fn certificate_signed_during_the_test_is_valid() {
+    if !super::support::have(&["python3", "openssl"]) {
+        return;
+    }
+    let ca = TempDir::new().unwrap();
+    let helpers = repository().join("examples/helpers");
+    assert!(Command::new(helpers.join("make-ca.sh")).arg(ca.path()).status().unwrap().success());
+    // The pause puts the start of the certificate's validity into a later second than the start of the command.
+    let script = format!(
+        "sleep 1.1; exec '{}' --ca '{}' --domain example.net --brokers nats://broker.example.net:4222",
+        helpers.join("python/x509.py").display(),
+        ca.path().display()
+    );
+    let site = Site::new(&script, "features: {pki: true}\nhelper_timeout: 1m\n");
+    let (report, code) = site.json(&["--identity", IDENTITY]);
+    assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
+}
+
+#[test]
 fn a_recorded_input_reaches_the_helper_byte_for_byte() {
     let site = Site::new(&format!("tee \"$0.got\" >/dev/null; {GOOD}"), "");
     let file = repository().join("proto/tests/vectors/v1-x509.helper-input.json");

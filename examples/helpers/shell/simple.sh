@@ -1,5 +1,6 @@
 #!/bin/sh
-# A small helper for a plain network. It defers machines without a known role. Needs jq.
+# A small helper for a plain network, where servers run with --disable-tls; others exit when they start with its reply.
+# It defers machines without a known role. Needs jq.
 #   helper: /opt/helpers/simple.sh nats://broker.example.net:4222
 set -eu
 brokers=${1:?"usage: simple.sh BROKERS"}
