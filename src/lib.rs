@@ -5,6 +5,7 @@ pub mod app;
 pub mod check;
 pub mod cli;
 pub mod clock;
+pub mod compat;
 pub mod config;
 pub mod control;
 pub mod exit;
