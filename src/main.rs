@@ -3,5 +3,8 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    if let Some(exit) = quartermaster::compat::commands::run_moved() {
+        return exit.into();
+    }
     quartermaster::cli::start::<quartermaster::cli::Command>()
 }

@@ -1,11 +1,14 @@
 //! The command line of `quartermaster-lab`.
 
-use quartermaster::cli::{LogArgs, Program, log_to_stderr};
+use std::ffi::OsString;
+
+use quartermaster::cli::out::say;
+use quartermaster::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
 use quartermaster::exit::Exit;
 
 #[cfg(feature = "mesh")]
 use crate::mesh;
-use crate::{bench, demo, emulate};
+use crate::{bench, compat, demo, emulate};
 
 /// The commands of `quartermaster-lab`.
 #[derive(Debug, clap::Subcommand)]
@@ -46,5 +49,13 @@ impl Program for Command {
             #[cfg(feature = "mesh")]
             Self::BenchMesh(args) => mesh::bench::bench_mesh(args),
         }
+    }
+
+    fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
+        let translated = compat::translate(arguments);
+        if let Some(notice) = &translated.notice {
+            say(notice);
+        }
+        parse(&translated.arguments)
     }
 }

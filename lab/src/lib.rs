@@ -4,6 +4,7 @@
 
 pub mod bench;
 pub mod command;
+pub mod compat;
 pub mod demo;
 pub mod emulate;
 #[cfg(feature = "mesh")]

@@ -15,7 +15,8 @@ use quartermaster_actors::text::causes;
 use self::out::{Out, say};
 pub use self::out::{list, table};
 pub use self::program::{
-    AnyCommand, CommandLine, CompletionsArgs, LogArgs, ManArgs, Program, definition, log_to_stderr, start,
+    AnyCommand, CommandLine, CompletionsArgs, LogArgs, ManArgs, Program, definition, log_to_stderr, parse,
+    start,
 };
 use crate::app::RunOptions;
 use crate::check::{CheckArgs, Style, load_and_examine, render};
@@ -27,7 +28,7 @@ use crate::steps::StepsCommand;
 use crate::{app, check, control, helper_test, machine, provider, steps, telemetry};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
-const CHORIA_NAME: &str = "choria-provisioner";
+pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

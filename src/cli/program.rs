@@ -106,7 +106,7 @@ fn forbid_core_files() {
 }
 
 /// Parses a command line, regardless of the name under which the program was started.
-pub(super) fn parse<P: Program>(arguments: &[OsString]) -> Result<CommandLine<P>, clap::Error> {
+pub fn parse<P: Program>(arguments: &[OsString]) -> Result<CommandLine<P>, clap::Error> {
     let mut command = definition::<P>();
     let matches = command.try_get_matches_from_mut(arguments)?;
     CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut command))

@@ -3,6 +3,7 @@
 
 mod checks;
 mod definitions;
+mod moved;
 mod running;
 mod schemas;
 mod service;

@@ -123,6 +123,8 @@ pub struct EmulateArgs {
     /// With --prepare: the provisioning token
     #[arg(long, value_name = "TEXT", default_value = "s3cret")]
     pub token: String,
+    #[command(flatten)]
+    pub old: crate::compat::OldEmulateArgs,
 }
 
 /// Runs the fleet until it is told to stop. Logging must already be set up, on standard error.
@@ -223,6 +225,9 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
         seed: args.seed,
         ..EmulatorSettings::new(network, "", args.servers)
     };
+    if let Some(size) = args.old.rsa_keys {
+        settings.keys = network::KeyPool::new(size).into();
+    }
     if let Some(file) = &args.facts {
         settings.facts = read(file)?;
     }

@@ -289,11 +289,18 @@ pub(super) struct CertificateRequest {
 }
 
 /// RSA keys in DER, shared by a fleet. Generating one takes about 0.1 s, and a load test needs thousands of requests.
-#[derive(Default)]
-pub struct KeyPool(Mutex<(Vec<Vec<u8>>, usize)>);
+pub struct KeyPool {
+    /// Keys are generated until there are so many, then reused in turn.
+    size: usize,
+    /// The keys, and the position of the one that was reused last.
+    keys: Mutex<(Vec<Vec<u8>>, usize)>,
+}
 
-/// Keys are generated until there are so many, then reused in turn.
-const POOL_SIZE: usize = 4;
+impl Default for KeyPool {
+    fn default() -> Self {
+        Self::new(4)
+    }
+}
 
 impl std::fmt::Debug for KeyPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -302,15 +309,20 @@ impl std::fmt::Debug for KeyPool {
 }
 
 impl KeyPool {
+    /// A pool of `size` keys, but at least one.
+    pub(super) fn new(size: usize) -> Self {
+        Self { size: size.max(1), keys: Mutex::default() }
+    }
+
     fn key(&self) -> Result<KeyPair, CertificateError> {
-        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         let (keys, next) = &mut *pool;
-        if keys.len() < POOL_SIZE {
+        if keys.len() < self.size {
             let key = rsa_key()?;
             keys.push(key.serialize_der());
             return Ok(key);
         }
-        *next = (*next + 1) % POOL_SIZE;
+        *next = (*next + 1) % self.size;
         let der = keys.get(*next).map(Vec::as_slice).unwrap_or_default();
         let der = rustls::pki_types::PrivatePkcs8KeyDer::from(der);
         KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_RSA_SHA256).map_err(CertificateError::Key)

@@ -1,0 +1,81 @@
+//! Commands that have moved to `quartermaster-mesh` and `quartermaster-lab`.
+//!
+//! The process is replaced by the other program, so its process id, signals, notifications to the service manager and exit
+//! code are that program's. That program also translates old flags and names the current form.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::cli::CHORIA_NAME;
+use crate::cli::out::say;
+use crate::exit::Exit;
+
+const MESH: &str = "quartermaster-mesh";
+const LAB: &str = "quartermaster-lab";
+
+/// If the command of this process has moved, replaces the process with the program that has it now.
+///
+/// Returns `None` for every other command, and an exit code if the program can't be started. Call it first in `main`: the
+/// other program prepares its process itself, also as process 1.
+pub fn run_moved() -> Option<Exit> {
+    let mut arguments = std::env::args_os();
+    if Path::new(&arguments.next()?).file_name() == Some(OsStr::new(CHORIA_NAME)) {
+        return None;
+    }
+    let mut arguments: Vec<OsString> = arguments.collect();
+    let at = skip_global_flags(&arguments, 0)?;
+    let mut old = arguments.get(at)?.to_str()?.to_owned();
+    let next = skip_global_flags(&arguments, at + 1);
+    let bench = next.filter(|&next| arguments.get(next).is_some_and(|word| word == "bench"));
+    let program = match (old.as_str(), bench) {
+        ("node", Some(next)) => {
+            old.push_str(" bench");
+            *arguments.get_mut(next)? = "bench-node".into();
+            arguments.remove(at);
+            LAB
+        }
+        ("mesh" | "node" | "engine" | "vault", _) => MESH,
+        ("emulate" | "demo" | "demo-node" | "bench", _) => LAB,
+        _ => return None,
+    };
+
+    let path = locate(program);
+    let mut command = Command::new(&path);
+    command.args(arguments);
+    if program == MESH {
+        command.env("QM_OLD_COMMAND", "1");
+    } else {
+        // The lab starts the other programs, which would inherit a variable. It recognises an old command by this name.
+        command.arg0("quartermaster");
+    }
+    let error = command.exec();
+    let problem = if error.kind() == io::ErrorKind::NotFound && path.is_relative() {
+        "which is neither in the folder of this program nor in the PATH; install it from the same package"
+            .to_owned()
+    } else {
+        format!("but `{}` could not be started: {error}", path.display())
+    };
+    say(&format!("error: `quartermaster {old}` needs the program `{program}`, {problem}\n"));
+    Some(Exit::Failure)
+}
+
+/// The position of the first argument from `at` on that is neither a global flag nor its value.
+pub fn skip_global_flags(arguments: &[OsString], mut at: usize) -> Option<usize> {
+    loop {
+        at += match arguments.get(at)?.to_str() {
+            Some("--debug" | "--no-debug") => 1,
+            Some("--log-format") => 2,
+            Some(flag) if flag.starts_with("--log-format=") => 1,
+            _ => return Some(at),
+        };
+    }
+}
+
+/// The program in the folder of this one, or else its bare name, which is looked up in the PATH.
+fn locate(program: &str) -> PathBuf {
+    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(program));
+    beside.filter(|path| path.is_file()).unwrap_or_else(|| program.into())
+}
