@@ -26,8 +26,8 @@ use crate::app::web::{read_certificate, read_token};
 use crate::app::{providers, settings};
 use crate::clock;
 use crate::config::{
-    Config, Faults, FleetConfig, ListenAddress, LogTarget, ProviderConfig, ProviderSource, SECRET_KEYS,
-    Severity, SystemContext,
+    Config, FaultKind, Faults, FleetConfig, ListenAddress, LogTarget, ProviderConfig, ProviderSource,
+    SECRET_KEYS, Severity, SystemContext,
 };
 
 /// Checks everything the configuration refers to without changing or connecting to anything; providers are only asked for their
@@ -51,7 +51,7 @@ pub fn examine(
     for provider in config.providers.values() {
         program_of(config, provider, &path, faults);
     }
-    let schemas = steps::examine(config, faults);
+    let schemas = faults.with_kind(FaultKind::Config, |faults| steps::examine(config, faults));
     log_file(config, system, faults);
     if let Some(folder) = &config.state_dir
         && let Err(error) = journal::examine(folder)
@@ -205,11 +205,8 @@ fn program_of(config: &Config, provider: &ProviderConfig, path: &OsString, fault
             let what = format!(
                 "{builtin} can start any program, but providers_dir or providers_allow limits the allowed ones"
             );
-            faults.error(
-                &key,
-                what,
-                "remove providers_dir and providers_allow, or use a provider of your own",
-            );
+            let help = "remove providers_dir and providers_allow, or use a provider of your own";
+            faults.with_kind(FaultKind::Config, |faults| faults.error(&key, what, help));
         }
         return;
     }

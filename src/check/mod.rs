@@ -21,8 +21,8 @@ use crate::account::user_name;
 use crate::app::{ConnectError, ConnectReport, connect_check};
 use crate::cli::out::{Out, say};
 use crate::config::{
-    Config, Faults, ListenAddress, Loaded, LogTarget, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext,
-    default_file, load,
+    Config, FaultKind, Faults, ListenAddress, Loaded, LogTarget, PACKAGED_CHORIA_FILE, PACKAGED_FILE,
+    SystemContext, default_file, load,
 };
 use crate::exit::Exit;
 use crate::machine;
@@ -56,6 +56,8 @@ pub struct CheckArgs {
 #[derive(Debug, Serialize)]
 struct ConfigReport {
     ok: bool,
+    /// The exit code of the command.
+    exit: u8,
     /// The user whose permissions applied to the checks.
     user: String,
     #[serde(serialize_with = "list")]
@@ -79,7 +81,7 @@ pub fn load_and_examine(
 ) -> (Option<Config>, Faults) {
     let Loaded { mut config, mut faults } = load(yaml, choria, system);
     if let Some(config) = &mut config {
-        let mut schemas = examine(config, system, &mut faults);
+        let mut schemas = faults.with_kind(FaultKind::Files, |faults| examine(config, system, faults));
         faults.sort();
         for (name, provider) in &mut config.providers {
             provider.probed = schemas.remove(name);
@@ -106,7 +108,11 @@ pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
         let style = Style::of_terminal(std::io::stdout().is_terminal(), machine::system_context().env);
         out.text(&format!("{}{}", render(&report.faults, style), report.summary()));
     }
-    if report.ok { Exit::Success } else { Exit::Failure }
+    exit_for(report.ok)
+}
+
+const fn exit_for(ok: bool) -> Exit {
+    if ok { Exit::Success } else { Exit::Failure }
 }
 
 /// Checks the configuration with the permissions of the user that runs the service.
@@ -146,17 +152,19 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let mut broker = None;
     let mut untested = if args.connect { " Correct the errors to test the login to the broker." } else { "" };
     if let Some(config) = &config {
-        examine::web_listener(config, &mut faults);
-        if let Some(service) = service {
-            service.examine(config, &mut faults);
-        }
-        if faults.may_start() {
-            steps::examine_helper(config, &mut faults);
-        }
+        faults.with_kind(FaultKind::Files, |faults| {
+            examine::web_listener(config, faults);
+            if let Some(service) = service {
+                service.examine(config, faults);
+            }
+            if faults.may_start() {
+                steps::examine_helper(config, faults);
+            }
+        });
         if faults.may_start() {
             if args.connect {
                 untested = "";
-                broker = connect(config, &mut faults);
+                broker = faults.with_kind(FaultKind::Broker, |faults| connect(config, faults));
             } else {
                 untested = " Add --connect to test the login to the broker.";
             }
@@ -166,7 +174,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let ok = faults.may_start();
     let tested =
         config.filter(|_| ok).map(|config| tested(&config, &faults, broker.as_ref())).unwrap_or_default();
-    ConfigReport { ok, user: user_name(), faults, tested, untested, broker }
+    ConfigReport { ok, exit: exit_for(ok).code(), user: user_name(), faults, tested, untested, broker }
 }
 
 /// Tests the login to the broker.

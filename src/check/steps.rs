@@ -14,7 +14,7 @@ use quartermaster_proto::provider::{
 };
 
 use crate::app::{providers, settings};
-use crate::config::{Config, Faults, HELPER_PROVIDER, HelperProtocol, ProviderConfig, StepConfig};
+use crate::config::{Config, FaultKind, Faults, HELPER_PROVIDER, HelperProtocol, ProviderConfig, StepConfig};
 use crate::provider::{SchemaWithWarnings, cached_schema};
 
 /// Help for errors in the values of a step.
@@ -79,7 +79,8 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
         match probed {
             Ok((schema, warnings)) => {
                 for warning in warnings {
-                    faults.warning(&key, warning.to_string(), "");
+                    faults
+                        .with_kind(FaultKind::Files, |faults| faults.warning(&key, warning.to_string(), ""));
                 }
                 provider_config(provider, &schema, faults);
                 schemas.insert(provider.name.clone(), schema);
@@ -92,7 +93,7 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
                     "run the program with the argument `schema` and check its output; if it does not \
                      support this, set `compat.schema_probe: describe`"
                 };
-                faults.error(&key, explained(&error), help);
+                faults.with_kind(FaultKind::Files, |faults| faults.error(&key, explained(&error), help));
             }
         }
     }

@@ -19,6 +19,19 @@ pub enum Severity {
     Error,
 }
 
+/// Where the cause of a problem is.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FaultKind {
+    /// In the text of a configuration file.
+    #[default]
+    Config,
+    /// In something that the configuration names, such as a key, a token, the helper or a folder.
+    Files,
+    /// In the connection or the login to the broker.
+    Broker,
+}
+
 /// A range of text in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct TextPosition {
@@ -37,6 +50,7 @@ pub struct TextPosition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Fault {
     pub severity: Severity,
+    pub kind: FaultKind,
     /// The file that contains the problem, if known.
     pub file: Option<PathBuf>,
     /// The position in the file, if known.
@@ -63,6 +77,8 @@ pub struct Faults {
     texts: BTreeMap<PathBuf, String>,
     places: BTreeMap<String, (PathBuf, TextPosition)>,
     files: Box<ConfigFiles>,
+    /// The kind of the problems that are added next.
+    kind: FaultKind,
     /// Unknown, duplicate and differently capitalized keys are errors instead of warnings.
     pub strict: bool,
 }
@@ -131,6 +147,14 @@ impl Faults {
         self.list.push(fault);
     }
 
+    /// Runs `check` and gives this kind to the problems that it adds. Calls may be nested; the innermost applies.
+    pub fn with_kind<T>(&mut self, kind: FaultKind, check: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = std::mem::replace(&mut self.kind, kind);
+        let result = check(self);
+        self.kind = outer;
+        result
+    }
+
     /// Adds a problem with a file.
     pub(super) fn about_file(
         &mut self,
@@ -141,7 +165,7 @@ impl Faults {
         help: &str,
     ) {
         let (file, help) = (Some(file.to_owned()), Some(help.to_owned()));
-        self.push(Fault { severity, file, place, key: None, what: what.into(), help });
+        self.push(Fault { severity, kind: self.kind, file, place, key: None, what: what.into(), help });
     }
 
     /// Adds a problem with `key`, at the key's position or else in the file that could set it.
@@ -153,7 +177,8 @@ impl Faults {
         });
         let file = file.filter(|file| !file.as_os_str().is_empty());
         let help = (!help.is_empty()).then(|| help.to_owned());
-        self.push(Fault { severity, file, place, key: Some(key.to_owned()), what: what.into(), help });
+        let kind = self.kind;
+        self.push(Fault { severity, kind, file, place, key: Some(key.to_owned()), what: what.into(), help });
     }
 
     pub fn error(&mut self, key: &str, what: impl Into<String>, help: &str) {

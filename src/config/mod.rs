@@ -29,7 +29,7 @@ use std::path::Path;
 use serde_json::json;
 
 pub use self::duration::{DurationError, parse_cfg_duration, parse_duration, show_duration};
-pub use self::fault::{Fault, Faults, SECRET_KEYS, Severity, TextPosition};
+pub use self::fault::{Fault, FaultKind, Faults, SECRET_KEYS, Severity, TextPosition};
 use self::keys::KEYS;
 pub use self::keys::{Config, default_file};
 pub use self::network::BrokerConfig;

@@ -164,7 +164,7 @@ impl Config {
             let what =
                 format!("`{source}` is neither an existing file nor a public key of 64 hexadecimal digits");
             let help = "set jwt_verify_cert to the certificate or public key that verifies provisioning.jwt";
-            faults.error("jwt_verify_cert", what, help);
+            faults.with_kind(super::FaultKind::Files, |faults| faults.error("jwt_verify_cert", what, help));
             self.jwt_verify_cert = None;
         }
     }

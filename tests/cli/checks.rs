@@ -184,6 +184,29 @@ fn json_is_for_machines() {
 }
 
 #[test]
+fn json_has_exit_code_and_kinds() {
+    let step =
+        "providers:\n  p: {source: SOURCE}\nsteps:\n  before:\n    - {name: s, provider: p, action: none}\n";
+    for (yaml, flags, expected) in [
+        (YAML.to_owned(), "--json", None),
+        (format!("{YAML}interval: 60\n"), "--json", Some("config")),
+        (format!("{YAML}{}", step.replace("SOURCE", "builtin/file")), "--json", Some("config")),
+        (format!("{YAML}{}", step.replace("SOURCE", "'exec:/bin/false'")), "--json", Some("files")),
+        (YAML.replace("FOLDER/helper", "FOLDER/none"), "--json", Some("files")),
+        (format!("{YAML}jwt_verify_cert: FOLDER/none\n"), "--json", Some("files")),
+        (YAML.to_owned(), "--json --connect", Some("broker")),
+    ] {
+        let output = Site::new(&yaml, CFG).check(&flags.split(' ').collect::<Vec<_>>());
+        let exit = i32::from(expected.is_some());
+        code(&output, exit);
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(report["exit"], exit);
+        let error = report["faults"].as_array().unwrap().iter().find(|fault| fault["severity"] == "error");
+        assert_eq!(error.map(|error| error["kind"].as_str().unwrap()), expected, "{report}");
+    }
+}
+
+#[test]
 fn no_secret_is_shown() {
     for yaml in [
         format!("{YAML}interval: 60\n"),
