@@ -4,7 +4,7 @@ export CARGO_TERM_COLOR ?= auto
 # Faster from nothing. While you change code, `export CARGO_INCREMENTAL=1` or use cargo directly.
 export CARGO_INCREMENTAL ?= 0
 
-.PHONY: demo demo-node bench test test-long check build package docs fuzz
+.PHONY: demo demo-node bench test test-long check build package deb docs fuzz
 
 build:
 	$(CARGO) build --release --workspace --bins
@@ -31,6 +31,10 @@ bench: build
 # What people install, into target/packages: a .deb, an .rpm, a tarball with static programs, and the Helm chart.
 package:
 	@tools/make-packages
+
+# The same into target/debian; prints only the path of the .deb.
+deb:
+	@OUTPUT=target/debian tools/make-packages >&2 && ls "$$PWD"/target/debian/*.deb
 
 # The documentation as a web site, into target/docs. For a public copy: make docs SITE_URL=https://docs.example.net/quartermaster
 docs:

@@ -27,7 +27,6 @@ EXPOSE 8322
 # Stops cleanly: no server is left between configure and restart.
 STOPSIGNAL SIGTERM
 # Checks that the process makes progress. /readyz also checks the connection to the broker.
-HEALTHCHECK --interval=30s --timeout=5s --start-period=20s CMD ["bash", "-c", \
-    "exec 3<>/dev/tcp/127.0.0.1/${QM_HEALTH_PORT:-8322} && printf 'GET /healthz HTTP/1.0\\r\\nHost: localhost\\r\\n\\r\\n' >&3 && head -n 1 <&3 | grep -q ' 200 '"]
+HEALTHCHECK --interval=30s --timeout=5s --start-period=20s CMD ["/usr/lib/quartermaster/healthcheck"]
 ENTRYPOINT ["/usr/bin/quartermaster"]
 CMD ["run", "--config", "/etc/quartermaster/provisioner.yaml", "--choria-config", "/etc/quartermaster/choria.cfg"]

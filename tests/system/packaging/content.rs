@@ -41,6 +41,7 @@ fn the_package_holds_program_units_pages_and_completions() {
         ("usr/bin/quartermaster", 0o755),
         ("usr/bin/quartermaster-lab", 0o755),
         ("usr/bin/quartermaster-mesh", 0o755),
+        ("usr/lib/quartermaster/healthcheck", 0o755),
         ("usr/lib/systemd/system/quartermaster.service", 0o644),
         ("usr/lib/systemd/system/quartermaster-engine.service", 0o644),
         ("usr/lib/systemd/system/quartermaster-node.service", 0o644),
@@ -313,9 +314,11 @@ async fn the_images_health_check_asks_a_running_instance() {
     daemon.listens().await;
     let check = instruction("HEALTHCHECK").pop().unwrap();
     let command: Vec<String> = serde_json::from_str(check.split_once("CMD").unwrap().1).unwrap();
+    assert_eq!(command, ["/usr/lib/quartermaster/healthcheck"]);
     let asks = |port: u16| {
-        let mut check = std::process::Command::new(&command[0]);
-        check.args(&command[1..]).env("QM_HEALTH_PORT", port.to_string()).output().unwrap().status.success()
+        let mut check =
+            std::process::Command::new(Path::new(REPOSITORY).join("packaging/docker/healthcheck"));
+        check.env("QM_HEALTH_PORT", port.to_string()).output().unwrap().status.success()
     };
     eventually("it is healthy", || asks(daemon.web_port().unwrap())).await;
     let port = daemon.web_port().unwrap();
