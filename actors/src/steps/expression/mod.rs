@@ -5,6 +5,7 @@
 
 mod parse;
 mod partial;
+mod text;
 
 pub use partial::PartialValue;
 
@@ -16,6 +17,8 @@ use quartermaster_proto::provider::{
     Members, Number, Path, Segment, Type, ValidationError, Value, is_name, validate,
 };
 
+const REPEATED_NAME: &str = "two members of an object have the same name";
+
 /// A value that may contain expressions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepTemplate {
@@ -24,6 +27,8 @@ pub enum StepTemplate {
     Text(Vec<StepTemplate>),
     List(Vec<StepTemplate>),
     Object(BTreeMap<String, StepTemplate>),
+    /// An object in which at least one name is an expression: the name and the value of each member.
+    ComputedObject(Vec<[StepTemplate; 2]>),
     Reference(StepReference),
     /// `condition ? value : other value`.
     Conditional(Box<[StepTemplate; 3]>),
@@ -83,15 +88,21 @@ impl StepTemplate {
     /// All references, in the order in which they are written.
     pub fn references(&self) -> Vec<&StepReference> {
         match self {
-            Self::Literal(_) => Vec::new(),
             Self::Reference(reference) => vec![reference],
-            Self::Text(parts) | Self::List(parts) | Self::Try(parts) => {
-                parts.iter().flat_map(Self::references).collect()
-            }
-            Self::Object(members) => members.values().flat_map(Self::references).collect(),
-            Self::Conditional(parts) => parts.iter().flat_map(Self::references).collect(),
-            Self::Not(inner) => inner.references(),
-            Self::Binary(_, both) => both.iter().flat_map(Self::references).collect(),
+            _ => self.parts().into_iter().flat_map(Self::references).collect(),
+        }
+    }
+
+    /// The values that this one directly consists of.
+    fn parts(&self) -> Vec<&Self> {
+        match self {
+            Self::Literal(_) | Self::Reference(_) => Vec::new(),
+            Self::Text(parts) | Self::List(parts) | Self::Try(parts) => parts.iter().collect(),
+            Self::Object(members) => members.values().collect(),
+            Self::ComputedObject(members) => members.iter().flatten().collect(),
+            Self::Conditional(parts) => parts.iter().collect(),
+            Self::Not(inner) => vec![inner],
+            Self::Binary(_, both) => both.iter().collect(),
         }
     }
 }
@@ -180,6 +191,7 @@ impl StepTemplate {
             Self::Object(members) => {
                 map_members(members, |item| item.evaluate(scope)).map(PartialValue::object)
             }
+            Self::ComputedObject(members) => computed_object(members, scope),
             Self::Text(parts) => text(parts, scope),
             Self::Conditional(parts) => {
                 let [condition, value, other] = parts.as_ref();
@@ -242,6 +254,23 @@ fn text(parts: &[StepTemplate], scope: &Scope) -> Checked<PartialValue> {
         }
     }
     Ok(all.map_or(PartialValue::Unknown(Type::String), |text| PartialValue::Known(text.into())))
+}
+
+/// Errors don't contain the names, which may be secret.
+fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<PartialValue> {
+    let (mut object, mut has_unknown_name) = (BTreeMap::new(), false);
+    for [name, value] in members {
+        let expected = "only a string, a number or a bool can be the name of a member";
+        let value = value.evaluate(scope)?;
+        let Some(name) = name.converted(scope, &Type::String, expected)? else {
+            has_unknown_name = true;
+            continue;
+        };
+        if object.insert(name.as_str().unwrap_or_default().to_owned(), value).is_some() {
+            return Err(complain(REPEATED_NAME));
+        }
+    }
+    Ok(if has_unknown_name { PartialValue::Unknown(Type::Any) } else { PartialValue::object(object) })
 }
 
 /// Returns the first argument that has a value. One that isn't known yet may turn out to have none, so the next one may be used.

@@ -1,14 +1,17 @@
-//! Parses strings with `${…}`.
+//! Parses strings with `${…}`. The syntax is a subset of that of HCL templates.
+
+use std::collections::BTreeMap;
 
 use quartermaster_proto::provider::{Number, Segment, Value};
 use quartermaster_proto::text::escape_bounded;
 
-use super::{BinaryOperator, StepReference, StepTemplate};
+use super::text::{Piece, dedent, join, push_literal};
+use super::{BinaryOperator, REPEATED_NAME, StepReference, StepTemplate};
 
 /// Allowed first names of a reference.
 const ROOTS: [&str; 3] = ["server", "helper", "steps"];
-/// Maximum number of values in one string. Limits the nesting, so that no string can overflow the stack.
-const MAX_VALUES: usize = 100;
+/// Maximum nesting of values, and of operators. Ensures that no string can overflow the stack.
+const MAX_DEPTH: usize = 100;
 /// Maximum length of a name in error messages, in characters.
 const SHOWN: usize = 40;
 /// The operators by precedence, lowest first. An operator that begins with another one must come before it.
@@ -29,53 +32,78 @@ const OPERATORS: [&[(&str, BinaryOperator)]; 4] = [
 /// # Errors
 /// Describes invalid or unsupported syntax. Contains no literals, which may be secret.
 pub fn parse(text: &str) -> Result<StepTemplate, String> {
-    Parser { rest: text, values: 0 }.text(false)
+    Parser { rest: text, depth: 0, line_start: None }.text(TextEnd::Input).map(join)
+}
+
+/// What ends a text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TextEnd<'t> {
+    /// The end of a string of the file.
+    Input,
+    Quote,
+    /// A line that begins with this name.
+    Heredoc(&'t str),
 }
 
 struct Parser<'t> {
     rest: &'t str,
-    /// The number of values so far.
-    values: usize,
+    /// The number of values around the current one.
+    depth: usize,
+    /// The length of `rest` after the latest white space that contained a line break.
+    line_start: Option<usize>,
 }
 
 impl<'t> Parser<'t> {
-    /// Parses text with `${…}`: a whole string of the file, or one in quotes inside an expression, after its opening quote.
-    fn text(&mut self, quoted: bool) -> Result<StepTemplate, String> {
-        let (mut parts, mut literal) = (Vec::new(), String::new());
+    /// Parses text with `${…}`, including its end.
+    fn text(&mut self, end: TextEnd<'_>) -> Result<Vec<Piece>, String> {
+        let mut pieces = Vec::new();
+        let mut starts_line = true;
         loop {
-            if let Some(rest) = self.rest.strip_prefix("$${") {
-                literal.push_str("${");
+            if let TextEnd::Heredoc(name) = end
+                && std::mem::take(&mut starts_line)
+                && let Some(rest) = self.rest.trim_start_matches([' ', '\t']).strip_prefix(name)
+                && !rest.starts_with(continues_name)
+            {
                 self.rest = rest;
-                continue;
+                return Ok(pieces);
             }
-            if let Some(rest) = self.rest.strip_prefix("${") {
-                self.rest = rest;
-                let part = self.expression()?;
+            if self.take_here("$${") {
+                push_literal(&mut pieces, "${");
+            } else if self.take_here("%%{") {
+                push_literal(&mut pieces, "%{");
+            } else if self.take_here("${") {
+                let trims_before = self.take_here("~");
+                let value = self.expression()?;
+                let trims_after = self.take("~");
                 self.expect("}")?;
-                if !literal.is_empty() {
-                    parts.push(StepTemplate::Literal(std::mem::take(&mut literal).into()));
-                }
-                parts.push(part);
-                continue;
+                pieces.push(Piece::Expression { value, trims_before, trims_after });
+            } else {
+                let character = match (self.next_char(), end) {
+                    (None, TextEnd::Input) | (Some('"'), TextEnd::Quote) => return Ok(pieces),
+                    (None, TextEnd::Quote) => return Err("a quote is missing".to_owned()),
+                    (None, TextEnd::Heredoc(name)) => {
+                        let name = escape_bounded(name, SHOWN);
+                        return Err(format!("the heredoc must end with a line `{name}`"));
+                    }
+                    (Some('\\'), TextEnd::Quote) => self.escaped()?,
+                    (Some(character), _) => character,
+                };
+                starts_line = character == '\n';
+                push_literal(&mut pieces, character.encode_utf8(&mut [0; 4]));
             }
-            match self.next_char() {
-                None if quoted => return Err("a quote is missing".to_owned()),
-                None => break,
-                Some('"') if quoted => break,
-                Some('\\') if quoted => literal.push(self.escaped()?),
-                Some(character) => literal.push(character),
-            }
         }
-        if literal.is_empty() && parts.len() == 1 {
-            return Ok(parts.remove(0));
+    }
+
+    /// Parses a heredoc after its `<<`. The common indentation is removed with and without `-`.
+    fn heredoc(&mut self) -> Result<StepTemplate, String> {
+        self.take_here("-");
+        let name = self.word(continues_name);
+        if name.is_empty() || !(self.take_here("\n") || self.take_here("\r\n")) {
+            return Err("`<<` must be followed by a name and a line break".to_owned());
         }
-        if parts.is_empty() {
-            return Ok(StepTemplate::Literal(literal.into()));
-        }
-        if !literal.is_empty() {
-            parts.push(StepTemplate::Literal(literal.into()));
-        }
-        Ok(StepTemplate::Text(parts))
+        let mut pieces = self.text(TextEnd::Heredoc(name))?;
+        dedent(&mut pieces);
+        Ok(join(pieces))
     }
 
     fn next_char(&mut self) -> Option<char> {
@@ -89,9 +117,23 @@ impl<'t> Parser<'t> {
         match self.next_char() {
             Some('n') => Ok('\n'),
             Some('t') => Ok('\t'),
-            Some(character @ ('"' | '\\')) => Ok(character),
-            _ => Err("use only \\n, \\t, \\\" and \\\\ after a backslash".to_owned()),
+            Some('r') => Ok('\r'),
+            Some('b') => Ok('\u{8}'),
+            Some('f') => Ok('\u{c}'),
+            Some('u') => self.code_point(4),
+            Some('U') => self.code_point(8),
+            Some(character @ ('"' | '\\' | '/')) => Ok(character),
+            _ => Err("a backslash must be followed by one of n, r, t, b, f, u, U, \", / and \\".to_owned()),
         }
+    }
+
+    fn code_point(&mut self, digits: usize) -> Result<char, String> {
+        let (code, rest) = self.rest.split_at_checked(digits).unwrap_or_default();
+        self.rest = rest;
+        let code = u32::from_str_radix(code, 16).ok().filter(|_| !code.starts_with('+'));
+        code.and_then(char::from_u32).ok_or_else(|| {
+            "\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8".to_owned()
+        })
     }
 
     fn expression(&mut self) -> Result<StepTemplate, String> {
@@ -99,29 +141,51 @@ impl<'t> Parser<'t> {
         if !self.take("?") {
             return Ok(condition);
         }
-        let value = self.expression()?;
+        let value = self.nested(Self::expression)?;
         self.expect(":")?;
-        Ok(StepTemplate::Conditional(Box::new([condition, value, self.expression()?])))
+        Ok(StepTemplate::Conditional(Box::new([condition, value, self.nested(Self::expression)?])))
     }
 
     /// Parses operators of this precedence or a higher one.
     fn binary(&mut self, level: usize) -> Result<StepTemplate, String> {
-        let Some(operators) = OPERATORS.get(level) else { return self.value() };
+        let Some(operators) = OPERATORS.get(level) else { return self.nested(Self::value) };
         let mut left = self.binary(level + 1)?;
         while let Some((_, operator)) = operators.iter().find(|(sign, _)| self.take(sign)) {
             let right = self.binary(level + 1)?;
             left = StepTemplate::Binary(*operator, Box::new([left, right]));
+            // A chain of operators is parsed in a loop, but evaluated recursively.
+            if depth(&left) > MAX_DEPTH {
+                return Err(too_deep());
+            }
         }
         Ok(left)
     }
 
-    fn value(&mut self) -> Result<StepTemplate, String> {
-        self.values += 1;
-        if self.values > MAX_VALUES {
-            return Err(format!("it has more than {MAX_VALUES} values"));
+    fn nested(
+        &mut self,
+        parse: fn(&mut Self) -> Result<StepTemplate, String>,
+    ) -> Result<StepTemplate, String> {
+        if self.depth == MAX_DEPTH {
+            return Err(too_deep());
         }
+        self.depth += 1;
+        let parsed = parse(self);
+        self.depth -= 1;
+        parsed
+    }
+
+    fn value(&mut self) -> Result<StepTemplate, String> {
         if self.take("!") {
-            return Ok(StepTemplate::Not(Box::new(self.value()?)));
+            return Ok(StepTemplate::Not(Box::new(self.nested(Self::value)?)));
+        }
+        if self.take("-") {
+            let StepTemplate::Literal(Value::Number(number)) = self.nested(Self::value)? else {
+                return Err("the operator `-` is not supported".to_owned());
+            };
+            let digits = number.as_str();
+            return literal_number(
+                &digits.strip_prefix('-').map_or_else(|| format!("-{digits}"), str::to_owned),
+            );
         }
         if self.take("(") {
             let inner = self.expression()?;
@@ -131,16 +195,69 @@ impl<'t> Parser<'t> {
         if self.take("[") {
             return self.items("]").map(StepTemplate::List);
         }
+        if self.take("{") {
+            return self.object();
+        }
         if self.take("\"") {
-            return self.text(true);
+            return self.text(TextEnd::Quote).map(join);
         }
-        let sign = if self.take("-") { "-" } else { "" };
-        if self.rest.starts_with(|next: char| next.is_ascii_digit()) {
-            let digits = self.word(|next| next.is_ascii_alphanumeric() || next == '.');
-            let number = format!("{sign}{digits}").parse::<Number>().map_err(|error| error.to_string())?;
-            return Ok(StepTemplate::Literal(number.into()));
+        if self.take("<<") {
+            return self.heredoc();
         }
-        if sign.is_empty() { self.named() } else { Err("the operator `-` is not supported".to_owned()) }
+        if self.at_digit() { literal_number(self.number()) } else { self.named() }
+    }
+
+    /// Takes a number, and letters that are attached to it by mistake.
+    fn number(&mut self) -> &'t str {
+        let all = self.rest;
+        loop {
+            let word = self.word(|next| next.is_ascii_alphanumeric());
+            let has_sign = word.ends_with(['e', 'E']) && (self.take_here("-") || self.take_here("+"));
+            if !has_sign && (self.rest.starts_with("...") || !self.take_here(".")) {
+                return all.strip_suffix(self.rest).unwrap_or(all);
+            }
+        }
+    }
+
+    /// Parses an object after its `{`.
+    fn object(&mut self) -> Result<StepTemplate, String> {
+        let (mut members, mut computed) = (BTreeMap::new(), Vec::new());
+        while !self.take("}") {
+            let name = self.member_name()?;
+            if !self.take(":") {
+                self.expect("=")?;
+            }
+            let value = self.expression()?;
+            if let StepTemplate::Literal(Value::String(name)) = &name {
+                if members.insert(name.to_string(), value).is_some() {
+                    return Err(REPEATED_NAME.to_owned());
+                }
+            } else {
+                computed.push([name, value]);
+            }
+            if !self.take(",") && self.line_start != Some(self.rest.len()) {
+                self.expect("}")?;
+                break;
+            }
+        }
+        if computed.is_empty() {
+            return Ok(StepTemplate::Object(members));
+        }
+        computed.extend(members.into_iter().map(|(name, value)| [StepTemplate::Literal(name.into()), value]));
+        Ok(StepTemplate::ComputedObject(computed))
+    }
+
+    /// Parses the name of an object's member: a single word stands for itself, everything else is an expression.
+    fn member_name(&mut self) -> Result<StepTemplate, String> {
+        let start = self.rest;
+        if let Ok(name) = self.name() {
+            self.skip_space();
+            if self.rest.starts_with([':', '=']) && !self.rest.starts_with("==") {
+                return Ok(StepTemplate::Literal(name.into()));
+            }
+        }
+        self.rest = start;
+        self.expression()
     }
 
     /// Parses a constant, a reference or a call of `try`.
@@ -151,7 +268,8 @@ impl<'t> Parser<'t> {
             "true" | "false" => return Ok(StepTemplate::Literal((name == "true").into())),
             _ => {}
         }
-        if self.take("(") {
+        // In an object, a `(` after a reference can begin the name of the next member.
+        if !ROOTS.contains(&name) && self.take("(") {
             return match name {
                 "try" => self.items(")").map(StepTemplate::Try),
                 _ => Err(format!("the function `{}` is not supported", escape_bounded(name, SHOWN))),
@@ -163,8 +281,9 @@ impl<'t> Parser<'t> {
         }
         let mut path = vec![Segment::Key(name.to_owned())];
         loop {
-            if self.take(".") {
-                path.push(Segment::Key(self.name()?.to_owned()));
+            self.skip_space();
+            if !self.rest.starts_with("...") && self.take(".") {
+                path.push(self.member()?);
             } else if self.take("[") {
                 path.push(self.index()?);
                 self.expect("]")?;
@@ -174,14 +293,24 @@ impl<'t> Parser<'t> {
         }
     }
 
+    /// Parses what follows a `.`: a name, or an index as in `list.0`.
+    fn member(&mut self) -> Result<Segment, String> {
+        if !self.at_digit() {
+            return Ok(Segment::Key(self.name()?.to_owned()));
+        }
+        Ok(Segment::Index(self.word(|next| next.is_ascii_digit()).parse().unwrap_or(usize::MAX)))
+    }
+
     fn index(&mut self) -> Result<Segment, String> {
         let index = if self.take("\"") {
-            match self.text(true)? {
+            match join(self.text(TextEnd::Quote)?) {
                 StepTemplate::Literal(Value::String(name)) => Some(Segment::Key(name.to_string())),
                 _ => None,
             }
         } else {
-            self.word(|next| next.is_ascii_digit()).parse().ok().map(Segment::Index)
+            let digits = self.number();
+            let index = digits.parse().ok().or_else(|| digits.parse::<Number>().ok()?.normal().parse().ok());
+            index.map(Segment::Index)
         };
         index.ok_or_else(|| "an index must be a number or a name in quotes".to_owned())
     }
@@ -192,6 +321,10 @@ impl<'t> Parser<'t> {
         while !self.take(end) {
             items.push(self.expression()?);
             if !self.take(",") {
+                // `...` after the last argument is allowed and has no effect.
+                if end == ")" {
+                    self.take("...");
+                }
                 self.expect(end)?;
                 break;
             }
@@ -199,9 +332,40 @@ impl<'t> Parser<'t> {
         Ok(items)
     }
 
+    /// Skips white space and comments.
+    fn skip_space(&mut self) {
+        let all = self.rest;
+        loop {
+            self.rest = self.rest.trim_start();
+            if self.take_here("#") || self.take_here("//") {
+                self.word(|next| next != '\n');
+            } else if let Some((_, rest)) =
+                self.rest.strip_prefix("/*").and_then(|rest| rest.split_once("*/"))
+            {
+                self.rest = rest;
+            } else {
+                break;
+            }
+        }
+        if all.strip_suffix(self.rest).is_some_and(|space| space.contains('\n')) {
+            self.line_start = Some(self.rest.len());
+        }
+    }
+
+    /// Skips white space and returns whether a digit comes next.
+    fn at_digit(&mut self) -> bool {
+        self.skip_space();
+        self.rest.starts_with(|next: char| next.is_ascii_digit())
+    }
+
     /// Skips white space and then this text, if it comes next.
     fn take(&mut self, text: &str) -> bool {
-        self.rest = self.rest.trim_start();
+        self.skip_space();
+        self.take_here(text)
+    }
+
+    /// Skips this text, if it comes next.
+    fn take_here(&mut self, text: &str) -> bool {
         let rest = self.rest.strip_prefix(text);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
@@ -220,15 +384,16 @@ impl<'t> Parser<'t> {
     }
 
     fn name(&mut self) -> Result<&'t str, String> {
-        self.rest = self.rest.trim_start();
+        self.skip_space();
         if !self.rest.starts_with(|first: char| first.is_alphabetic() || first == '_') {
             return Err(self.unexpected("a value or a name"));
         }
-        Ok(self.word(|next| next.is_alphanumeric() || matches!(next, '_' | '-')))
+        Ok(self.word(continues_name))
     }
 
     fn unexpected(&self, expected: &str) -> String {
-        match self.rest.trim_start().chars().next() {
+        match self.rest.chars().next() {
+            Some('/') if self.rest.starts_with("/*") => "the comment must end with `*/`".to_owned(),
             None => format!("invalid expression: expected {expected} before the end"),
             Some(sign @ ('+' | '-' | '*' | '/' | '%')) => format!("the operator `{sign}` is not supported"),
             Some(found) => {
@@ -236,4 +401,23 @@ impl<'t> Parser<'t> {
             }
         }
     }
+}
+
+/// Accepts all visible characters beyond ASCII, because names in many scripts contain marks that aren't letters.
+fn continues_name(next: char) -> bool {
+    next.is_alphanumeric() || matches!(next, '_' | '-') || !(next.is_ascii() || next.is_whitespace())
+}
+
+fn literal_number(text: &str) -> Result<StepTemplate, String> {
+    text.parse::<Number>()
+        .map(|number| StepTemplate::Literal(number.into()))
+        .map_err(|error| error.to_string())
+}
+
+fn depth(template: &StepTemplate) -> usize {
+    1 + template.parts().into_iter().map(depth).max().unwrap_or_default()
+}
+
+fn too_deep() -> String {
+    format!("it is nested more than {MAX_DEPTH} levels deep")
 }

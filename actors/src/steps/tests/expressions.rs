@@ -84,6 +84,22 @@ fn expressions_are_evaluated() {
     }
 }
 
+/// Each line of the file is a text and the value that release 929d29f computed for it, both as JSON.
+#[test]
+fn hcl_syntax_gives_recorded_values() {
+    for line in include_str!("expressions-929d29f.jsonl").lines() {
+        let case = json(line);
+        let [text, expected] = case.as_list().unwrap() else { panic!("{line}") };
+        assert_eq!(evaluate(text.as_str().unwrap()), Ok(expected.to_json()), "{line}");
+    }
+}
+
+#[test]
+fn heredoc_keeps_text_of_unindented_line() {
+    let text = "${<<-END\nfirst ${server.facts.os}\n  second\nEND\n}";
+    assert_eq!(evaluate(text).as_deref(), Ok(r#""first linux\n  second\n""#));
+}
+
 #[test]
 fn unknown_values_have_a_type() {
     let cases = [
@@ -92,6 +108,8 @@ fn unknown_values_have_a_type() {
         ("${steps.later.tags[7]}", "<string>"),
         ("x-${steps.later.size}", "<string>"),
         ("${[1, steps.later.size]}", "[1,<number>]"),
+        ("${{a = steps.later.id, (server.facts.os) = 1}}", "{a:<string>,linux:1}"),
+        ("${{(steps.later.id) = 1}}", "<any>"),
         ("${steps.later.size == 1}", "<bool>"),
         ("${!(steps.later.size > 1)}", "<bool>"),
         ("${steps.later.size == 1 || true}", "true"),
@@ -142,7 +160,16 @@ fn an_invalid_expression_is_explained_without_a_value() {
         ("${server.", "invalid expression: expected a value or a name before the end"),
         ("${}", "invalid expression: expected a value or a name, found `}`"),
         ("${\"x}", "a quote is missing"),
-        ("${\"\\x\"}", "use only \\n, \\t, \\\" and \\\\ after a backslash"),
+        ("${\"\\x\"}", "a backslash must be followed by one of n, r, t, b, f, u, U, \", / and \\"),
+        (r#"${"\ud800"}"#, "\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8"),
+        (r#"${"\u+0e9"}"#, "\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8"),
+        ("${{a = 1, a = 2}}", "two members of an object have the same name"),
+        ("${{linux = 1, (server.facts.os) = 2}}", "two members of an object have the same name"),
+        ("${{(server.facts.tags) = 2}}", "only a string, a number or a bool can be the name of a member"),
+        ("${{a = 1 b = 2}}", "invalid expression: expected `}`, found `b`"),
+        ("${<<END\nx\n}", "the heredoc must end with a line `END`"),
+        ("${<<END x}", "`<<` must be followed by a name and a line break"),
+        ("${1 /* x}", "the comment must end with `*/`"),
         ("${1.}", "not a decimal number"),
     ];
     for (text, expected) in cases {
@@ -152,11 +179,20 @@ fn an_invalid_expression_is_explained_without_a_value() {
 
 #[test]
 fn the_nesting_is_limited() {
-    for (start, end) in [("(", ")"), ("!", ""), ("[", "]"), ("1 < ", ""), ("true ? 1 : ", "")] {
+    for (start, end) in [
+        ("(", ")"),
+        ("!", ""),
+        ("[", "]"),
+        ("1 < ", ""),
+        ("true ? 1 : ", ""),
+        ("{a = ", "}"),
+        ("\"${", "}\""),
+        ("<<A\n${", "}\nA\n"),
+    ] {
         let text = |count: usize| format!("${{{}true{}}}", start.repeat(count), end.repeat(count));
         assert!(StepTemplate::read(&text(20).as_str().into()).is_ok(), "{start}");
         let error = StepTemplate::read(&text(100_000).as_str().into()).unwrap_err();
-        assert_eq!(error[0].to_string(), "it has more than 100 values", "{start}");
+        assert_eq!(error[0].to_string(), "it is nested more than 100 levels deep", "{start}");
     }
 }
 
