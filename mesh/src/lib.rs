@@ -23,6 +23,7 @@ pub mod service;
 pub mod template;
 pub mod vault;
 
+mod compat;
 mod files;
 mod lines;
 mod peers;

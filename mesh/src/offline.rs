@@ -137,7 +137,7 @@ fn check_file(file: &Path, templates: Option<&Path>) -> Result<(Findings, Option
 
 /// Checks a plan as `assign` does: an entry of the assignments bucket, or the file of the module with this name. If `templates` are
 /// given, their placeholders are checked too.
-fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Templates>) -> Findings {
+pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Templates>) -> Findings {
     let mut findings = Findings::default();
     let (node, module, plan) = match read_plan(text, name, &mut findings.unknown) {
         Ok(read) => read,

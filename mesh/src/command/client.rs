@@ -13,9 +13,10 @@ use quartermaster_proto::mesh::stamp;
 use quartermaster_proto::text::escape_bounded;
 
 use super::serve::{MetricsServer, failed, serve, systemd_credential, watched};
-use super::site::fail;
+use super::site::{escaped, fail};
 use crate::client::service;
 use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
+use crate::compat::NodeCheckArgs;
 use crate::near::{hint, near};
 
 /// Default of `--state-dir`.
@@ -80,6 +81,9 @@ pub enum NodeCommand {
         #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
         state: PathBuf,
     },
+    /// Replaced by `quartermaster-mesh check`
+    #[command(hide = true)]
+    Check(NodeCheckArgs),
 }
 
 pub fn node(args: &NodeArgs, log: &LogArgs, out: &mut Out) -> Exit {
@@ -90,6 +94,13 @@ pub fn node(args: &NodeArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(NodeCommand::Digest { file, plain, state }) => {
             print(service::digest_of(state, file, *plain), out)
         }
+        Some(NodeCommand::Check(args)) => match args.check() {
+            Ok(findings) => {
+                out.text(&args.output(&findings, escaped));
+                if findings.faults.is_empty() { Exit::Success } else { Exit::Failure }
+            }
+            Err(error) => failed(&error),
+        },
     }
 }
 

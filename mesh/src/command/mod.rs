@@ -19,8 +19,11 @@ mod vault;
 
 pub use reports::summarize;
 
-use quartermaster::cli::out::Out;
-use quartermaster::cli::{LogArgs, Program, log_to_stderr};
+use std::ffi::OsString;
+
+use clap::FromArgMatches as _;
+use quartermaster::cli::out::{Out, say};
+use quartermaster::cli::{CommandLine, LogArgs, Program, definition, log_to_stderr};
 use quartermaster::exit::Exit;
 
 use self::client::{NodeArgs, node};
@@ -40,6 +43,7 @@ use self::show::{ShowArgs, show};
 use self::site::{Subcommands, WithSite, block_on, exit_code};
 use self::values::{BindArgs, ConfigCommand, bind, config};
 use self::vault::{VaultArgs, vault};
+use crate::compat::{Translated, translate};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum MeshCommand {
@@ -115,6 +119,23 @@ impl Program for MeshCommand {
                 command.run(&mut out)
             }
         }
+    }
+
+    fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
+        let Translated { arguments, notice } = translate(arguments, |name| std::env::var_os(name))?;
+        if let Some(notice) = notice {
+            say(&format!("{notice}\n"));
+        }
+        Self::parse_current(&arguments)
+    }
+}
+
+impl MeshCommand {
+    /// Parses a command line that has no forms of earlier releases.
+    pub(crate) fn parse_current(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
+        let mut command = definition::<Self>();
+        let matches = command.try_get_matches_from_mut(arguments)?;
+        CommandLine::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
     }
 }
 

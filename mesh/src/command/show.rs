@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::reports::summarize;
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
+use crate::compat::ShowCompat;
 use crate::mesh::{AssignedModule, Selection, modules, needs, registry_faults};
 use crate::near::{hint, near};
 
@@ -23,6 +24,8 @@ pub struct ShowArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    compat: ShowCompat,
 }
 
 pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -> CommandResult {
@@ -40,7 +43,10 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
     }
     if args.json {
         let needs = needs(&bus, selection).await?;
-        let modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
+        let mut modules: Vec<Value> = found.iter().map(|assigned| module_json(assigned, &needs)).collect();
+        for module in &mut modules {
+            args.compat.rename_state(module);
+        }
         let registry: Vec<Value> =
             registry.iter().map(|(kind, what)| json!({"kind": kind, "fault": what})).collect();
         print_json(out, &json!({"modules": modules, "registry": registry}));
