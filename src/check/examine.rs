@@ -62,7 +62,9 @@ pub fn examine(
                 let remedy = format!("{command} {} {}", user_name(), folder.display());
                 how_to_write(folder, source, &remedy)
             }
-            StateDirError::Taken { .. } => String::new(),
+            StateDirError::Taken { .. } | StateDirError::Newer { .. } | StateDirError::Conversion { .. } => {
+                String::new()
+            }
         };
         faults.error("state_dir", text::chain(&error), &help);
     }

@@ -9,9 +9,10 @@ use rustix::fs::{Access, access};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
+use super::inspect;
 use super::journal::RowChange;
 use super::secrets::{KEY_BYTES, Seal};
-use super::store::{JournalFile, StoreError};
+use super::store::{FORMAT, JournalFile, StoreError};
 
 pub(super) const FILE: &str = "journal.redb";
 /// The new journal while it is being written.
@@ -38,6 +39,38 @@ pub enum StateDirError {
         #[source]
         source: io::Error,
     },
+    /// The journal is left as it is.
+    #[error(
+        "a newer version of Quartermaster wrote the journal {} ({found}): start that version, or move the file away to \
+         start without its servers, pause and pending undos",
+        path.display()
+    )]
+    Newer { path: PathBuf, found: StoreError },
+    /// The journal is left as it is.
+    #[error(
+        "could not convert the journal {} of an earlier version; it is unchanged, and the conversion needs room for a copy of it",
+        path.display()
+    )]
+    Conversion {
+        path: PathBuf,
+        #[source]
+        source: StoreError,
+    },
+}
+
+/// The format of the journal in this folder, without changing it. `None` if there is no usable journal, and an error if a newer
+/// version wrote it.
+pub(super) fn journal_format(folder: &Path) -> Result<Option<u64>, StateDirError> {
+    let path = folder.join(FILE);
+    match inspect::format(&path) {
+        Ok(Some(format)) if format > FORMAT => {
+            Err(StateDirError::Newer { path, found: StoreError::Format(format) })
+        }
+        Ok(format) => Ok(format),
+        Err(found @ StoreError::NewerStore) => Err(StateDirError::Newer { path, found }),
+        // Opening the file reports the error.
+        Err(_) => Ok(None),
+    }
 }
 
 /// A state folder that is locked for this instance until this is dropped.
@@ -95,15 +128,36 @@ impl StateFolder {
 
     /// Writes a new journal with these contents and replaces the old one.
     pub(super) fn renew(&self, writes: &[RowChange]) -> Result<JournalFile, StoreError> {
+        self.replace(|file, path| {
+            drop(file);
+            let store = JournalFile::open(path)?;
+            store.write(writes)?;
+            Ok(store)
+        })
+    }
+
+    /// Lets `change` work on a copy of the journal, which then replaces it.
+    pub(super) fn replace_by_copy(
+        &self,
+        change: fn(&Path) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        self.replace(|mut copy, path| {
+            let copied = File::open(self.path.join(FILE)).and_then(|mut old| io::copy(&mut old, &mut copy));
+            copied.map_err(StoreError::Io)?;
+            change(path)?;
+            copy.sync_all().map_err(StoreError::Io)
+        })
+    }
+
+    /// Lets `fill` write an empty file, which then replaces the journal.
+    fn replace<T>(&self, fill: impl FnOnce(File, &Path) -> Result<T, StoreError>) -> Result<T, StoreError> {
         let new = self.path.join(NEW_FILE);
         let made =
             private().create(true).truncate(true).open(&new).map_err(StoreError::Io).and_then(|file| {
-                drop(file);
-                let store = JournalFile::open(&new)?;
-                store.write(writes)?;
+                let filled = fill(file, &new)?;
                 std::fs::rename(&new, self.path.join(FILE)).map_err(StoreError::Io)?;
                 self.sync().map_err(StoreError::Io)?;
-                Ok(store)
+                Ok(filled)
             });
         if made.is_err() {
             // Free the disk space.
@@ -166,7 +220,8 @@ pub fn examine(path: &Path) -> Result<(), StateDirError> {
     files
         .iter()
         .filter(|file| file.exists())
-        .try_for_each(|file| may(file, Access::READ_OK | Access::WRITE_OK))
+        .try_for_each(|file| may(file, Access::READ_OK | Access::WRITE_OK))?;
+    journal_format(path).map(drop)
 }
 
 /// True if an instance is using this folder.

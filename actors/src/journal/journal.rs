@@ -60,8 +60,8 @@ enum CycleEntry {
 
 /// A running cycle.
 #[derive(Debug, Clone)]
-struct OpenCycle {
-    host: Identity,
+pub(super) struct OpenCycle {
+    pub(super) host: Identity,
     started: CycleStarted,
     intent: Option<Intent>,
     done: Option<String>,
@@ -120,8 +120,8 @@ pub struct InterruptedCycle {
 /// The state of the journal.
 #[derive(Debug, Default)]
 pub struct Journal {
-    servers: BTreeMap<Identity, SavedServer>,
-    cycles: BTreeMap<u64, OpenCycle>,
+    pub(super) servers: BTreeMap<Identity, SavedServer>,
+    pub(super) cycles: BTreeMap<u64, OpenCycle>,
     materials: BTreeMap<Identity, Vec<u8>>,
     pub(super) history: AttemptHistory,
     /// The encoded records of each host's provider steps, by position, until the steps are finished or undone.
@@ -130,11 +130,12 @@ pub struct Journal {
     pub(super) values: BTreeMap<String, String>,
     pub(super) paused: Option<PausedBy>,
     last_cycle: u64,
-    /// Rows that can't be read, probably because a newer version wrote them, and copies of such rows. A new file gets
-    /// them, too.
-    unreadable: Vec<RowChange>,
+    /// Rows that can't be read. A new file gets them, too.
+    pub(super) unreadable: Vec<RowChange>,
+    /// Copies of all rows that ever were unreadable, by table and key.
+    pub(super) copies: BTreeMap<(String, String), String>,
     /// Changes that are not in the file yet.
-    writes: Vec<RowChange>,
+    pub(super) writes: Vec<RowChange>,
 }
 
 impl Journal {
@@ -326,8 +327,7 @@ impl Journal {
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
     }
 
-    /// Restores a row from the file. Returns an error if it can't be read, for example because a newer version wrote it.
-    /// Its subject then counts as unknown, never as not done.
+    /// Restores a row from the file. Returns an error if it can't be read. Its subject then counts as unknown, never as not done.
     pub(super) fn restore(&mut self, row: RowChange) -> Result<(), String> {
         let restored = self.read(&row);
         // The rows are already in the file.
@@ -377,7 +377,9 @@ impl Journal {
                 self.paused = Some(parse("the pause", text)?);
             }
             RowChange::Value { key, text } => self.set_value(key.clone(), text.clone()),
-            RowChange::Unreadable { .. } => self.unreadable.push(row.clone()),
+            RowChange::Unreadable { table, key, text } => {
+                self.copies.insert((table.clone(), key.clone()), text.clone());
+            }
             RowChange::DropCycle { .. }
             | RowChange::DropAttempt { .. }
             | RowChange::DropSteps { .. }
@@ -418,6 +420,9 @@ impl Journal {
         }
         for (key, text) in &self.values {
             writes.push(RowChange::Value { key: key.clone(), text: Some(text.clone()) });
+        }
+        for ((table, key), text) in &self.copies {
+            writes.push(RowChange::Unreadable { table: table.clone(), key: key.clone(), text: text.clone() });
         }
         writes.push(RowChange::Pause(self.paused.as_ref().and_then(text)));
         // Last, so that a pause that can't be read replaces the one that stands for it.

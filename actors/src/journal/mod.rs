@@ -2,18 +2,22 @@
 //! cycles, attempts, retry delays and an operator's pause.
 //!
 //! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by all other code,
-//! `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs` manages the state folder.
+//! `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs` manages the state folder. At the start,
+//! `migrate.rs` converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
 
 mod attempts;
 mod entry;
 mod folder;
+mod inspect;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
 mod journal;
 mod keeper;
+mod migrate;
 mod secrets;
 mod store;
 #[cfg(test)]
 mod tests;
+mod unreadable;
 
 pub use attempts::{AttemptHistory, AttemptRecord, AttemptResult, HelperRecord, HistoryLimits, StepRecord};
 pub use entry::{
@@ -25,6 +29,7 @@ pub use journal::{InterruptedCycle, Journal, RowChange};
 pub use keeper::JournalKeeper;
 pub use secrets::Seal;
 pub use store::StoreError;
+pub use unreadable::UNREADABLE_CAUSE;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,10 +39,11 @@ use quartermaster_proto::choria::identity::Identity;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use self::folder::StateFolder;
+use self::folder::{FILE, StateFolder, journal_format};
 use self::keeper::WritesDue;
 use self::secrets::{decode_ledger, encode_record};
-use self::store::JournalFile;
+use self::store::{FORMAT, JournalFile};
+use self::unreadable::held_server;
 use crate::control::PausedBy;
 use crate::steps::{Ledger, LedgerRecord};
 use crate::supervise::Slot;
@@ -104,14 +110,18 @@ impl JournalHandle {
         Self::new(Journal::default(), None, None)
     }
 
-    /// Locks the state folder and reads its journal. An unusable journal is renamed and logged; an unusable folder is
-    /// an error.
+    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A damaged journal is
+    /// renamed and logged. An unusable folder, a journal of a newer version and a failed conversion are errors.
     pub fn open(
         path: &Path,
         limits: HistoryLimits,
         now_ms: i64,
     ) -> Result<(Self, RestoredState), StateDirError> {
         let folder = StateFolder::take(path)?;
+        let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
+        if journal_format(path)? == Some(migrate::OLD_FORMAT) {
+            migrate::convert(&folder).map_err(not_converted)?;
+        }
         if folder.seal.is_none() {
             tracing::error!(
                 "could not save the journal's key in {}: after a crash, helpers have to run again",
@@ -121,12 +131,20 @@ impl JournalHandle {
         let mut journal = Journal::new(limits);
         let file = match read(&folder, &mut journal) {
             Ok(file) => Some(file),
+            // The file could not be inspected, but is not damaged.
+            Err(found @ StoreError::Format(format)) if format > FORMAT => {
+                return Err(StateDirError::Newer { path: path.join(FILE), found });
+            }
+            Err(source @ StoreError::Format(_)) => return Err(not_converted(source)),
             Err(error) => {
                 journal = Journal::new(limits);
                 start_over(&folder, &error, now_ms)
             }
         };
-        let interrupted = journal.interrupt_cycles(now_ms);
+        let in_doubt = journal.hosts_in_doubt();
+        let mut interrupted = journal.interrupt_cycles(now_ms);
+        interrupted.retain(|host, _| !in_doubt.contains(host));
+        journal.hold_for_operator(&in_doubt, now_ms);
         journal.expire(now_ms);
         let restored = restored(&journal, interrupted, folder.seal.as_ref(), now_ms);
         Ok((Self::new(journal, Some(folder), file), restored))
@@ -230,16 +248,26 @@ impl JournalHandle {
         self.change(|journal| journal.set_value(key.to_owned(), None));
     }
 
-    /// The saved values whose key starts with `prefix`, each with the rest of its key.
+    /// The saved values whose key starts with `prefix`, each with the rest of its key. Keeps a copy of those that can't be read.
     pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
-        let read = |(key, text): (&String, &String)| {
-            let rest = key.strip_prefix(prefix)?.to_owned();
-            let value = serde_json::from_str(text).inspect_err(|error| {
-                tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
-            });
-            Some((rest, value.ok()?))
-        };
-        self.lock().journal.values.iter().filter_map(read).collect()
+        let (mut values, mut unreadable) = (Vec::new(), Vec::new());
+        self.change(|journal| {
+            for (key, text) in &journal.values {
+                let Some(rest) = key.strip_prefix(prefix) else { continue };
+                match serde_json::from_str(text) {
+                    Ok(value) => values.push((rest.to_owned(), value)),
+                    Err(error) => {
+                        tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
+                        unreadable.push((key.clone(), text.clone()));
+                    }
+                }
+            }
+            for (key, text) in &unreadable {
+                let copy = journal.keep_copy("values", key, text);
+                journal.writes.extend(copy);
+            }
+        });
+        values
     }
 
     /// The finished attempts of a host, oldest first.
@@ -312,15 +340,7 @@ fn start_over(folder: &StateFolder, error: &StoreError, now_ms: i64) -> Option<J
 
 /// A host whose saved state can't be read. It is marked as failed, so that an operator sees it.
 fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServer {
-    let error = "its entry in the journal cannot be read; a newer version may have written it";
-    let failure = Box::new(AttemptFailure::new("journal", error.to_owned(), now_ms));
-    let history = ServerHistory {
-        failures: 1,
-        failing_since: Some(now_ms),
-        failure: Some(failure),
-        ..ServerHistory::new(now_ms)
-    };
-    let server = SavedServer { state: SavedState::Failed { since_ms: now_ms }, history, unfinished: None };
+    let server = held_server(None, now_ms);
     RestoredServer { host, server, interrupted: None, material: None, steps: Some(steps) }
 }
 

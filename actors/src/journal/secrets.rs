@@ -70,8 +70,7 @@ pub(super) fn encode_record(record: &LedgerRecord, host: &str, seal: Option<&Sea
     serde_json::to_string(&stored).unwrap_or_default()
 }
 
-/// Computes the ledger from these records. If a record can't be read, for example because a newer version wrote it, an
-/// operator must check its step.
+/// Computes the ledger from these records. If a record can't be read, an operator must check its step.
 pub(super) fn decode_ledger<'r>(
     texts: impl Iterator<Item = &'r String>,
     host: &str,
@@ -95,6 +94,11 @@ pub(super) fn decode_ledger<'r>(
         ledger.apply_unreadable(&step);
     }
     ledger
+}
+
+/// Decodes a record without its secrets; `None` if it can't be read.
+pub(super) fn public_part(text: &str) -> Option<LedgerRecord> {
+    decode(&serde_json::from_str(text).ok()?, "", None)
 }
 
 /// Decodes a record; `None` if it is invalid.

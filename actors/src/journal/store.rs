@@ -1,62 +1,79 @@
 //! The journal's file: a redb database, with one transaction per batch.
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
 use quartermaster_proto::choria::identity::Identity;
 use redb::{Builder, Database, ReadableDatabase, ReadableTable, TableDefinition, TableHandle as _};
 
 use super::journal::{Journal, RowChange};
+use super::secrets::public_part;
 
 /// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
-const FORMAT: u64 = 1;
+pub(super) const FORMAT: u64 = 2;
 /// Size of the database's page cache, in bytes. A small one is enough, because everything is read only once.
 const CACHE_BYTES: usize = 8 << 20;
 /// Minimum file size for compacting the file when it is opened, in bytes.
 const COMPACT_FROM: u64 = 16 << 20;
 
-const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
-const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
-const ATTEMPTS: TableDefinition<'_, u64, (&str, &str)> = TableDefinition::new("attempts");
+pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
+pub(super) const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
+pub(super) const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
+pub(super) const ATTEMPTS: TableDefinition<'_, u64, (&str, &str)> = TableDefinition::new("attempts");
 const MATERIALS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("materials");
 /// Records of provider steps, by host and position.
-const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
+pub(super) const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
 const VALUES: TableDefinition<'_, &str, &str> = TableDefinition::new("values");
 const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
-/// Copies of rows that can't be read, by table and key. A newer version may have written them. They are kept even if
-/// the original row is overwritten.
-const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
+/// Copies of rows that can't be read, by table and key. They are kept even if the original row is overwritten.
+pub(super) const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
 
 #[derive(Debug)]
 pub(super) struct JournalFile {
     database: Database,
 }
 
+/// Calls `open` with a builder that checks the integrity of the whole file.
+pub(super) fn open_database<T>(
+    open: impl FnOnce(&Builder) -> Result<T, redb::Error>,
+) -> Result<T, StoreError> {
+    // The database library may panic if another program has written to the file. Nothing that `open` used is used afterwards.
+    let opened = std::panic::catch_unwind(AssertUnwindSafe(|| {
+        open(Builder::new().set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true))
+    }));
+    match opened {
+        Ok(opened) => Ok(opened?),
+        Err(_) => Err(StoreError::Corrupt("the database could not interpret the file".to_owned())),
+    }
+}
+
+/// The format of a journal; `None` for a new database. Returns an error if it is not a journal.
+pub(super) fn format_of(database: &Database) -> Result<Option<u64>, redb::Error> {
+    let transaction = database.begin_read()?;
+    if transaction.list_tables()?.next().is_none() {
+        return Ok(None);
+    }
+    let format = transaction.open_table(META)?.get("format")?.map(|format| format.value());
+    let format = format.filter(|format| *format > 0);
+    format.map(Some).ok_or_else(|| redb::Error::TableDoesNotExist(META.name().to_owned()))
+}
+
 impl JournalFile {
-    /// Opens the file at `path`, which must exist and may be empty. Checks the integrity of the whole file.
+    /// Opens the file at `path`, which must exist and be empty or have today's format. Checks the integrity of the whole file.
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
-        // The database library may panic if another program has written to the file.
-        let opened = std::panic::catch_unwind(|| {
-            let mut builder = Builder::new();
-            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-            Self::with(builder.create(path)?)
-        });
-        match opened {
-            Ok(file) => Ok(file?),
-            Err(_) => Err(StoreError::Corrupt("the database could not interpret the file".to_owned())),
-        }
+        open_database(|builder| {
+            let database = builder.create(path)?;
+            match format_of(&database)? {
+                None | Some(FORMAT) => Self::with(database).map(Ok),
+                Some(other) => Ok(Err(StoreError::Format(other))),
+            }
+        })?
     }
 
     /// Creates the tables in a new database. Returns an error if an existing one is not a journal.
     pub(super) fn with(mut database: Database) -> Result<Self, redb::Error> {
-        let transaction = database.begin_read()?;
-        let is_new = transaction.list_tables()?.next().is_none();
-        if !is_new && transaction.open_table(META)?.get("format")?.is_none() {
-            return Err(redb::Error::TableDoesNotExist(META.name().to_owned()));
-        }
-        transaction.close()?;
-        if is_new {
+        if format_of(&database)?.is_none() {
             let transaction = database.begin_write()?;
             transaction.open_table(META)?.insert("format", FORMAT)?;
             transaction.open_table(CYCLES)?;
@@ -82,16 +99,16 @@ impl JournalFile {
     /// Reads all rows into `journal`. Unreadable rows are copied and logged.
     pub(super) fn read(&self, journal: &mut Journal) -> Result<(), redb::Error> {
         let transaction = self.database.begin_read()?;
-        let mut copies = Vec::new();
+        let mut unreadable = Vec::new();
         let mut restore = |table: &str, key: String, text: &str, write: Result<RowChange, String>| {
             if let Err(why) = write.and_then(|write| journal.restore(write)) {
                 tracing::error!(
                     table,
                     key,
                     why,
-                    "a row of the journal cannot be read, probably because a newer version wrote it; the row is kept, and the others are used"
+                    "a row of the journal cannot be read; a copy of it is kept, and the other rows are used"
                 );
-                copies.push(RowChange::Unreadable { table: table.to_owned(), key, text: text.to_owned() });
+                unreadable.push((table.to_owned(), key, text.to_owned()));
             }
         };
         for row in transaction.open_table(ATTEMPTS)?.iter()? {
@@ -124,6 +141,10 @@ impl JournalFile {
             let ((host, number), text) = (key.value(), value.value());
             let write = name(host).map(|host| RowChange::Step { host, number, text: text.to_owned() });
             restore("steps", format!("{host} {number}"), text, write);
+            if public_part(text).is_none() {
+                let why = "it is not the record of a provider step".to_owned();
+                restore("steps", format!("{host} {number}"), text, Err(why));
+            }
         }
         if let Some(pause) = transaction.open_table(PAUSE)?.get(())? {
             let text = pause.value();
@@ -145,15 +166,9 @@ impl JournalFile {
                 restore(table, key.to_owned(), "", Ok(copy));
             }
         }
-        if copies.is_empty() {
-            return Ok(());
-        }
-        self.write(&copies)?;
-        for copy in copies {
-            // This can't fail: a copy is not interpreted.
-            let _ = journal.restore(copy);
-        }
-        Ok(())
+        let copies = unreadable.iter().filter_map(|(table, key, text)| journal.keep_copy(table, key, text));
+        let copies: Vec<_> = copies.collect();
+        if copies.is_empty() { Ok(()) } else { self.write(&copies) }
     }
 
     /// Writes a batch. It is on disk when this returns.
@@ -224,8 +239,8 @@ fn set<K: redb::Key + 'static, V: redb::Value + 'static>(
     Ok(())
 }
 
-/// An error of the journal's file. It never stops the instance: the old file is renamed if that helps, and provisioning
-/// continues with what discovery finds.
+/// An error of the journal's file. A journal of another format stops the start. Otherwise the old file is renamed if that
+/// helps, and provisioning continues with what discovery finds.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("it is corrupted: {0}")]
@@ -233,6 +248,11 @@ pub enum StoreError {
     /// The database library needs a newer file format.
     #[error("it has the old file format {0}")]
     OldStore(u8),
+    /// The file format is newer than the database library.
+    #[error("its database has a newer file format")]
+    NewerStore,
+    #[error("it has format {0}, and this version writes format {FORMAT}")]
+    Format(u64),
     /// The file is a database of another program.
     #[error("it is not a journal of Quartermaster")]
     Foreign,
@@ -255,6 +275,10 @@ impl From<redb::Error> for StoreError {
             redb::Error::PreviousIo | redb::Error::DatabaseClosed => Self::Closed,
             redb::Error::DatabaseAlreadyOpen | redb::Error::LockProtocolMismatch => Self::Open,
             redb::Error::UpgradeRequired(version) => Self::OldStore(version),
+            // The library has no error of its own for this.
+            redb::Error::Corrupted(why) if why.starts_with("Expected file format version") => {
+                Self::NewerStore
+            }
             redb::Error::TableDoesNotExist(_) => Self::Foreign,
             other => Self::Corrupt(other.to_string()),
         }

@@ -262,7 +262,10 @@ impl Roster {
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
     pub fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
         let states = [HostState::Waiting, HostState::Retrying, HostState::Deferred, HostState::Failed];
-        let idle = self.hosts.iter().filter(|(_, entry)| states.contains(&entry.state.name()));
+        let idle = self
+            .hosts
+            .iter()
+            .filter(|(_, entry)| states.contains(&entry.state.name()) && !entry.is_in_doubt());
         let mut gone = Vec::new();
         for identity in idle.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
             // It stays if this instance has to undo its provider steps later.

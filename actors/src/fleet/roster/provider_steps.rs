@@ -9,7 +9,7 @@ use super::queue::Priority;
 use super::{Roster, RosterEntry, ServerState};
 use crate::fleet::Counts;
 use crate::host::{CycleOutcome, Resume};
-use crate::journal::{LastCommand, SavedState};
+use crate::journal::{LastCommand, SavedState, UNREADABLE_CAUSE};
 use crate::steps::{Ledger, StepLog, UnresolvedStep};
 
 /// Provider steps that won't be undone.
@@ -33,6 +33,11 @@ impl RosterEntry {
     /// An operator must decide how to continue.
     pub(super) fn needs_operator(&self) -> bool {
         self.must_undo() && matches!(self.state, ServerState::Failed { .. })
+    }
+
+    /// A row of the journal that may concern the server can't be read, so nothing but an operator's request starts its undo.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.needs_operator() && self.last_failure().is_some_and(|failure| failure.cause == UNREADABLE_CAUSE)
     }
 
     /// True if there are provider steps to undo if the cycle fails.

@@ -185,7 +185,7 @@ impl Roster {
             }
             ServerState::Restarting { .. } => true,
             ServerState::Retrying { .. } => state_for >= self.settings.retry.first(),
-            ServerState::Failed { .. } => state_for >= self.settings.retry.cap(),
+            ServerState::Failed { .. } => state_for >= self.settings.retry.cap() && !entry.is_in_doubt(),
         };
         if !again {
             return None;

@@ -1,4 +1,6 @@
 //! Tests of the journal.
 mod cuts;
+mod doubts;
 mod files;
+mod formats;
 mod history;

@@ -1,0 +1,88 @@
+//! Reads the format of a journal without changing the file. Opening a database writes to it, and one that was not closed can't be
+//! opened read-only, so these writes are kept in memory.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use redb::StorageBackend;
+
+use super::store::{StoreError, format_of, open_database};
+
+/// The format of the journal at `path`; `None` if it is empty.
+pub(super) fn format(path: &Path) -> Result<Option<u64>, StoreError> {
+    let file = File::open(path).map_err(StoreError::Io)?;
+    let len = file.metadata().map_err(StoreError::Io)?.len();
+    let overlay = Overlay { file, changes: Mutex::new(Changes { len, of_file: len, writes: Vec::new() }) };
+    open_database(|builder| format_of(&builder.create_with_backend(overlay)?))
+}
+
+/// A file that is only read, as it would be after the changes.
+#[derive(Debug)]
+struct Overlay {
+    file: File,
+    changes: Mutex<Changes>,
+}
+
+#[derive(Debug)]
+struct Changes {
+    len: u64,
+    /// Number of bytes of the file that were never cut off.
+    of_file: u64,
+    /// Offsets and data, oldest first.
+    writes: Vec<(u64, Vec<u8>)>,
+}
+
+impl Overlay {
+    fn changes(&self) -> MutexGuard<'_, Changes> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Number of bytes from one offset to another; 0 if that one comes first.
+fn distance(from: u64, to: u64) -> usize {
+    usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX)
+}
+
+impl StorageBackend for Overlay {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.changes().len)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let changes = self.changes();
+        if out.len() > distance(offset, changes.len) {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let (stored, added) = out.split_at_mut(distance(offset, changes.of_file).min(out.len()));
+        self.file.read_exact_at(stored, offset)?;
+        added.fill(0);
+        for (start, data) in &changes.writes {
+            let (to, from) = (out.get_mut(distance(offset, *start)..), data.get(distance(*start, offset)..));
+            for (to, from) in to.unwrap_or_default().iter_mut().zip(from.unwrap_or_default()) {
+                *to = *from;
+            }
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let mut changes = self.changes();
+        (changes.len, changes.of_file) = (len, changes.of_file.min(len));
+        for (start, data) in &mut changes.writes {
+            data.truncate(distance(*start, len));
+        }
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.changes().writes.push((offset, data.to_vec()));
+        Ok(())
+    }
+}

@@ -1,0 +1,222 @@
+//! Converts the journals of earlier releases, once, at the start.
+//!
+//! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A file that both have used
+//! has rows of both formats, so each row is recognized by its shape. A row of neither shape stays as it is.
+//!
+//! A copy of the file is converted and then renamed, so a crash leaves either the old journal or the complete new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use redb::{ReadableTable as _, WriteTransaction};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::folder::StateFolder;
+use super::store::{ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, open_database};
+
+/// The number in the journals that are converted.
+pub(super) const OLD_FORMAT: u64 = 1;
+
+/// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
+pub(super) fn convert(folder: &StateFolder) -> Result<(), StoreError> {
+    folder.replace_by_copy(convert_file)?;
+    tracing::info!(path = %folder.path.display(), "converted the journal to format {FORMAT}");
+    Ok(())
+}
+
+fn convert_file(path: &Path) -> Result<(), StoreError> {
+    open_database(|builder| {
+        let database = builder.open(path)?;
+        let transaction = database.begin_write()?;
+        drop_overtaken_cycles(&transaction)?;
+        convert_rows(&transaction)?;
+        transaction.open_table(META)?.insert("format", FORMAT)?;
+        Ok(transaction.commit()?)
+    })
+}
+
+fn convert_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
+    convert_table(&mut transaction.open_table(ROSTER)?, server)?;
+    convert_table(&mut transaction.open_table(CYCLES)?, cycle_entry)?;
+    convert_table(&mut transaction.open_table(STEPS)?, step_record)?;
+    let mut attempts = transaction.open_table(ATTEMPTS)?;
+    let mut changed = Vec::new();
+    for row in attempts.iter()? {
+        let (cycle, value) = row?;
+        let (host, text) = value.value();
+        changed.extend(converted(text, attempt).map(|text| (cycle.value(), host.to_owned(), text)));
+    }
+    for (cycle, host, text) in changed {
+        attempts.insert(cycle, (host.as_str(), text.as_str()))?;
+    }
+    Ok(())
+}
+
+/// Changes a row of format 1 to format 2. Returns `None` if the row has to stay as it is.
+type Conversion = fn(&mut Value) -> Option<()>;
+
+fn convert_table<K: redb::Key + 'static>(
+    table: &mut redb::Table<'_, K, &'static str>,
+    conversion: Conversion,
+) -> Result<(), redb::Error> {
+    let mut changed = Vec::new();
+    for row in table.iter()? {
+        let (key, text) = row?;
+        if let Some(text) = converted(text.value(), conversion) {
+            changed.push((K::as_bytes(&key.value()).as_ref().to_vec(), text));
+        }
+    }
+    for (key, text) in &changed {
+        table.insert(K::from_bytes(key), text.as_str())?;
+    }
+    Ok(())
+}
+
+/// The new text of a row; `None` if it stays as it is.
+fn converted(text: &str, conversion: Conversion) -> Option<String> {
+    let old: Value = serde_json::from_str(text).ok()?;
+    let mut new = old.clone();
+    conversion(&mut new)?;
+    (new != old).then(|| new.to_string())
+}
+
+/// Removes the cycles of format 1 whose server the second release has worked on since. That release left them in the file, because
+/// it could not read them. Continuing one now would send an outdated configuration. Their copies stay in the table `unreadable`.
+fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Error> {
+    let (mut cycles, roster) = (transaction.open_table(CYCLES)?, transaction.open_table(ROSTER)?);
+    let copies = transaction.open_table(UNREADABLE)?;
+    let mut latest = BTreeMap::new();
+    let mut note = |host: &str, cycle: u64| {
+        let known = latest.entry(host.to_owned()).or_insert(cycle);
+        *known = cycle.max(*known);
+    };
+    for row in transaction.open_table(ATTEMPTS)?.iter()? {
+        let (cycle, value) = row?;
+        note(value.value().0, cycle.value());
+    }
+    let mut left_behind = Vec::new();
+    for row in cycles.iter()? {
+        let (key, text) = row?;
+        let ((cycle, number), entry) = (key.value(), parsed(text.value()));
+        let Some(host) = entry.get("host").and_then(Value::as_str) else { continue };
+        note(host, cycle);
+        let is_copied = copies.get(("cycles", format!("{cycle} {number}").as_str()))?.is_some();
+        if is_copied && entry.get("began").is_some() {
+            left_behind.push((cycle, host.to_owned()));
+        }
+    }
+    let mut overtaken = BTreeSet::new();
+    for (cycle, host) in left_behind {
+        let is_saved_since =
+            roster.get(host.as_str())?.is_some_and(|row| parsed(row.value()).get("state").is_some());
+        if is_saved_since || latest.get(&host).is_some_and(|latest| *latest > cycle) {
+            overtaken.insert(cycle);
+        }
+    }
+    Ok(cycles.retain(|(cycle, _), _| !overtaken.contains(&cycle))?)
+}
+
+fn parsed(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_default()
+}
+
+/// The state of a server in format 1.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+enum Stand {
+    Idle,
+    Held { ending: Ending, since_ms: i64, began_ms: i64, confirmed: bool },
+    Cooling { since_ms: i64, until_ms: i64, began_ms: i64 },
+    GaveUp { since_ms: i64 },
+}
+
+/// How the cycle of a held server ended.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Ending {
+    Provisioned,
+    Updating,
+    ShutDown,
+    AlreadyServing,
+}
+
+fn server(row: &mut Value) -> Option<()> {
+    let deferred = row.pointer("/failure/cause").is_some_and(|cause| cause == "deferred");
+    let row = row.as_object_mut()?;
+    let state = match serde_json::from_value(row.remove("stand")?).ok()? {
+        Stand::Idle => json!({"name": "waiting"}),
+        Stand::Held { ending, since_ms, began_ms, confirmed } => {
+            let serving = |by_event| json!({"name": "serving", "since_ms": since_ms, "by_event": by_event});
+            let restarting = |command| json!({"name": "restarting", "command": command, "since_ms": since_ms, "began_ms": began_ms});
+            match ending {
+                Ending::Provisioned if confirmed => serving(true),
+                Ending::AlreadyServing => serving(false),
+                Ending::Provisioned => restarting("restart"),
+                Ending::Updating => restarting("update"),
+                Ending::ShutDown => restarting("shut_down"),
+            }
+        }
+        Stand::Cooling { since_ms, until_ms, began_ms } => json!({
+            "name": "retrying", "since_ms": since_ms, "until_ms": until_ms, "began_ms": began_ms, "deferred": deferred,
+        }),
+        Stand::GaveUp { since_ms } => json!({"name": "failed", "since_ms": since_ms}),
+    };
+    row.insert("state".to_owned(), state);
+    if let Some(Value::Object(failure)) = row.get_mut("failure") {
+        // Only the last failure is known to have this cause.
+        let at_ms = failure.get("at_ms")?.clone();
+        failure.insert("since_ms".to_owned(), at_ms);
+        rename(failure.get_mut("cause"), &[UNDO]);
+    }
+    Some(())
+}
+
+fn cycle_entry(row: &mut Value) -> Option<()> {
+    if row.get("entry")? != "began" {
+        rename_steps(row);
+        return Some(());
+    }
+    let mut started = row.get_mut("began")?.take();
+    let members = started.as_object_mut()?;
+    let mut saved = members.remove("standing")?;
+    server(&mut saved)?;
+    members.insert("server".to_owned(), saved);
+    *row = json!({"entry": "started", "host": row.get("host")?, "started": started});
+    Some(())
+}
+
+fn attempt(row: &mut Value) -> Option<()> {
+    rename(Some(row.get_mut("ending")?), &[("already_serving", "serving"), ("taken_back", "undone")]);
+    rename(row.get_mut("cause"), &[UNDO]);
+    rename_steps(row);
+    Some(())
+}
+
+/// The public part of a record is JSON in a string. The encrypted part is the same in both formats.
+fn step_record(row: &mut Value) -> Option<()> {
+    let record = row.get_mut("record")?;
+    let undoing = |record: &mut Value| {
+        rename(Some(record.get_mut("t")?), &[("taking_back", "undoing")]);
+        Some(())
+    };
+    *record = converted(record.as_str()?, undoing)?.into();
+    Some(())
+}
+
+/// The old and the new name of the step that undoes provider steps, and of its cause.
+const UNDO: (&str, &str) = ("take_back", "undo");
+
+fn rename_steps(row: &mut Value) {
+    for step in row.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten() {
+        rename(step.get_mut("step"), &[UNDO]);
+    }
+}
+
+fn rename(value: Option<&mut Value>, names: &[(&str, &str)]) {
+    if let Some(value) = value
+        && let Some((_, new)) = names.iter().find(|(old, _)| value == old)
+    {
+        *value = (*new).into();
+    }
+}

@@ -1,0 +1,227 @@
+//! Tests of the conversion of format 1, and of journals of a newer format. The old rows have the shapes that the first release
+//! serialized; `tests/upgrades` opens whole files that it wrote.
+
+use std::path::Path;
+
+use quartermaster_proto::choria::identity::Identity;
+use redb::{Database, ReadableDatabase as _, WriteTransaction};
+use serde_json::{Value, json};
+
+use crate::journal::folder::{FILE, StateFolder};
+use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
+use crate::journal::{
+    AttemptResult, HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError,
+    Unfinished, examine,
+};
+
+const NOW: i64 = 1000;
+
+/// A state folder whose journal has this format and these rows.
+pub(super) fn folder(format: u64, fill: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
+    let home = tempfile::tempdir().unwrap();
+    drop(StateFolder::take(home.path()).unwrap().open().unwrap());
+    let database = Database::open(home.path().join(FILE)).unwrap();
+    let transaction = database.begin_write().unwrap();
+    transaction.open_table(META).unwrap().insert("format", format).unwrap();
+    fill(&transaction);
+    transaction.commit().unwrap();
+    home
+}
+
+fn open(folder: &Path) -> (JournalHandle, RestoredState) {
+    JournalHandle::open(folder, HistoryLimits::STANDARD, NOW).unwrap()
+}
+
+fn stored_format(folder: &Path) -> u64 {
+    let database = Database::open(folder.join(FILE)).unwrap();
+    database.begin_read().unwrap().open_table(META).unwrap().get("format").unwrap().unwrap().value()
+}
+
+fn standing(stand: &Value, cause: Option<&str>) -> Value {
+    json!({
+        "stand": stand, "failures": 2, "failing_since_ms": 3, "first_seen_ms": 1, "last_seen_ms": 9,
+        "failure": cause.map(|cause| json!({"cause": cause, "error": "no", "at_ms": 4, "helper": null})),
+        "newest_event": [u64::MAX, 7], "unfinished": "restart",
+    })
+}
+
+fn began(host: &str, cycle: u64) -> String {
+    let standing = standing(&json!({"state": "idle"}), None);
+    let began = json!({"cycle": cycle, "attempt": 1, "at_ms": 5, "standing": standing});
+    json!({"entry": "began", "host": host, "began": began}).to_string()
+}
+
+fn attempt(cycle: u64, ending: &str) -> Value {
+    json!({"attempt": 1, "cycle": cycle, "began_ms": 5, "took_ms": 1, "ending": ending})
+}
+
+#[test]
+fn new_journal_has_format_2() {
+    let home = tempfile::tempdir().unwrap();
+    drop(open(home.path()));
+    assert_eq!(stored_format(home.path()), 2);
+}
+
+#[test]
+fn every_old_state_is_converted() {
+    let held = |ending, confirmed| json!({"state": "held", "ending": ending, "since_ms": 6, "began_ms": 5, "confirmed": confirmed});
+    let cooling = json!({"state": "cooling", "since_ms": 6, "until_ms": 8, "began_ms": 5});
+    let restarting = |command| SavedState::Restarting { command, since_ms: 6, began_ms: 5 };
+    let retrying = |deferred| SavedState::Retrying { since_ms: 6, until_ms: 8, began_ms: 5, deferred };
+    let cases = [
+        (json!({"state": "idle"}), None, SavedState::Waiting),
+        (held("provisioned", true), None, SavedState::Serving { since_ms: 6, by_event: true }),
+        (held("provisioned", false), None, restarting(LastCommand::Restart)),
+        (held("updating", false), None, restarting(LastCommand::Update)),
+        (held("shut_down", false), None, restarting(LastCommand::ShutDown)),
+        (held("already_serving", false), None, SavedState::Serving { since_ms: 6, by_event: false }),
+        (cooling.clone(), Some(("take_back", "undo")), retrying(false)),
+        (cooling.clone(), Some(("busy", "busy")), retrying(false)),
+        (cooling, Some(("deferred", "deferred")), retrying(true)),
+        (
+            json!({"state": "gave_up", "since_ms": 6}),
+            Some(("helper", "helper")),
+            SavedState::Failed { since_ms: 6 },
+        ),
+    ];
+    let home = folder(1, |transaction| {
+        for (number, (stand, cause, _)) in cases.iter().enumerate() {
+            let row = standing(stand, cause.map(|(old, _)| old)).to_string();
+            transaction
+                .open_table(ROSTER)
+                .unwrap()
+                .insert(format!("web{number}").as_str(), row.as_str())
+                .unwrap();
+        }
+    });
+    let (_, found) = open(home.path());
+    assert_eq!(found.hosts.len(), cases.len());
+    for (host, (stand, cause, state)) in found.hosts.iter().zip(cases) {
+        let (server, history) = (&host.server, &host.server.history);
+        assert_eq!((server.state, server.unfinished), (state, Some(Unfinished::Restart)), "{stand}");
+        assert_eq!(
+            (history.failures, history.failing_since, history.newest_event),
+            (2, Some(3), Some((u64::MAX, 7)))
+        );
+        let failure = history.failure.as_ref().map(|failure| (&*failure.cause, failure.at, failure.since));
+        assert_eq!(failure, cause.map(|(_, new)| (new, 4, 4)), "{stand}");
+    }
+}
+
+#[test]
+fn every_old_ending_is_converted() {
+    use AttemptResult as Result;
+    let endings = [
+        ("provisioned", Result::Provisioned),
+        ("updating", Result::Updating),
+        ("shut_down", Result::ShutDown),
+        ("already_serving", Result::Serving),
+        ("deferred", Result::Deferred),
+        ("busy", Result::Busy),
+        ("interrupted", Result::Interrupted),
+        ("elsewhere", Result::Elsewhere),
+        ("taken_back", Result::Undone),
+        ("failed", Result::Failed),
+        ("lost", Result::Lost),
+    ];
+    let home = folder(1, |transaction| {
+        for (cycle, (ending, _)) in (1..).zip(endings) {
+            let mut row = attempt(cycle, ending);
+            row["cause"] = "take_back".into();
+            row["steps"] = json!([{"step": "take_back", "tries": 1, "began_ms": 5, "took_ms": 1}]);
+            transaction
+                .open_table(ATTEMPTS)
+                .unwrap()
+                .insert(cycle, ("web1", row.to_string().as_str()))
+                .unwrap();
+        }
+    });
+    let history = open(home.path()).0.history(&Identity::parse("web1").unwrap());
+    assert_eq!(history.iter().map(|attempt| attempt.ending).collect::<Vec<_>>(), endings.map(|(_, new)| new));
+    assert!(
+        history
+            .iter()
+            .all(|attempt| attempt.cause.as_deref() == Some("undo") && attempt.steps[0].step == "undo")
+    );
+    assert_eq!(stored_format(home.path()), 2);
+}
+
+#[test]
+fn row_of_neither_format_stays() {
+    let row = standing(&json!({"state": "sleeping"}), None).to_string();
+    let home = folder(1, |transaction| {
+        transaction.open_table(ROSTER).unwrap().insert("web1", row.as_str()).unwrap();
+    });
+    assert!(open(home.path()).1.hosts.is_empty());
+    let database = Database::open(home.path().join(FILE)).unwrap();
+    let roster = database.begin_read().unwrap().open_table(ROSTER).unwrap();
+    assert_eq!(roster.get("web1").unwrap().unwrap().value(), row);
+}
+
+/// The second release copied the cycles that it could not read, and went on without them.
+#[test]
+fn cycle_overtaken_by_second_release_is_not_continued() {
+    let home = folder(1, |transaction| {
+        for (cycle, host) in [(1, "web1"), (2, "web2"), (3, "web3")] {
+            let (key, entry) = (format!("{cycle} 0"), began(host, cycle));
+            transaction.open_table(CYCLES).unwrap().insert((cycle, 0), entry.as_str()).unwrap();
+            transaction
+                .open_table(UNREADABLE)
+                .unwrap()
+                .insert(("cycles", key.as_str()), entry.as_str())
+                .unwrap();
+        }
+        let later = attempt(4, "undone").to_string();
+        transaction.open_table(ATTEMPTS).unwrap().insert(4, ("web1", later.as_str())).unwrap();
+        let mut serving = standing(&Value::Null, None);
+        serving["state"] = json!({"name": "serving", "since_ms": 6, "by_event": true});
+        serving.as_object_mut().unwrap().remove("stand");
+        transaction.open_table(ROSTER).unwrap().insert("web2", serving.to_string().as_str()).unwrap();
+    });
+    let (_, found) = open(home.path());
+    let hosts: Vec<_> =
+        found.hosts.iter().map(|host| (host.host.as_str(), host.interrupted.is_some())).collect();
+    assert_eq!(hosts, [("web2", false), ("web3", true)]);
+}
+
+#[track_caller]
+fn check_refused(folder: &Path, words: &str) {
+    let before = std::fs::read(folder.join(FILE)).unwrap();
+    for error in
+        [examine(folder).unwrap_err(), JournalHandle::open(folder, HistoryLimits::STANDARD, NOW).unwrap_err()]
+    {
+        assert!(matches!(error, StateDirError::Newer { .. }) && error.to_string().contains(words), "{error}");
+    }
+    assert!(std::fs::read(folder.join(FILE)).unwrap() == before, "the file has changed");
+    assert_eq!(std::fs::read_dir(folder).unwrap().count(), 3, "the journal, its key and the lock");
+}
+
+#[test]
+fn newer_journal_is_refused_and_untouched() {
+    check_refused(folder(3, |_| {}).path(), "it has format 3, and this version writes format 2");
+}
+
+#[test]
+fn newer_journal_is_untouched_after_a_crash() {
+    let (home, crashed) = (folder(3, |_| {}), folder(2, |_| {}));
+    let database = Database::open(home.path().join(FILE)).unwrap();
+    let transaction = database.begin_write().unwrap();
+    transaction.open_table(STEPS).unwrap().insert(("web1", 0), "{}").unwrap();
+    transaction.commit().unwrap();
+    // A copy of an open database needs a repair.
+    std::fs::copy(home.path().join(FILE), crashed.path().join(FILE)).unwrap();
+    assert!(redb::ReadOnlyDatabase::open(crashed.path().join(FILE)).is_err());
+    check_refused(crashed.path(), "format 3");
+}
+
+#[test]
+fn newer_database_is_refused_and_untouched() {
+    let home = folder(2, |_| {});
+    let mut bytes = std::fs::read(home.path().join(FILE)).unwrap();
+    // Both commit slots of the header begin with the version of the file format.
+    for slot in [64, 192] {
+        bytes[slot] += 1;
+    }
+    std::fs::write(home.path().join(FILE), bytes).unwrap();
+    check_refused(home.path(), "newer file format");
+}

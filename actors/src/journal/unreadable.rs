@@ -1,0 +1,96 @@
+//! What follows from rows that can't be read. A copy of each is kept for ever, and the provider steps of its server wait for an
+//! operator, because the row may say that the server uses them. Finished attempts are only history and don't count.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_proto::choria::identity::Identity;
+
+use super::entry::{AttemptFailure, SavedServer, SavedState, ServerHistory};
+use super::journal::{Journal, RowChange};
+use super::secrets::public_part;
+use crate::steps::LedgerRecord;
+
+/// The cause of failure of a server whose provider steps wait for an operator because of such a row.
+pub const UNREADABLE_CAUSE: &str = "journal";
+
+/// A failed server with this cause.
+pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
+    let error = "a row of the journal that may concern it cannot be read, so its provider steps are not undone; \
+                 check the server, then `retry` it to undo them, or `forget` it to keep them";
+    let mut history = known.map_or_else(|| ServerHistory::new(now_ms), |server| server.history.clone());
+    history.failures = history.failures.max(1);
+    history.failing_since.get_or_insert(now_ms);
+    history.failure = Some(Box::new(AttemptFailure::new(UNREADABLE_CAUSE, error.to_owned(), now_ms)));
+    SavedServer { state: SavedState::Failed { since_ms: now_ms }, history, unfinished: None }
+}
+
+impl Journal {
+    /// Keeps a copy of a row. Returns the change to write, unless there is such a copy already. A copy never replaces another.
+    pub(super) fn keep_copy(&mut self, table: &str, key: &str, text: &str) -> Option<RowChange> {
+        let mut place = (table.to_owned(), key.to_owned());
+        for number in 2_u64.. {
+            match self.copies.get(&place) {
+                Some(copy) if copy == text => return None,
+                Some(_) => place.1 = format!("{key} ({number})"),
+                None => break,
+            }
+        }
+        self.copies.insert(place.clone(), text.to_owned());
+        Some(RowChange::Unreadable { table: place.0, key: place.1, text: text.to_owned() })
+    }
+
+    /// The hosts with provider steps that an unreadable row may concern. Must be called before the running cycles are ended.
+    pub(super) fn hosts_in_doubt(&self) -> BTreeSet<Identity> {
+        let mut named = BTreeSet::new();
+        // The host of each cycle with an unreadable entry, if it is known.
+        let mut cycles: BTreeMap<u64, Option<Identity>> = BTreeMap::new();
+        for row in &self.unreadable {
+            match row {
+                RowChange::Server { host, .. } => drop(named.insert(host.clone())),
+                RowChange::Cycle { cycle, text, .. } => {
+                    let host = cycles.entry(*cycle).or_default();
+                    let open = self.cycles.get(cycle).map(|open| open.host.clone());
+                    *host = host.take().or(open).or_else(|| host_in(text));
+                }
+                _ => {}
+            }
+        }
+        let has_unnamed = cycles.values().any(Option::is_none);
+        named.extend(cycles.into_values().flatten());
+        // A host has one cycle at a time, so that of an unknown host is not one of these.
+        let running: BTreeSet<_> = self.cycles.values().map(|open| &open.host).collect();
+        let in_doubt = |(host, records): &(&Identity, &BTreeMap<u32, String>)| {
+            let records = records.values().rev().map(|text| public_part(text));
+            let mut undecided = records.take_while(|record| *record != Some(LedgerRecord::Decided));
+            named.contains(*host)
+                || (has_unnamed && !running.contains(host))
+                || undecided.any(|record| record.is_none())
+        };
+        self.steps.iter().filter(in_doubt).map(|(host, _)| host.clone()).collect()
+    }
+
+    /// Marks these hosts as failed, and ends the cycles whose start can't be read, so that they don't count again at the next
+    /// start. Must be called after the running cycles are ended.
+    pub(super) fn hold_for_operator(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
+        for host in hosts {
+            let known = self.servers.get(host);
+            // The steps of a serving host are never undone, and an unreadable row of the host itself stays in place.
+            let is_serving = known.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
+            if !is_serving && !self.is_unreadable(host) {
+                let held = held_server(known, now_ms);
+                self.save(host.clone(), Some(held));
+            }
+        }
+        for row in self.unreadable.extract_if(.., |row| matches!(row, RowChange::Cycle { .. })) {
+            if let RowChange::Cycle { cycle, number, .. } = row {
+                self.writes.push(RowChange::DropCycle { cycle, entries: number.saturating_add(1) });
+            }
+        }
+    }
+}
+
+/// The host that the unreadable start of a cycle names.
+fn host_in(entry: &str) -> Option<Identity> {
+    let entry: serde_json::Value = serde_json::from_str(entry).ok()?;
+    Identity::parse(entry.get("host")?.as_str()?).ok()
+}
