@@ -14,6 +14,7 @@
 //! ```
 
 pub mod steps;
+mod stored;
 pub mod supervise;
 pub mod text;
 

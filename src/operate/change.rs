@@ -153,8 +153,21 @@ impl Operator {
         );
         let (instance, site) = (self.instance.clone(), self.site.clone());
         let time = rfc3339(crate::clock::now().seconds());
-        let record =
-            AuditRecord { time, id, instance, site, via, verb, host, cause, who, why, outcome, run_state };
+        let record = AuditRecord {
+            format: FORMAT,
+            time,
+            id,
+            instance,
+            site,
+            via,
+            verb,
+            host,
+            cause,
+            who,
+            why,
+            outcome,
+            run_state,
+        };
         self.audit.record(&record).await;
         let ChangeEffect { changed, retried, reprovision } = done?;
         Ok(ChangeReport {
@@ -200,6 +213,8 @@ pub fn retry_summary(retried: RetriedHosts) -> String {
 
 /// File name in `state_dir`.
 const FILE: &str = "audit.log";
+/// Version of the records' format. Records without one have the same members. The file is only appended to, never read.
+const FORMAT: u64 = 2;
 /// Only the owner and the group can read the file.
 const MODE: u32 = 0o640;
 /// Maximum number of records being published at a time. Further records are not published, and a warning is logged.
@@ -210,6 +225,8 @@ const WRITE_LIMIT: Duration = Duration::from_secs(2);
 /// Audit record of a requested change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct AuditRecord {
+    /// Version of the record's format.
+    pub format: u64,
     /// Time of the record, in RFC 3339 format and UTC.
     pub time: String,
     /// Unique ID of the record, the same in the audit file and in the published message.

@@ -124,7 +124,7 @@ impl ClaimWorker {
                 tracing::warn!(
                     component = "claim",
                     key = entry.key,
-                    "a claim cannot be read, probably because a newer version wrote it; its server is left to the instance that claimed it"
+                    "a claim is invalid or has a newer format; its server is left to the instance that claimed it"
                 );
             }
             let now = Instant::now();

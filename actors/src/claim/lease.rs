@@ -15,6 +15,8 @@ use super::{ClaimSettings, ClaimShared};
 use crate::control::LeadingUntil;
 use crate::link::{CasFault, CasKey};
 
+use crate::stored;
+
 /// Delay between two attempts to write if the broker reports an error or doesn't answer.
 const AGAIN: Duration = Duration::from_millis(500);
 
@@ -252,14 +254,14 @@ pub enum Subject {
 
 impl ClaimRecord {
     pub fn to_bytes(&self) -> Vec<u8> {
-        serde_json::to_vec(self).unwrap_or_default()
+        stored::encode(self).unwrap_or_default()
     }
 
-    /// Parses a value. Returns `None` for an empty value (a deleted key) and a record with the state `Unknown` for an invalid
-    /// one.
+    /// Parses a value. Returns `None` for an empty value (a deleted key) and a record with the state `Unknown` for one that
+    /// is invalid or has a newer format.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let unknown = |_| Self { by: String::new(), life: String::new(), state: RecordState::Unknown };
-        (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(unknown))
+        (!bytes.is_empty()).then(|| stored::decode(bytes).unwrap_or_else(unknown))
     }
 }
 
@@ -298,7 +300,13 @@ mod tests {
     #[test]
     fn a_value_is_readable_json() {
         let record = ClaimRecord { by: "p1".to_owned(), life: "ab".to_owned(), state: RecordState::Working };
-        assert_eq!(record.to_bytes(), br#"{"by":"p1","life":"ab","state":"working"}"#);
+        assert_eq!(record.to_bytes(), br#"{"by":"p1","life":"ab","state":"working","format":2}"#);
+        assert_eq!(
+            ClaimRecord::parse(br#"{"by":"p1","life":"ab","state":"working"}"#).as_ref(),
+            Some(&record)
+        );
+        let newer = ClaimRecord::parse(br#"{"by":"p1","life":"ab","state":"free","format":3}"#);
+        assert_eq!(newer.unwrap().state, RecordState::Unknown);
         assert_eq!(ClaimRecord::parse(&record.to_bytes()), Some(record));
         assert_eq!(ClaimRecord::parse(b""), None);
         for newer in [r#"{"by":"p1","life":"ab","state":"handing_over"}"#, r#"{"v":2}"#, "intruder"] {

@@ -14,6 +14,7 @@ use super::{CREDENTIAL, Rollout, STAGES};
 use crate::link::{
     BucketSpec, CasFault, CasKey, GovernorSpec, GovernorUsage, KvSeen, LinkHandle, watch_rebuilding,
 };
+use crate::stored::{StoredError, decode, encode};
 
 /// Timeout of one request to the broker.
 const LIMIT: Duration = Duration::from_secs(5);
@@ -48,7 +49,7 @@ impl SharedStore {
     pub(super) async fn update_stages(&self, change: impl Fn(&mut Stages)) -> Result<Stages, String> {
         let mut stages = Stages::default();
         self.update(STAGES.to_owned(), |stored| {
-            stages = serde_json::from_slice(stored).unwrap_or_else(|_| {
+            stages = decode(stored).unwrap_or_else(|_| {
                 let mut stages = Stages::default();
                 let reason = "the shared state of staging cannot be read; `quartermaster resume` replaces it";
                 stages.paused = (!stored.is_empty()).then(|| reason.to_owned());
@@ -56,13 +57,14 @@ impl SharedStore {
             });
             let before = stages.clone();
             change(&mut stages);
-            serde_json::to_vec(&stages).ok().filter(|_| stages != before)
+            encode(&stages).ok().filter(|_| stages != before)
         })
         .await?;
         Ok(stages)
     }
 
-    /// Changes a value with compare-and-set, unless `change` returns `None`. A missing value is empty.
+    /// Changes a value with compare-and-set, unless `change` returns `None`. A missing value is empty, and one of a newer
+    /// format is an error.
     async fn update(
         &self,
         key: String,
@@ -77,6 +79,9 @@ impl SharedStore {
                 read = self.link.cas_read(&key, LIMIT).await;
             }
             let (revision, stored) = read.map_err(|error| failed(&error))?.unwrap_or_default();
+            if let Err(error @ StoredError::Newer(_)) = decode::<serde::de::IgnoredAny>(&stored) {
+                return Err(failed(&format!("key {}: {error}", key.key)));
+            }
             let Some(value) = change(&stored) else { return Ok(()) };
             match self.link.cas_write(&key, &value, revision, LIMIT).await {
                 Err(CasFault::Conflict { .. }) => {}
@@ -120,8 +125,8 @@ impl Rollout {
         let key = format!("{CREDENTIAL}{host}");
         let change = |stored: &[u8]| {
             let Some(own) = &own else { return Some(Vec::new()) };
-            let stored = serde_json::from_slice::<ServerCredential>(stored).unwrap_or_default();
-            serde_json::to_vec(own).ok().filter(|_| own.version > stored.version)
+            let stored = decode::<ServerCredential>(stored).unwrap_or_default();
+            encode(own).ok().filter(|_| own.version > stored.version)
         };
         shared.update(key.clone(), change).await?;
         let mut state = self.lock();
@@ -138,7 +143,7 @@ impl Rollout {
         if value.is_empty() && !state.unshared.contains(host) {
             state.credentials.servers.remove(host);
         }
-        let Ok(credential) = serde_json::from_slice::<ServerCredential>(value) else { return };
+        let Ok(credential) = decode::<ServerCredential>(value) else { return };
         state.credentials.insert(host, &credential);
         self.schedule_changed.notify_one();
         // Another instance has changed the server since, and may have taken over its slot.

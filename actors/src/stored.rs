@@ -1,0 +1,42 @@
+//! The format of the values that the instances of a cluster share on the broker: claims, the state of staging and the records of
+//! credentials. Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave it out,
+//! so a value without it has today's format.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+const FORMAT: u64 = 2;
+
+#[derive(Debug, thiserror::Error)]
+pub enum StoredError {
+    /// Such a value must be neither used nor overwritten.
+    #[error("it has format {0}, but this version reads only format {FORMAT}: upgrade this instance")]
+    Newer(u64),
+    #[error("it is invalid")]
+    Invalid(#[source] serde_json::Error),
+}
+
+#[derive(Serialize)]
+struct Versioned<'a, T> {
+    #[serde(flatten)]
+    value: &'a T,
+    format: u64,
+}
+
+#[derive(Deserialize)]
+struct Version {
+    format: Option<u64>,
+}
+
+/// Encodes a struct with its format.
+pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
+    serde_json::to_vec(&Versioned { value, format: FORMAT })
+}
+
+/// Checks the format of a value and decodes it.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
+    match serde_json::from_slice(bytes).map_err(StoredError::Invalid)? {
+        Version { format: Some(format) } if format > FORMAT => Err(StoredError::Newer(format)),
+        Version { .. } => serde_json::from_slice(bytes).map_err(StoredError::Invalid),
+    }
+}
