@@ -97,7 +97,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         instance: config.identity.clone(),
         site: config.site.clone(),
         cluster_mode: config.cluster.mode.word(),
-        config: config.redacted(),
+        config: crate::compat::config_view::redacted(config),
         control: parts.control.clone(),
         fleet: parts.fleet.clone(),
         journal: parts.journal.clone(),

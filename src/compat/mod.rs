@@ -3,3 +3,7 @@
 //! They are hidden from the help, and print at most one line on standard error that names the current form.
 
 pub mod commands;
+pub mod config_view;
+pub(crate) mod events;
+pub mod json;
+pub mod states;

@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, Resettable};
+use clap::builder::{PossibleValue, PossibleValuesParser, Resettable};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::ask::Instances;
 use super::route;
+use crate::compat::states::hidden_values;
 use crate::config::parse_duration;
 use crate::machine;
 use crate::operate::{FieldKind, RequestField, RequestFields, VERBS, Verb, find_verb};
@@ -157,7 +158,10 @@ fn argument(field: &'static RequestField) -> Arg {
     }
     let arg = match &field.kind {
         FieldKind::Choice(values) => {
-            arg.value_parser(PossibleValuesParser::new(values.iter().map(String::as_str)))
+            let shown = values.iter().map(|value| PossibleValue::new(value.as_str()));
+            let hidden = hidden_values(name).filter(|value| !value.is_empty());
+            let hidden = hidden.map(|value| PossibleValue::new(value).hide(true));
+            arg.value_parser(PossibleValuesParser::new(shown.chain(hidden)))
         }
         FieldKind::Number { .. } => arg.value_parser(number),
         FieldKind::Text { .. } => arg,

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::args::AccessArgs;
 use super::service::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
+use crate::exit::Exit;
 use crate::operate::RequestFields;
 
 /// Hosts per request, few enough for the default message size limit of brokers.
@@ -19,6 +20,8 @@ const PAGE: usize = 500;
 const QUIET: Duration = Duration::from_millis(300);
 /// Maximum number of replies, far above any real number of instances.
 const MAX_REPLIES: usize = 1000;
+/// The error code of a reply that this program can't read.
+const UNREADABLE: &str = "unreadable_reply";
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct InstanceReply {
@@ -28,6 +31,19 @@ pub struct InstanceReply {
 }
 
 impl InstanceReply {
+    /// The error for a reply that this program can't read.
+    pub fn unreadable(instance: &str, why: impl std::fmt::Display) -> Self {
+        let message = format!(
+            "its reply cannot be read: {why}; use the same version of `quartermaster` as the instance"
+        );
+        let error = ErrorBody { code: UNREADABLE.to_owned(), status: 502, message, at: None };
+        Self { instance: instance.to_owned(), body: Err(error) }
+    }
+
+    pub fn is_unreadable(&self) -> bool {
+        self.body.as_ref().is_err_and(|error| error.code == UNREADABLE)
+    }
+
     /// True if the instance doesn't know the requested host.
     pub fn is_unknown_host(&self) -> bool {
         self.body.as_ref().is_err_and(|error| error.code == "unknown_host")
@@ -46,6 +62,10 @@ impl InstanceReplies {
     /// True if all known instances replied without an error.
     pub fn is_success(&self) -> bool {
         self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.is_ok())
+    }
+
+    pub fn exit(&self) -> Exit {
+        if self.is_success() { Exit::Success } else { Exit::Failure }
     }
 
     /// The responses of all instances that did not report an error.
@@ -131,9 +151,11 @@ impl<'a> Instances<'a> {
                     if message.status == Some(StatusCode::NO_RESPONDERS) {
                         return Err(AskFault::Nobody("no instance is running with this prefix or name"));
                     }
-                    replies.extend(read(&message));
+                    replies.push(read(&message).unwrap_or_else(|why| {
+                        InstanceReply::unreadable(instance.unwrap_or("unknown instance"), why)
+                    }));
                 }
-                Some(message) = pings.next() => present.extend(read(&message).map(|reply| reply.instance)),
+                Some(message) = pings.next() => present.extend(read(&message).ok().map(|reply| reply.instance)),
                 else => return Err(disconnected()),
             }
             last = Instant::now();
@@ -156,6 +178,7 @@ impl<'a> Instances<'a> {
         let wanted = if most == 0 { usize::MAX } else { usize::try_from(most).unwrap_or(usize::MAX) };
         fields.insert("most".to_owned(), wanted.min(PAGE).into());
         let mut replies = self.ask("hosts", fields.clone()).await?;
+        let mut errors = Vec::new();
         for reply in &mut replies.replies {
             let Ok(body) = &mut reply.body else { continue };
             loop {
@@ -164,10 +187,16 @@ impl<'a> Instances<'a> {
                 fields.insert("after".to_owned(), next.clone());
                 fields.insert("most".to_owned(), left.min(PAGE).into());
                 let more = self.request(Some(&reply.instance), "hosts", fields.clone()).await;
-                let more = more.ok().and_then(|replies| replies.replies.into_iter().next()?.body.ok());
-                let Some(mut more) = more else {
-                    replies.silent.push(reply.instance.clone());
-                    break;
+                let mut more = match more.ok().and_then(|replies| replies.replies.into_iter().next()) {
+                    Some(InstanceReply { body: Ok(more), .. }) => more,
+                    Some(error) => {
+                        errors.push(error);
+                        break;
+                    }
+                    None => {
+                        replies.silent.push(reply.instance.clone());
+                        break;
+                    }
                 };
                 let hosts = [listed(body), listed(&more)].concat();
                 if let Some(more) = more.as_object_mut() {
@@ -176,6 +205,7 @@ impl<'a> Instances<'a> {
                 *body = more;
             }
         }
+        replies.replies.extend(errors);
         Ok(replies)
     }
 }
@@ -188,12 +218,17 @@ fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
     replies.iter().any(|reply| reply.instance == instance)
 }
 
-/// Parses a reply; `None` if it is invalid.
-fn read(message: &Message) -> Option<InstanceReply> {
-    let body: Value = serde_json::from_slice(&message.payload).ok()?;
-    let instance = body.get("instance")?.as_str()?.to_owned();
-    let is_fault =
-        message.headers.as_ref().is_some_and(|headers| headers.get("Nats-Service-Error").is_some());
-    let body = if is_fault { Err(serde_json::from_value::<ErrorReply>(body).ok()?.error) } else { Ok(body) };
-    Some(InstanceReply { instance, body })
+/// Parses a reply. The error says why it is not a reply of an instance.
+fn read(message: &Message) -> Result<InstanceReply, String> {
+    let body: Value =
+        serde_json::from_slice(&message.payload).map_err(|error| format!("it is not JSON: {error}"))?;
+    let instance =
+        body.get("instance").and_then(Value::as_str).ok_or("it has no member `instance`")?.to_owned();
+    if message.headers.as_ref().is_none_or(|headers| headers.get("Nats-Service-Error").is_none()) {
+        return Ok(InstanceReply { instance, body: Ok(body) });
+    }
+    Ok(match serde_json::from_value::<ErrorReply>(body) {
+        Ok(reply) => InstanceReply { instance, body: Err(reply.error) },
+        Err(error) => InstanceReply::unreadable(&instance, error),
+    })
 }

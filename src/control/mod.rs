@@ -11,6 +11,7 @@ mod show;
 mod tests;
 
 use std::io::IsTerminal as _;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -61,16 +62,20 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
     if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
     }
+    if let Some(notice) = crate::compat::states::notice(&fields) {
+        say(&notice);
+    }
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
     connected(access, system, out, async |instances, out| {
         let replies = match verb.name {
             "hosts" => instances.hosts(fields).await,
             name => instances.ask(name, fields).await,
         };
-        let replies = match replies {
+        let mut replies = match replies {
             Ok(replies) => replies,
             Err(fault) => return failed(access, &fault.to_string(), out),
         };
+        show::report_unreadable(verb.name, &mut replies);
         print(access, verb.name, &replies, out);
         if !access.json
             && replies.replies.iter().any(InstanceReply::is_unknown_host)
@@ -79,7 +84,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
         {
             say(&format!("did you mean `{similar}`?\n"));
         }
-        if replies.is_success() { Exit::Success } else { Exit::Failure }
+        replies.exit()
     })
 }
 
@@ -180,7 +185,11 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
         loop {
             tokio::select! {
                 _ = &mut interrupt => return Exit::Success,
-                () = print_replies(args, instances, redraws, out) => {}
+                next = print_replies(args, instances, redraws, out) => {
+                    if let ControlFlow::Break(exit) = next {
+                        return exit;
+                    }
+                }
             }
             if out.is_closed() {
                 return Exit::Success;
@@ -193,12 +202,26 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
     })
 }
 
-async fn print_replies(args: &WatchArgs, instances: &Instances<'_>, redraws: bool, out: &mut Out) {
+/// Asks once and prints the replies. Ends the watch if one of them can't be read, because asking again won't help.
+async fn print_replies(
+    args: &WatchArgs,
+    instances: &Instances<'_>,
+    redraws: bool,
+    out: &mut Out,
+) -> ControlFlow<Exit> {
     let (verb, fields) = match &args.name {
         Some(name) => ("host", RequestFields::from_iter([("name".to_owned(), name.as_str().into())])),
         None => ("status", RequestFields::new()),
     };
-    let shown = match instances.ask(verb, fields).await {
+    let mut replies = instances.ask(verb, fields).await;
+    if let Ok(replies) = &mut replies {
+        show::report_unreadable(verb, replies);
+        if replies.replies.iter().any(InstanceReply::is_unreadable) {
+            print(&args.access, verb, replies, out);
+            return ControlFlow::Break(Exit::Failure);
+        }
+    }
+    let shown = match replies {
         Ok(replies) if args.access.json => show::json(&replies),
         Err(fault) if args.access.json => show::json_failure(&fault.to_string()),
         Ok(mut replies) => {
@@ -213,6 +236,7 @@ async fn print_replies(args: &WatchArgs, instances: &Instances<'_>, redraws: boo
         (false, true) => format!("{REDRAW}{now}   Ctrl-C ends\n{shown}"),
         (false, false) => format!("{now}\n{shown}\n"),
     });
+    ControlFlow::Continue(())
 }
 
 /// Only keeps the newest attempt, because all of them wouldn't fit on a terminal.

@@ -9,8 +9,10 @@ use quartermaster_actors::rollout::{CredentialView, ReprovisionPlan, RolloutView
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::ask::InstanceReplies;
+use super::ask::{InstanceReplies, InstanceReply};
 use crate::cli::{list, table};
+use crate::compat::json::with_exit;
+use crate::exit::Exit;
 use crate::operate::{
     ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, retry_summary, rfc3339,
 };
@@ -23,13 +25,15 @@ pub fn json(replies: &InstanceReplies) -> String {
         Some(json!({"instance": reply.instance, "error": error}))
     });
     let (answers, errors): (Vec<_>, Vec<_>) = (replies.bodies().collect(), errors.collect());
-    json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent})
-        .to_string()
+    let output =
+        json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent});
+    with_exit(output, replies.exit()).to_string()
 }
 
 /// The same object for a request that got no reply.
 pub(super) fn json_failure(why: &str) -> String {
-    json!({"ok": false, "error": why, "answers": [], "errors": [], "silent": []}).to_string()
+    let output = json!({"ok": false, "error": why, "answers": [], "errors": [], "silent": []});
+    with_exit(output, Exit::Failure).to_string()
 }
 
 /// Errors, missing replies and truncated lists, one line per instance.
@@ -48,6 +52,22 @@ pub fn problems(replies: &InstanceReplies) -> Vec<String> {
     lines
 }
 
+/// Adds an error for each response to this verb that can't be read. The response stays, so that `--json` still shows it.
+pub fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
+    let fault = |body: &Value| match verb {
+        "status" => read::<StatusReply>(body).err(),
+        "hosts" => read::<HostsReport>(body).err(),
+        "host" => read::<HostReport>(body).err(),
+        "config" => read::<ConfigReply>(body).err(),
+        _ => read::<ChangeReport>(body).err(),
+    };
+    let errors = replies.replies.iter().filter_map(|reply| {
+        Some(InstanceReply::unreadable(&reply.instance, fault(reply.body.as_ref().ok()?)?))
+    });
+    let errors: Vec<_> = errors.collect();
+    replies.replies.extend(errors);
+}
+
 /// The replies to this verb as text.
 pub fn text(verb: &str, replies: &InstanceReplies) -> String {
     match verb {
@@ -59,13 +79,9 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
     }
 }
 
-/// Formats each response. One that can't be read comes from another version of the program.
+/// Formats each response that can be read. [`report_unreadable`] handles the others.
 fn each<T: DeserializeOwned>(replies: &InstanceReplies, format: fn(&T) -> String) -> String {
-    let shown = replies.bodies().map(|body| match read(body) {
-        Ok(report) => format(&report),
-        Err(error) => format!("could not read a response, use --json: {error}\n"),
-    });
-    shown.collect()
+    replies.bodies().filter_map(|body| read(body).ok()).map(|report| format(&report)).collect()
 }
 
 fn read<T: DeserializeOwned>(body: &Value) -> Result<T, serde_json::Error> {

@@ -3,6 +3,8 @@
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
+use crate::compat::states::hidden_values;
+
 /// Prefixes of references: in the schemas that utoipa generates for OpenAPI, and in JSON Schema.
 const COMPONENTS: &str = "#/components/schemas/";
 const DEFINITIONS: &str = "#/$defs/";
@@ -175,6 +177,11 @@ impl RequestField {
             (FieldKind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(()),
             (FieldKind::List, _) => Err("it must be a list of strings".to_owned()),
             (FieldKind::Choice(values), Value::String(text)) if values.contains(text) => Ok(()),
+            (FieldKind::Choice(_), Value::String(text))
+                if hidden_values(&self.name).any(|old| old == text) =>
+            {
+                Ok(())
+            }
             (FieldKind::Choice(values), Value::String(_)) => {
                 Err(format!("it must be one of {}", values.join(", ")))
             }

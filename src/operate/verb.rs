@@ -15,6 +15,7 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, ChangeReport, Reason};
 use super::schema::{RequestField, TypeSchema, kind};
 use super::{OperateError, Operator, Via};
+use crate::compat;
 
 /// Maximum size of a request in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -122,9 +123,14 @@ impl Verb {
         F: Future<Output = Result<R, OperateError>> + Send + 'static,
     {
         let run = move |operator: Arc<Operator>, fields: RequestFields, _: Via| -> VerbFuture {
-            Box::pin(async move { encoded(&run(operator, typed(fields)?).await?) })
+            Box::pin(async move {
+                let response = serde_json::to_value(run(operator, typed(fields)?).await?);
+                let mut response = response.or_else(|error| bad("", error.to_string()))?;
+                compat::json::extend_response(name, &mut response);
+                encoded(&response)
+            })
         };
-        let schemas = [TypeSchema::of::<Q>(), TypeSchema::of::<R>()];
+        let schemas = [TypeSchema::of::<Q>(), compat::json::extend_schema(TypeSchema::of::<R>())];
         Self::new(name, about, EndpointKind::Query, routes, schemas, Box::new(run))
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostView};
 use quartermaster_actors::journal::AttemptRecord;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,7 @@ use super::change::{ChangeEffect, Reason};
 use super::report::run_state_view;
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{OperateError, Operator, StatusReport};
+use crate::compat::states::HostsRequest;
 
 /// Timeout for the fleet's part of a status; the fleet keeper may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
@@ -251,7 +252,10 @@ async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, Ope
     Ok(ConfigReply { instance, config })
 }
 
-async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
+async fn hosts(
+    operator: Arc<Operator>,
+    HostsRequest(query): HostsRequest,
+) -> Result<HostsReport, OperateError> {
     let fleet = &operator.fleet;
     let mut page = match &query.expires_within {
         Some(time) => fleet.hosts_among(expiring(&operator, time)?, query).await?,

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 const MAX_TEXT: usize = 4 * 1024;
 
 #[derive(Debug, Default, Clone, PartialEq, Eq, Hash)]
-pub(super) struct Html(String);
+pub(crate) struct Html(String);
 
 /// A value that can be inserted into a template.
-pub(super) trait Show {
+pub(crate) trait Show {
     /// Appends the value. Everything except [`Html`] is escaped.
     fn show(&self, out: &mut String);
 }
@@ -128,7 +128,7 @@ fn escape(text: &str, out: &mut String) {
 }
 
 /// Formats seconds like `12 s`, `4 min`, `2 h 5 min` or `3 d 4 h`. The precision is low, so that pages don't change all the time.
-pub(super) fn span(seconds: u64) -> String {
+pub(crate) fn span(seconds: u64) -> String {
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
         0 => format!("{big} {big_unit}"),
@@ -143,7 +143,7 @@ pub(super) fn span(seconds: u64) -> String {
 }
 
 /// Formats milliseconds like `340 ms` or `2.4 s`; longer times like [`span`].
-pub(super) fn short_span(milliseconds: u64) -> String {
+pub(crate) fn short_span(milliseconds: u64) -> String {
     match milliseconds {
         0..1000 => format!("{milliseconds} ms"),
         1000..60_000 => format!("{}.{} s", milliseconds / 1000, milliseconds % 1000 / 100),
@@ -152,7 +152,7 @@ pub(super) fn short_span(milliseconds: u64) -> String {
 }
 
 /// Adds thousands separators: `12,345`.
-pub(super) fn grouped(number: u64) -> String {
+pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -165,7 +165,7 @@ pub(super) fn grouped(number: u64) -> String {
 }
 
 /// Like [`grouped`], for `usize`.
-pub(super) fn count(number: usize) -> String {
+pub(crate) fn count(number: usize) -> String {
     grouped(u64::try_from(number).unwrap_or(u64::MAX))
 }
 

@@ -25,6 +25,7 @@ use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
 use super::{WebSite, lock};
+use crate::compat;
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
@@ -173,8 +174,10 @@ impl HostsParameters {
     pub fn query(self) -> Result<HostQuery, &'static str> {
         let Self { q, state, cause, expires, after } = self;
         let given = |text: String| Some(text.trim().to_owned()).filter(|text| !text.is_empty());
-        let state =
-            given(state).map(|state| HostState::from_name(&state).ok_or("unknown state")).transpose()?;
+        let named = |name: String| {
+            HostState::from_name(&name).or_else(|| compat::states::current(&name)?.first().copied())
+        };
+        let state = given(state).map(|name| named(name).ok_or("unknown state")).transpose()?;
         Ok(HostQuery {
             state,
             cause: given(cause),
@@ -191,6 +194,8 @@ impl HostsParameters {
 pub(super) enum LiveView {
     /// The fleet, with a chart of this range.
     Fleet(Range),
+    /// The fleet, with its numbers instead of a chart.
+    Summary,
     Hosts(HostQuery),
     Host(String),
 }
@@ -198,7 +203,7 @@ pub(super) enum LiveView {
 impl LiveView {
     /// Whether the page contains this shared part.
     pub fn has(&self, part: &str) -> bool {
-        matches!(self, Self::Fleet(_)) || ["state", "notices"].contains(&part)
+        matches!(self, Self::Fleet(_) | Self::Summary) || ["state", "notices"].contains(&part)
     }
 
     /// Renders the parts that only this view has. Empty if the fleet doesn't respond.
@@ -207,6 +212,7 @@ impl LiveView {
             Self::Fleet(range) => {
                 Ok(vec![("chart", pages::chart(*range, &lock(&site.live.rates).of(*range)))])
             }
+            Self::Summary => Ok(vec![compat::events::numbers(&site.page_data().await)]),
             Self::Hosts(query) => {
                 site.state.ask("hosts", query).await.map(|found| pages::list(query, &found))
             }
@@ -251,6 +257,11 @@ pub(super) async fn fleet(
     parameters: web::Query<FleetParameters>,
 ) -> HttpResponse {
     events(site, &request, LiveView::Fleet(parameters.range()))
+}
+
+/// `/events`
+pub(super) async fn summary(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    events(site, &request, LiveView::Summary)
 }
 
 /// `/events/hosts`

@@ -52,7 +52,7 @@ pub(super) struct Rates {
 
 /// Rates at one time, in hosts per minute.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Rate {
+pub(crate) struct Rate {
     /// Unix seconds.
     pub unix: i64,
     pub provisioned: u64,

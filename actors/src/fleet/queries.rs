@@ -28,6 +28,7 @@ impl FleetKeeper {
         HostView {
             identity: identity.clone(),
             state: entry.state.name(),
+            result: entry.state.result(),
             note: self.note(entry),
             in_state_ms: since(entry.state.since()),
             attempt: entry.attempt(),

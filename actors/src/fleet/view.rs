@@ -5,7 +5,7 @@ use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::journal::HelperRecord;
+use crate::journal::{AttemptResult, HelperRecord};
 use crate::rollout::CredentialView;
 
 /// Maximum number of servers per page.
@@ -92,6 +92,9 @@ impl Counts {
 pub struct HostQuery {
     /// Only hosts in this state.
     pub state: Option<HostState>,
+    /// Only hosts in one of these states.
+    #[serde(skip)]
+    pub any_of: Option<&'static [HostState]>,
     /// Only hosts that are retrying or failed with this cause.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
@@ -111,7 +114,15 @@ pub struct HostQuery {
 
 impl Default for HostQuery {
     fn default() -> Self {
-        Self { state: None, cause: None, text: None, expires_within: None, after: None, most: 100 }
+        Self {
+            state: None,
+            any_of: None,
+            cause: None,
+            text: None,
+            expires_within: None,
+            after: None,
+            most: 100,
+        }
     }
 }
 
@@ -123,6 +134,7 @@ impl HostQuery {
     /// `cause`: why the server is failing.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, cause: Option<&str>) -> bool {
         self.state.is_none_or(|wanted| wanted == state)
+            && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().is_none_or(|wanted| Some(wanted) == cause)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
     }
@@ -149,6 +161,9 @@ pub struct HostView {
     pub identity: Identity,
     /// Current state.
     pub state: HostState,
+    /// Result of the attempt that led to this state: `provisioned`, `updating`, `shut_down` or `serving`. Null if the host
+    /// has not had such an attempt, or needs another one.
+    pub result: Option<AttemptResult>,
     /// Explanation of the state, in one sentence. Null if there is nothing to add.
     pub note: Option<String>,
     /// Time since the last change of state, in milliseconds.

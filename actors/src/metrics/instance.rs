@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 
-use super::{MetricFactory, Recorder, log_event, metric_group, name, text};
+use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, text};
 use crate::link::LinkEvent;
 use crate::supervise::ExitCause;
 
@@ -39,9 +39,12 @@ metric_group! {
         discover_cycles: IntCounter = counter("choria_provisioner_discover_cycles"),
         /// Failed discoveries
         discovery_errors: IntCounter = counter("choria_provisioner_discovery_errors"),
-        /// Discovered hosts dropped because a queue was full. The next discovery finds them again
-        dropped_sightings: IntCounterVec =
-            counters("quartermaster_dropped_sightings_total", ["stage"], [["discovery"], ["events"], ["queue"]]),
+        /// Discovered hosts dropped because a queue was full. The next discovery finds them again. Both labels have the same value
+        dropped_sightings: IntCounterVec = counters(
+            "quartermaster_dropped_sightings_total",
+            ["stage", compat::STAGE_LABEL],
+            ["discovery", "events", "queue"].into_iter().chain(compat::STAGES).map(|stage| [stage; 2])
+        ),
         /// Invalid lifecycle events, from unknown senders, broken servers or wrong clocks
         rejected_events: IntCounter = counter("quartermaster_rejected_events_total"),
         /// Replies with a wrong hash, sender, agent or format
@@ -98,7 +101,7 @@ impl Recorder {
     /// A discovered server was dropped, because this queue was full: `discovery`, `events` or `queue`. The next
     /// discovery finds it again.
     pub fn sighting_dropped(&self, stage: &'static str) {
-        self.metrics.instance.dropped_sightings.with_label_values(&[stage]).inc();
+        self.metrics.instance.dropped_sightings.with_label_values(&[stage; 2]).inc();
         log_event!(self, warn, "hosts"; "Dropped a discovered host: the {stage} queue is full");
     }
 

@@ -6,6 +6,7 @@
 
 mod calls;
 mod cluster;
+mod compat;
 mod instance;
 mod keeper;
 mod process;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
-use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
+use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, set, text};
 use crate::fleet::{Counts, HostState};
 use crate::host::CycleOutcome;
 
@@ -33,8 +33,11 @@ metric_group! {
         /// Seconds that successful cycles took
         cycle_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
         /// Ended cycles by cause. Look here first when provisioning fails
-        cycle_ends: IntCounterVec =
-            counters("quartermaster_cycle_ends_total", ["cause"], CycleOutcome::labels().map(|label| [label])),
+        cycle_ends: IntCounterVec = counters(
+            "quartermaster_cycle_ends_total",
+            ["cause"],
+            CycleOutcome::labels().chain(compat::CAUSES).map(|label| [label])
+        ),
         /// Seconds from the end of a cycle until the host came up as an ordinary server
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),
         /// Hosts that came up as ordinary servers after their restart

@@ -348,7 +348,7 @@ async fn a_login_counts_and_sets_the_link_state() {
 
 #[actix::test]
 async fn a_dropped_sighting_counts_by_stage() {
-    let series = "quartermaster_dropped_sightings_total{stage=\"events\"}";
+    let series = "quartermaster_dropped_sightings_total{lane=\"events\",stage=\"events\"}";
     check_counts(|recorder| recorder.sighting_dropped("events"), &[series]).await;
 }
 

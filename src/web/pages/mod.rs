@@ -6,7 +6,8 @@ mod overview;
 
 pub(super) use self::chart::chart;
 pub(super) use self::hosts::{host, host_parts, hosts, list};
-pub(super) use self::overview::{PageData, Part, overview, parts, title};
+pub(crate) use self::overview::{PageData, Part, host_link};
+pub(super) use self::overview::{overview, parts, title};
 use crate::operate::{Button, ButtonPlace, VERBS};
 use crate::web::access::Visitor;
 use crate::web::html::{Html, Show, clock};

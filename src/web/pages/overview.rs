@@ -66,7 +66,7 @@ fn upper_first(text: &str) -> String {
 
 /// All data for the live parts, collected at one time.
 #[derive(Debug, Clone)]
-pub(in crate::web) struct PageData {
+pub(crate) struct PageData {
     pub status: StatusReport,
     pub rate: Rate,
     pub overview: FleetOverview,
@@ -76,7 +76,7 @@ pub(in crate::web) struct PageData {
 }
 
 /// The ID of an HTML element and its content.
-pub(in crate::web) type Part = (&'static str, Html);
+pub(crate) type Part = (&'static str, Html);
 
 /// Renders all shared parts. With `admin`, they contain buttons, but never a CSRF token, because they are the same for all
 /// sessions.
@@ -163,7 +163,7 @@ fn notices(data: &PageData) -> Html {
 }
 
 /// A link to the page of a host.
-pub(super) fn host_link(name: &str) -> Html {
+pub(crate) fn host_link(name: &str) -> Html {
     Html::of("<a class=\"host\" href=\"/hosts/{}\">{}</a>", &[&in_url(name), &name])
 }
 

@@ -26,6 +26,7 @@ fn plain(name: &str, state: HostState) -> HostView {
         credential: None,
         identity: Identity::parse(name).unwrap(),
         state,
+        result: None,
         note: None,
         in_state_ms: 0,
         attempt: 1,

@@ -10,7 +10,8 @@ pub fn faults(document: &Value, schema: &Value, value: &Value) -> Vec<String> {
     faults
 }
 
-const UNDERSTOOD: [&str; 18] = [
+const UNDERSTOOD: [&str; 19] = [
+    "deprecated",
     "$ref",
     "allOf",
     "type",

@@ -9,7 +9,7 @@ use super::Sighting;
 use super::queue::QueuePosition;
 use crate::fleet::HostState;
 use crate::host::{CycleError, Resume};
-use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
+use crate::journal::{AttemptFailure, AttemptResult, LastCommand, ServerHistory};
 use crate::steps::StepLog;
 
 /// Whether the server in a cycle has answered.
@@ -64,6 +64,24 @@ impl ServerState {
             Self::Unconfirmed { .. } => HostState::Unconfirmed,
             Self::Retrying { .. } => HostState::Retrying,
             Self::Failed { .. } => HostState::Failed,
+        }
+    }
+
+    /// The result of the successful attempt that led to this state.
+    pub const fn result(&self) -> Option<AttemptResult> {
+        match self {
+            Self::Restarting { command, .. } | Self::Unconfirmed { command, .. } => match command {
+                LastCommand::Restart => Some(AttemptResult::Provisioned),
+                LastCommand::Update => Some(AttemptResult::Updating),
+                LastCommand::ShutDown => Some(AttemptResult::ShutDown),
+                LastCommand::Reprovision => None,
+            },
+            Self::Serving { by_event: true, .. } => Some(AttemptResult::Provisioned),
+            Self::Serving { by_event: false, .. } => Some(AttemptResult::Serving),
+            Self::Waiting { .. }
+            | Self::Provisioning { .. }
+            | Self::Retrying { .. }
+            | Self::Failed { .. } => None,
         }
     }
 
