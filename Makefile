@@ -45,16 +45,15 @@ docs:
 fuzz:
 	@tools/fuzz $(FUZZ)
 
-# All tests that can run on this machine. Each of the others prints why it can't; with QM_REQUIRE_ALL=1 it fails instead.
+# All tests that can run on this machine. The last lines name the others; with QM_REQUIRE_ALL=1 they fail.
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 # They start Python hundreds of times, which is slow through the wrapper of pyenv.
 test:
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || QM_NATS_SERVER=; export QM_NATS_SERVER; \
 	  python="$$(pyenv which python3 2>/dev/null)" && case $$python in */versions/*) PATH="$${python%/*}:$$PATH" ;; esac; \
-	  nextest="$$(tools/get-nextest)" && \
 	  $(CARGO) build --workspace --features quartermaster/otel --bins --examples && \
-	  RUST_BACKTRACE=0 "$$nextest" nextest run --workspace --features quartermaster/otel $(TEST_ARGS) && \
-	  $(CARGO) test --workspace --features quartermaster/otel --doc
+	  $(CARGO) test --quiet --workspace --features quartermaster/otel --doc && \
+	  RUST_BACKTRACE=0 tools/run-tests --workspace --features quartermaster/otel $(TEST_ARGS)
 
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long:
@@ -68,4 +67,5 @@ check:
 	$(CARGO) clippy --workspace --features quartermaster/otel --all-targets -- -D warnings
 	$(CARGO) clippy --package quartermaster --package quartermaster-lab --no-default-features --bins -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --features quartermaster/otel --no-deps --document-private-items
+	@tools/lint
 	@tools/deny

@@ -104,7 +104,7 @@ impl Watcher {
 #[tokio::test]
 async fn a_client_watches_its_own_keys_of_any_bucket_and_hears_what_changes() {
     let accounts = [node("web1"), node("web2"), Account::Config, Account::Controller];
-    let Some(broker) = Broker::start(&accounts) else { return };
+    let broker = Broker::start(&accounts);
     let controller = broker.connect(&Account::Controller).await;
     let config = broker.connect(&Account::Config).await;
     let mut own = Watcher::start(&broker, &node("web1"), StreamFilter::bucket(key::CONFIG, "web1.>")).await;
@@ -133,7 +133,7 @@ async fn a_client_watches_its_own_keys_of_any_bucket_and_hears_what_changes() {
 
 #[tokio::test]
 async fn t16_an_archive_in_the_object_store_is_read_within_the_rights_of_a_client() {
-    let Some(broker) = Broker::start(&[node("web1"), Account::Controller]) else { return };
+    let broker = Broker::start(&[node("web1"), Account::Controller]);
     let controller = broker.connect(&Account::Controller).await;
     let client = broker.connect(&node("web1")).await;
     let fetcher = Fetcher::new(Some(client));
@@ -198,7 +198,7 @@ fn shown(answer: &VaultReply) -> String {
 
 #[tokio::test]
 async fn t18_a_secret_is_asked_for_in_the_own_name_and_only_its_box_crosses_the_bus() {
-    let Some(broker) = Broker::start(&[node("web1"), Account::Vault, Account::Controller]) else { return };
+    let broker = Broker::start(&[node("web1"), Account::Vault, Account::Controller]);
     let vault = broker.connect(&Account::Vault).await;
     let mut asked = vault.client().subscribe("mesh-vault.get.>").await.unwrap();
     vault.client().flush().await.unwrap();

@@ -13,6 +13,7 @@ use quartermaster_mesh::vault::{
     kv::{KvAuth, KvClient, KvSettings},
     service::ExternalStore as _,
 };
+use quartermaster_testkit::require;
 use serde_json::json;
 
 const NAME: &str = "own/forge/pw";
@@ -76,11 +77,11 @@ async fn the_recorded_store_does_what_a_store_does() {
 
 /// For example `bao server -dev -dev-root-token-id=TOKEN` without existing values.
 #[tokio::test]
+#[ignore = "on request"]
 async fn a_real_store_does_what_a_store_does() {
     let named = |name| std::env::var(name).ok();
     let (Some(address), Some(token)) = (named("QM_KV_ADDRESS"), named("QM_KV_TOKEN")) else {
-        eprintln!("SKIPPED: QM_KV_ADDRESS and QM_KV_TOKEN name no real key-value store");
-        return;
+        require::skip("needs a key-value store in QM_KV_ADDRESS and QM_KV_TOKEN");
     };
     let folder = tempfile::tempdir().unwrap();
     let auth = KvAuth::Token { file: private(folder.path(), "token", &token) };
@@ -89,8 +90,9 @@ async fn a_real_store_does_what_a_store_does() {
 
 /// With a token that has the policy from docs/node.md, then with `AppRole`, then over TLS.
 #[tokio::test]
+#[ignore = "on request"]
 async fn hashicorp_vault_does_what_a_store_does() {
-    let Some(lab) = KvLab::start(&[fixture("server.pem"), fixture("server.key")]) else { return };
+    let lab = KvLab::start(&[fixture("server.pem"), fixture("server.key")]);
     let folder = tempfile::tempdir().unwrap();
     let token = KvAuth::Token { file: private(folder.path(), "token", &lab.token("1h")) };
     contract(KvSettings::new(lab.address.clone(), MOUNT.to_owned(), token.clone())).await;
@@ -107,8 +109,9 @@ fn role(lab: &KvLab, life: &str, secret: PathBuf) -> KvAuth {
 /// If the store is sealed between or during requests, an existing value is never reported as missing, and the request never as
 /// rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "on request"]
 async fn hashicorp_vault_that_is_sealed_in_use_is_silent_and_heals() {
-    let Some(lab) = KvLab::start(&[]) else { return };
+    let lab = KvLab::start(&[]);
     let folder = tempfile::tempdir().unwrap();
     lab.write(NAME, "kept");
     let token = KvAuth::Token { file: private(folder.path(), "token", &lab.token("1h")) };
@@ -161,8 +164,9 @@ async fn hashicorp_vault_that_is_sealed_in_use_is_silent_and_heals() {
 
 /// An expired or revoked token isn't reported as a rejected name, and a new token in the file is used.
 #[tokio::test]
+#[ignore = "on request"]
 async fn hashicorp_vault_s_tokens_that_end_are_had_anew() {
-    let Some(lab) = KvLab::start(&[]) else { return };
+    let lab = KvLab::start(&[]);
     let folder = tempfile::tempdir().unwrap();
     lab.write(NAME, "kept");
     let token = lab.token("1h");

@@ -18,6 +18,7 @@ use quartermaster_mesh::vault::{
     SecretValue,
     service::{AdminReply, AdminRequest, run},
 };
+use quartermaster_testkit::require;
 use rustix::process::Signal;
 
 const ENGINE: &str = "memory::is_an_engine_where_it_is_started_as_one";
@@ -53,7 +54,7 @@ impl Drop for Killed {
 
 #[actix::test]
 async fn nothing_of_a_secret_is_left_in_the_vaults_memory_when_it_was_stored_and_handed_out() {
-    let Some(site) = Site::start().await else { return };
+    let site = Site::start().await;
     site.make_stream().await;
     let bus = site.settings().bus;
     let about = [
@@ -85,7 +86,7 @@ async fn nothing_of_a_secret_is_left_in_the_vaults_memory_when_it_was_stored_and
     }
     let wanted = [tail("first"), tail("second"), site.at("audit").display().to_string()];
     match count_in_memory(vault.0.id(), &wanted).as_deref() {
-        None => eprintln!("SKIPPED: the memory of another process cannot be read here"),
+        None => require::skip("needs to read the memory of another process"),
         Some([first, second, audit]) => {
             assert!(*audit > 0 && (*first, *second) == (0, 0), "{first} {second}");
         }
@@ -140,7 +141,7 @@ fn nothing_of_a_secret_is_left_in_the_engines_memory_when_its_file_is_written() 
     // Check that the search works with a text that must be found.
     let socket = engine.at("fill.sock").to_str().unwrap().to_owned();
     match count_in_memory(engine.pid(), &[socket]).map(|counts| counts[0]) {
-        None => return eprintln!("SKIPPED: the memory of another process cannot be read here"),
+        None => require::skip("needs to read the memory of another process"),
         Some(count) => assert!(count > 0),
     }
     for round in 0..3 {

@@ -31,17 +31,17 @@ struct Mesh {
 }
 
 impl Mesh {
-    async fn start() -> Option<Self> {
-        let broker = Broker::start(&[Account::Controller, Account::Config, client()])?;
+    async fn start() -> Self {
+        let broker = Broker::start(&[Account::Controller, Account::Config, client()]);
         let controller = broker.connect(&Account::Controller).await;
-        Some(Self { broker, controller, signer: SigningNkey::from_seed([7; 32]) })
+        Self { broker, controller, signer: SigningNkey::from_seed([7; 32]) }
     }
 
-    async fn initialised() -> Option<Self> {
-        let mesh = Self::start().await?;
+    async fn initialised() -> Self {
+        let mesh = Self::start().await;
         prepare(&mesh.controller, 1).await.unwrap();
         register(&mesh.controller, &mesh.signer, None, false).await.unwrap();
-        Some(mesh)
+        mesh
     }
 
     async fn published(&self, content: &str) -> Published {
@@ -82,7 +82,7 @@ fn module(path: &str, more: &str) -> String {
 /// Creates the buckets, streams and the signed registry entries. Running it again changes nothing.
 #[tokio::test]
 async fn a_mesh_is_made_once() {
-    let Some(mesh) = Mesh::start().await else { return };
+    let mesh = Mesh::start().await;
     let missing = register(&mesh.controller, &mesh.signer, None, false).await.unwrap_err();
     assert_eq!(
         missing.to_string(),
@@ -112,7 +112,7 @@ async fn a_mesh_is_made_once() {
 /// Published templates can be fetched by the clients of all machines.
 #[tokio::test]
 async fn templates_are_published_and_fetched() {
-    let Some(mesh) = Mesh::initialised().await else { return };
+    let mesh = Mesh::initialised().await;
     let long = "x".repeat(300_000);
     let first = mesh.published(&long).await;
     assert_eq!(first.reference.to_string(), "nats-object:mesh-templates/web.tar");
@@ -130,7 +130,7 @@ async fn templates_are_published_and_fetched() {
 /// Assignments are checked, signed with a higher serial than the last one, and removed.
 #[tokio::test]
 async fn a_module_is_assigned_and_taken_off() {
-    let Some(mesh) = Mesh::initialised().await else { return };
+    let mesh = Mesh::initialised().await;
     let file = module("/etc/a", "");
     let missing = mesh.assigned("web1.example", "web", &file).await.unwrap_err();
     assert!(matches!(missing, MeshError::Templates { .. }), "{missing}");
@@ -170,7 +170,7 @@ async fn a_module_is_assigned_and_taken_off() {
 /// A module that fails the catalogue check isn't published, and all errors are reported.
 #[tokio::test]
 async fn what_can_never_be_right_is_published_to_nobody() {
-    let Some(mesh) = Mesh::initialised().await else { return };
+    let mesh = Mesh::initialised().await;
     mesh.published("${consumers:sql}\n${foo:x}\n").await;
     let refused = mesh.assigned("db1", "db", &module("/etc/a", "")).await.unwrap_err();
     assert_eq!(
@@ -196,7 +196,7 @@ async fn what_can_never_be_right_is_published_to_nobody() {
 /// An account without permission gets an error, and nothing is written.
 #[tokio::test]
 async fn an_account_writes_only_what_its_row_says() {
-    let Some(mesh) = Mesh::initialised().await else { return };
+    let mesh = Mesh::initialised().await;
     let config = mesh.broker.connect(&Account::Config).await;
     let order = br#"{"node":"web1","module":"web"}"#.to_vec();
     let refused = assign_unchecked(&config, &mesh.signer, "web1", "web", order).await.unwrap_err();
@@ -207,7 +207,7 @@ async fn an_account_writes_only_what_its_row_says() {
 /// Shows what clients wrote: reports with their modules, and needs in order, optionally of one machine.
 #[tokio::test]
 async fn what_clients_say_is_shown() {
-    let Some(mesh) = Mesh::initialised().await else { return };
+    let mesh = Mesh::initialised().await;
     let web1 = mesh.broker.connect(&client()).await;
     let stored = |bucket: &str, key: &str, body: Vec<u8>| {
         let context = async_nats::jetstream::new(web1.client().clone());

@@ -11,8 +11,9 @@ const FETCH: &str = "QM_TEST_FETCH";
 
 /// Fetches the address with the root certificates set in its environment.
 #[tokio::test]
-async fn fetches_where_it_is_started_for_that() {
-    let Ok(address) = env::var(FETCH) else { return };
+#[ignore = "child process"]
+async fn process_that_fetches() {
+    let address = env::var(FETCH).unwrap();
     let fetched = match Fetcher::new(None).fetch(&Reference::Https(address)).await {
         Ok(bytes) => String::from_utf8(bytes).unwrap(),
         Err(FetchError::Waiting(why)) => why.name().to_owned(),
@@ -24,7 +25,7 @@ async fn fetches_where_it_is_started_for_that() {
 /// The result of a child process with these root certificates.
 fn fetched(address: &str, roots: &str) -> String {
     let ran = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "t16_https::fetches_where_it_is_started_for_that", "--nocapture"])
+        .args(["--exact", "t16_https::process_that_fetches", "--ignored", "--nocapture"])
         .env(FETCH, address)
         .env("SSL_CERT_FILE", fixture(roots))
         .env_remove("SSL_CERT_DIR")

@@ -12,6 +12,7 @@ use crate::support::engine::{Engine, run_if_asked, until};
 use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::report::{Action, ProgramResult};
+use quartermaster_testkit::require;
 use rustix::process::Signal;
 
 const ENGINE: &str = "t45_programs::is_an_engine_where_it_is_started_as_one";
@@ -151,8 +152,8 @@ impl Drop for Groups {
 
 #[test]
 fn t45_units_of_a_real_service_manager_are_told() {
-    let skip = |why: &str| eprintln!("SKIPPED: no service manager can be run here: {why}");
-    let Some(groups) = Groups::new() else { return skip("control groups cannot be made") };
+    let skip = |why: &str| require::skip(&format!("needs a service manager ({why})"));
+    let Some(groups) = Groups::new() else { require::skip("needs control groups") };
     let dir = tempfile::tempdir().unwrap();
     let units = dir.path().join("config/systemd/user");
     fs::create_dir_all(&units).unwrap();
@@ -182,7 +183,7 @@ fn t45_units_of_a_real_service_manager_are_told() {
         .env(UNITS, dir.path())
         .stdin(Stdio::null())
         .output();
-    let Ok(ran) = ran else { return skip("there is no unshare") };
+    let Ok(ran) = ran else { require::skip("needs unshare") };
     let said = String::from_utf8_lossy(&ran.stdout).into_owned() + &String::from_utf8_lossy(&ran.stderr);
     let why = fs::read_to_string(dir.path().join("why")).unwrap_or_default();
     match ran.status.code() {

@@ -26,7 +26,7 @@ use serde_json::json;
 /// A change that couldn't be published is published after a restart.
 #[actix::test]
 async fn t53_a_change_that_could_not_be_said_is_said_after_a_restart() {
-    let Some(site) = Site::start().await else { return };
+    let site = Site::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     site.answer(revision).await;
@@ -44,7 +44,7 @@ async fn t53_a_change_that_could_not_be_said_is_said_after_a_restart() {
 /// Replies are only sent to inboxes. Other reply subjects are recorded in the audit log.
 #[actix::test]
 async fn t58_an_answer_goes_into_an_inbox_or_nowhere() {
-    let Some(site) = Site::start().await else { return };
+    let site = Site::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     site.answer(revision).await;
@@ -59,7 +59,7 @@ async fn t58_an_answer_goes_into_an_inbox_or_nowhere() {
 
 #[actix::test]
 async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
-    let Some(mut site) = Site::start().await else { return };
+    let mut site = Site::start().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     let version = site.set(CANARY).await;
@@ -82,18 +82,18 @@ async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
 }
 
 /// A site whose secrets are kept in a simulated key-value store.
-async fn kept() -> Option<(Site, FakeKv)> {
-    let mut site = Site::start().await?;
+async fn kept() -> (Site, FakeKv) {
+    let mut site = Site::start().await;
     site.make_stream().await;
     let fake = FakeKv::start(true);
     let poll = Duration::from_millis(50);
     site.kv = Some(KvSettings { poll, ..fake.tls_settings(site.folder.path()) });
-    Some((site, fake))
+    (site, fake)
 }
 
 #[actix::test]
 async fn t60_a_sealed_key_value_store_is_no_answer_and_never_absent() {
-    let Some((site, fake)) = kept().await else { return };
+    let (site, fake) = kept().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     assert!(matches!(site.answer(revision).await, GetReply::Absent { .. }));
@@ -121,7 +121,7 @@ async fn t60_a_sealed_key_value_store_is_no_answer_and_never_absent() {
 
 #[actix::test]
 async fn a_change_that_somebody_else_makes_in_the_key_value_store_is_numbered_and_said() {
-    let Some((site, fake)) = kept().await else { return };
+    let (site, fake) = kept().await;
     let vault = site.vault().await;
     let revision = site.assign("pw").await;
     site.answer(revision).await;
@@ -167,7 +167,7 @@ async fn a_change_that_somebody_else_makes_in_the_key_value_store_is_numbered_an
 
 #[actix::test]
 async fn a_pair_is_made_once_in_the_key_value_store() {
-    let Some((site, fake)) = kept().await else { return };
+    let (site, fake) = kept().await;
     let vault = site.vault().await;
     let entry = r#""provisions":[{"provision":"db","provider":"postgres","credential":"pair","name":"pw"}]"#;
     let revision = site.assign_plan(entry).await;
@@ -187,7 +187,7 @@ async fn a_pair_is_made_once_in_the_key_value_store() {
 
 #[actix::test]
 async fn a_store_keeps_its_values_in_one_place_for_good() {
-    let Some((mut site, _fake)) = kept().await else { return };
+    let (mut site, _fake) = kept().await;
     let kv = site.kv.take();
     let vault = site.vault().await;
     site.set("x").await;

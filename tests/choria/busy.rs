@@ -14,7 +14,7 @@ use super::support::site::Site;
 #[test]
 #[ignore = "long: waits for the two minutes after which a server gives up a lock"]
 fn a_stranger_with_a_lock_and_a_server_that_never_returns_delay_nobody_else() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let (locked, free, lost) = ("web1.example.net", "web2.example.net", "lost.example.net");
     let mut network = Network::prepare(lab, Kind::Plain, &[locked, free, lost]);
     let site = Site::open(network.path());

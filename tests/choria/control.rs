@@ -37,7 +37,7 @@ pub fn answered(network: &Network, arguments: &[&str]) -> Value {
 
 #[test]
 fn an_operator_pauses_resumes_and_drains_in_an_issuer_network() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "web1.example.net";
     let mut network = Network::prepare(lab, Kind::Issuer, &[name]);
     let site = Site::open(network.path());
@@ -65,7 +65,7 @@ fn an_operator_pauses_resumes_and_drains_in_an_issuer_network() {
 
 #[test]
 fn an_operator_has_control_in_an_x509_network() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let network = Network::prepare(lab, Kind::X509, &["web1.example.net"]);
     let _site = Site::open(network.path());
     let mut provisioner = Provisioner::start(&network);

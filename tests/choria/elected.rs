@@ -17,7 +17,7 @@ const FAILOVER: Duration = Duration::from_secs(8 + 30 + 30);
 
 #[test]
 fn a_member_of_an_election_wins_the_real_brokers_bucket_and_then_provisions() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "web1.example.net";
     let mut network = Network::prepare(lab, Kind::Issuer, &[name]);
     let site = Site::open(network.path());
@@ -49,7 +49,7 @@ fn wait_for_lead(provisioner: &mut Provisioner) -> Duration {
 
 #[test]
 fn leadership_goes_from_the_peers_library_to_ours_and_on_to_ours_and_back() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "web1.example.net";
     let mut network = Network::prepare(lab, Kind::Issuer, &[name]);
     let site = Site::open(network.path());

@@ -14,7 +14,7 @@ const SERVERS: [&str; 3] = ["web1.example.net", "web2.example.net", "web3.exampl
 
 #[test]
 fn emulated_servers_pass_the_broker_before_and_after() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let network = Network::prepare(lab, Kind::Issuer, &SERVERS);
     let site = Site::open(network.path());
     for name in SERVERS {

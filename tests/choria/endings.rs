@@ -27,7 +27,7 @@ pub fn with_quick_retries(yaml: String) -> String {
 
 #[test]
 fn a_deferred_server_stays_in_provisioning_and_is_asked_about_again() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "later.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
@@ -49,7 +49,7 @@ fn a_deferred_server_stays_in_provisioning_and_is_asked_about_again() {
 
 #[test]
 fn a_server_the_helper_wants_shut_down_ends_with_success_and_is_not_configured() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "gone.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
@@ -69,7 +69,7 @@ fn a_server_the_helper_wants_shut_down_ends_with_success_and_is_not_configured()
 
 #[test]
 fn a_server_that_returns_to_provisioning_is_a_failure_with_its_own_reason() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "again.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
@@ -91,7 +91,7 @@ fn a_server_that_returns_to_provisioning_is_a_failure_with_its_own_reason() {
 
 #[test]
 fn a_restart_that_the_server_refuses_is_reported_with_the_servers_words() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "stuck.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());

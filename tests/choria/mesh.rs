@@ -3,9 +3,9 @@
 use quartermaster_lab::mesh::fleet::{APP, FleetMesh, write_app};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
 use quartermaster_mesh::mesh::{OwnBroker, SigningNkey, Site as MeshSite};
+use quartermaster_testkit::require;
 use serde_json::{Map, Value, json};
 
-use super::nats_server::nats_server;
 use super::networks::{SERVERS_REQUEST, SIGN, issuer_settings, x509_settings};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
@@ -15,7 +15,7 @@ use super::support::site::Site;
 const NAME: &str = "web1.example.net";
 
 async fn joins(is_x509: bool) {
-    let (Some(lab), Some(nats)) = (lab(), nats_server()) else { return };
+    let (lab, nats) = (lab(), require::nats_server());
     let mut network = Network::prepare(lab, if is_x509 { Kind::X509 } else { Kind::Issuer }, &[NAME]);
     let (site, server, dir) =
         (Site::open(network.path()), network.server(NAME), tempfile::tempdir().unwrap());

@@ -109,7 +109,7 @@ fn plain_settings(network: &Network, server: &str) -> Value {
 
 #[test]
 fn servers_of_a_plain_network_rejoin_with_the_configuration_the_helper_gave() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let mut network = Network::prepare(lab, Kind::Plain, &SERVERS);
     let site = Site::open(network.path());
     for server in SERVERS {
@@ -175,8 +175,8 @@ pub fn x509_settings(network: &Network, server: &Server) -> Value {
 }
 
 /// `request` is the part of the helper that writes the certificate request to `$csr` and the private key to `$key`.
-fn x509(request: &str) -> Option<(Network, Site)> {
-    let mut network = Network::prepare(lab()?, Kind::X509, &SERVERS);
+fn x509(request: &str) -> (Network, Site) {
+    let mut network = Network::prepare(lab(), Kind::X509, &SERVERS);
     let site = Site::open(network.path());
     std::fs::create_dir(network.file("issued")).expect("a folder for what the helper issues");
     for name in SERVERS {
@@ -222,12 +222,12 @@ fn x509(request: &str) -> Option<(Network, Site)> {
             "/jwt/jti",
         ],
     );
-    Some((network, site))
+    (network, site)
 }
 
 #[test]
 fn servers_of_an_x509_network_rejoin_with_a_certificate_for_their_own_key() {
-    let Some((network, site)) = x509(SERVERS_REQUEST) else { return };
+    let (network, site) = x509(SERVERS_REQUEST);
     for name in SERVERS {
         let server = network.server(name);
         assert!(server.has("ssl/csr.pem"), "the request of {name} is gone");
@@ -251,7 +251,7 @@ csr="$1.csr"
 openssl genrsa -traditional -out "$key" 2048 2>/dev/null || openssl genrsa -out "$key" 2048 2>/dev/null
 openssl req -new -key "$key" -subj "/CN=$identity" -out "$csr"
 "#;
-    let Some((network, _)) = x509(request) else { return };
+    let (network, _) = x509(request);
     for name in SERVERS {
         let server = network.server(name);
         let issued = std::fs::read_to_string(network.file(&format!("issued/{name}.key"))).expect("a key");
@@ -283,7 +283,7 @@ pub fn issuer_settings(network: &Network, server: &Server) -> Value {
 
 #[test]
 fn servers_of_an_issuer_network_rejoin_with_a_token_that_chains_to_the_issuer() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let mut network = Network::prepare(lab, Kind::Issuer, &SERVERS);
     let site = Site::open(network.path());
     for name in SERVERS {

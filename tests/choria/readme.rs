@@ -3,7 +3,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::support::lab::{have, lab};
+use quartermaster_testkit::require;
+
+use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 
@@ -44,10 +46,8 @@ fn commands(network: &Network) -> String {
 
 #[test]
 fn readme_helper_brings_servers_into_service() {
-    let Some(lab) = lab() else { return };
-    if !have(&["python3"]) {
-        return;
-    }
+    let lab = lab();
+    require::programs(&["python3"]);
     let mut network = Network::prepare(lab, Kind::Issuer, &[SERVERS[0], SERVERS[1], STRANGER]);
     install(&network);
     let run = Command::new("sh")

@@ -23,8 +23,8 @@ const EARLY: &str = "renewal: {enabled: true, between: [1%, 2%]}";
 const CONFIRMED: &str = r#"quartermaster_hosts_confirmed_total{site="lab"}"#;
 
 /// A network for one server, whose credentials last `life` and whose policy lets `callers` call it back.
-fn network(kind: Kind, life: &str, callers: &str) -> Option<Network> {
-    let lab = lab()?;
+fn network(kind: Kind, life: &str, callers: &str) -> Network {
+    let lab = lab();
     let network = Network::prepare(lab, kind, &[WEB]);
     let settings = if kind == Kind::Issuer { issuer_settings } else { x509_settings };
     let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
@@ -46,7 +46,7 @@ fn network(kind: Kind, life: &str, callers: &str) -> Option<Network> {
         format!("{yaml}server_jwt_validity: {life}\nstate_dir: {dir}/state\n")
     });
     std::fs::rename(network.file("base.yaml"), network.file("provisioner.yaml")).unwrap();
-    Some(network)
+    network
 }
 
 /// The section `fleet`, with this token in an issuer network.
@@ -103,7 +103,7 @@ fn assert_not_called(network: &Network, due: i64) {
 
 /// Lets the server be renewed `times` times. Returns for how many milliseconds it was out of service each time.
 fn renew(kind: Kind, life: &str, renewal: &str, times: u8) -> Vec<i64> {
-    let Some(mut network) = network(kind, life, CALLERS) else { return Vec::new() };
+    let mut network = network(kind, life, CALLERS);
     let mut provisioner = provision(&mut network, renewal);
     let mut gaps = Vec::new();
     for nth in 1..=usize::from(times) {
@@ -153,7 +153,7 @@ fn three_renewals_leave_no_gap_above_20_seconds() {
 
 /// Lets `file` expire after `life`. Neither renewal nor the command may call the server, and both give `reason`.
 fn is_left_out(kind: Kind, file: &str, life: u64, lines: &str, reason: &str) {
-    let Some(mut network) = network(kind, "10m", CALLERS) else { return };
+    let mut network = network(kind, "10m", CALLERS);
     network.expire(file, &format!("{life}s"));
     let _provisioner = provision(&mut network, lines);
     let problem = credential(&network, "problem");
@@ -202,7 +202,7 @@ fn no_call_is_sent_if_the_signer_or_the_ca_expires_first() {
 /// Calls the server with this provisioning token. It must refuse with `reason`, which the operator must see.
 fn refuses(callers: &str, token: &str, reason: &str) {
     for kind in [Kind::Issuer, Kind::X509] {
-        let Some(mut network) = network(kind, "10m", callers) else { return };
+        let mut network = network(kind, "10m", callers);
         provision(&mut network, "").stop();
         let configuration = network.server(WEB).text("server.cfg");
         let mut provisioner =
@@ -233,7 +233,7 @@ fn a_wrong_token_is_refused() {
 
 #[test]
 fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dry_run() {
-    let Some(mut network) = network(Kind::Issuer, "10m", CALLERS) else { return };
+    let mut network = network(Kind::Issuer, "10m", CALLERS);
     provision(&mut network, "").stop();
     std::fs::remove_dir_all(network.file("state")).unwrap();
     let mut provisioner = start(&network, |yaml| yaml + &login(&network, "fleet.jwt"));
@@ -249,7 +249,7 @@ fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dr
 }
 
 fn is_called_back_by_somebody_else(has_login: bool) {
-    let Some(mut network) = network(Kind::Issuer, "10m", CALLERS) else { return };
+    let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
     let mut provisioner =
         start(&network, |yaml| if has_login { yaml + &login(&network, "fleet.jwt") } else { yaml });
@@ -274,7 +274,7 @@ fn a_call_by_somebody_else_is_no_failure_without_the_fleet_login() {
 
 #[test]
 fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
-    let Some(mut network) = network(Kind::Issuer, "10m", CALLERS) else { return };
+    let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
     let shared = |token| start(&network, |yaml| yaml + &login(&network, token) + "staging: {shared: true}");
     // The first login creates the governor and the bucket.

@@ -2,9 +2,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 
-use super::support::lab::{have, lab};
+use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
@@ -78,10 +79,8 @@ fn back_in_service(network: &mut Network, yaml: &str, servers: impl Iterator<Ite
 
 #[test]
 fn helpers_for_plain_networks_bring_servers_back() {
-    let Some(lab) = lab() else { return };
-    if !have(&["jq", "python3"]) {
-        return;
-    }
+    let lab = lab();
+    require::programs(&["jq", "python3"]);
     let kind = Kind::Plain;
     let mut network = Network::prepare(lab, kind, &[SIMPLE, DECIDE, PROVIDER, DOCUMENTED]);
     let site = Site::open(network.path());
@@ -112,10 +111,8 @@ fn helpers_for_plain_networks_bring_servers_back() {
 
 #[test]
 fn helpers_for_x509_networks_bring_servers_back() {
-    let Some(lab) = lab() else { return };
-    if !have(&["jq", "python3"]) {
-        return;
-    }
+    let lab = lab();
+    require::programs(&["jq", "python3"]);
     let kind = Kind::X509;
     let mut network = Network::prepare(lab, kind, &[SIGNED, DOCUMENTED]);
     let site = Site::open(network.path());
@@ -131,10 +128,8 @@ fn helpers_for_x509_networks_bring_servers_back() {
 
 #[test]
 fn helpers_for_issuer_networks_bring_servers_back() {
-    let Some(lab) = lab() else { return };
-    if !have(&["ruby"]) {
-        return;
-    }
+    let lab = lab();
+    require::programs(&["ruby"]);
     let kind = Kind::Issuer;
     let mut network = Network::prepare(lab, kind, &[RUBY, GO, DOCUMENTED]);
     let site = Site::open(network.path());

@@ -12,7 +12,7 @@ use super::support::site::Site;
 
 #[test]
 fn a_wrong_token_fails_visibly_and_the_daemon_goes_on() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "web1.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let site = Site::open(network.path());
@@ -35,7 +35,7 @@ fn a_wrong_token_fails_visibly_and_the_daemon_goes_on() {
 
 #[test]
 fn a_login_the_broker_refuses_is_tried_again_with_the_token_that_replaced_it() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "web1.example.net";
     let mut network = Network::prepare(lab, Kind::Issuer, &[name]);
     let site = Site::open(network.path());

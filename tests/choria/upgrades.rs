@@ -10,7 +10,7 @@ use super::support::site::Site;
 
 #[test]
 fn a_server_is_upgraded_first_and_configured_when_it_is_back_with_the_new_version() {
-    let Some(lab) = lab() else { return };
+    let lab = lab();
     let name = "web1.example.net";
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let repository = Repository::open();

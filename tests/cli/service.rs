@@ -1,5 +1,6 @@
 //! Tests `check` as root with the permissions of the service's user.
 
+use quartermaster_testkit::require;
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -12,15 +13,6 @@ type Mistake = fn(&Site);
 
 /// The user ID of `nobody`.
 const NOBODY: u32 = 65534;
-
-/// Whether this test can run. It needs root to change owners and to switch to other users.
-fn is_root() -> bool {
-    let is_root = rustix::process::geteuid().is_root();
-    if !is_root {
-        eprintln!("SKIPPED: only root can check with the rights of another user");
-    }
-    is_root
-}
 
 /// A site whose files `nobody` can read, and whose state and log directories belong to that user.
 fn site(more: &str) -> Site {
@@ -52,9 +44,7 @@ fn checked(site: &Site, exit: i32) -> String {
 
 #[test]
 fn a_site_that_is_made_for_the_user_has_no_problems_and_says_what_was_tested() {
-    if !is_root() {
-        return;
-    }
+    require::root();
     let said = checked(&site(""), 0);
     for words in
         ["ok: helper ", "ok: state folder ", "ok: log file ", "No problems found", "of the user `nobody`"]
@@ -65,9 +55,7 @@ fn a_site_that_is_made_for_the_user_has_no_problems_and_says_what_was_tested() {
 
 #[test]
 fn what_the_user_may_not_do_is_told_with_the_key_and_the_remedy() {
-    if !is_root() {
-        return;
-    }
+    require::root();
     let cases: [(Mistake, &[&str]); 9] = [
         (
             |site| mode(&site.path("p.yaml"), 0o600),
@@ -116,9 +104,7 @@ fn what_the_user_may_not_do_is_told_with_the_key_and_the_remedy() {
 
 #[test]
 fn a_folder_that_is_closed_to_the_user_is_named() {
-    if !is_root() {
-        return;
-    }
+    require::root();
     let site = site("");
     let closed = site.path("closed");
     fs::create_dir(&closed).unwrap();
@@ -132,9 +118,7 @@ fn a_folder_that_is_closed_to_the_user_is_named() {
 
 #[test]
 fn the_helper_is_checked_with_the_rights_of_its_own_user() {
-    if !is_root() {
-        return;
-    }
+    require::root();
     let site = site("helper_user: daemon\n");
     mode(&site.path("helper"), 0o750);
     let said = checked(&site, 1);
@@ -158,9 +142,7 @@ fn systemctl(site: &Site, unit: &str) -> PathBuf {
 
 #[test]
 fn the_installed_unit_says_who_runs_the_service_and_where_it_may_write() {
-    if !is_root() {
-        return;
-    }
+    require::root();
     let site = site("");
     let folder = site.folder.path().display().to_string();
     let unit = format!("User=nobody\nProtectSystem=strict\nReadWritePaths={folder}/log");

@@ -7,22 +7,11 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::support::skip;
-
 const LIMIT: Duration = Duration::from_mins(1);
-
-/// Whether processes can have their own PID namespace here. Prints a message if not.
-fn may_be_first() -> bool {
-    let output = Command::new("unshare").args(["--pid", "--fork", "--mount-proc", "true"]).output();
-    match output {
-        Ok(output) if output.status.success() => true,
-        Ok(output) => skip(&format!("unshare: {}", String::from_utf8_lossy(&output.stderr).trim())),
-        Err(error) => skip(&format!("unshare: {error}")),
-    }
-}
 
 /// Runs `quartermaster helper test` with this helper as PID 1 of a new PID namespace.
 fn as_first(folder: &Path, helper: &str) -> World {
@@ -79,9 +68,7 @@ fn await_file(file: &Path) -> String {
 
 #[test]
 fn orphans_are_reaped_and_the_status_is_the_childs() {
-    if !may_be_first() {
-        return;
-    }
+    require::pid_namespace();
     let folder = TempDir::new().unwrap();
     let seen = folder.path().join("seen");
     // Leaves 100 orphans that exit immediately, waits until they are reaped, and lists remaining zombies. $PPID is the
@@ -102,9 +89,7 @@ fn orphans_are_reaped_and_the_status_is_the_childs() {
 
 #[test]
 fn a_signal_reaches_the_child_once_and_its_end_is_ours() {
-    if !may_be_first() {
-        return;
-    }
+    require::pid_namespace();
     let folder = TempDir::new().unwrap();
     let started = folder.path().join("started");
     let mut world = as_first(folder.path(), &format!("echo yes > {}; sleep 600", started.display()));

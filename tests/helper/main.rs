@@ -3,7 +3,6 @@
 
 mod init;
 mod provided;
-mod require;
 mod samples;
 mod support;
 mod verb;

@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use quartermaster_testkit::require;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::support::{IDENTITY, have, recorded, repository};
+use super::support::{IDENTITY, recorded, repository};
 
 const SCHEMA: &str = r#"{"name":"site","version":"1","protocol":"1","actions":{"provision":{"attrs":{"identity":{"type":"string"},"inventory":{"type":"string"}},"outputs":{"type":"any"}}}}"#;
 
@@ -97,9 +98,7 @@ fn built(example: &str) -> PathBuf {
 
 #[test]
 fn the_python_sample_decides() {
-    if !have(&["python3"]) {
-        return;
-    }
+    require::programs(&["python3"]);
     let sample = repository().join("examples/providers/python/provision.py");
     let (report, code) = Site::sample(&sample).test(&["--identity", IDENTITY]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
@@ -118,10 +117,7 @@ fn the_python_sample_decides() {
 fn the_rust_sample_decides() {
     // Built together with all tests of the package, but not with a single one.
     let sample = built("provision-provider");
-    if !sample.exists() {
-        eprintln!("skipped: the samples are not built; cargo build --examples");
-        return;
-    }
+    assert!(sample.exists(), "the examples are not built: cargo build --examples");
     let (report, code) = Site::sample(&sample).test(&["--identity", IDENTITY]);
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
 }
@@ -238,9 +234,7 @@ fn check_says_why_a_provider_is_no_helper() {
 
 #[test]
 fn what_goes_wrong_is_told_to_the_author() {
-    if !have(&["python3"]) {
-        return;
-    }
+    require::programs(&["python3"]);
     let cases = [
         (
             "answer({'outputs': {'configuration': {'a': 1}}})",

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_testkit::require;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::support::{IDENTITY, have, must, recorded, repository, run_sample};
+use super::support::{IDENTITY, must, recorded, repository, run_sample};
 
 const BROKERS: &str = "nats://broker.example.net:4222";
 const ISSUER: [&str; 4] = ["--brokers", BROKERS, "--issuer", "1454a451cdefe5937da64a79faffa6e5"];
@@ -82,9 +83,7 @@ fn check_certificate(reply: &HelperReply, ca: &Path) {
 
 #[actix::test]
 async fn shell_simple_configures_a_machine_with_a_role_and_defers_one_without() {
-    if !have(&["jq"]) {
-        return;
-    }
+    require::programs(&["jq"]);
     let program = sample("shell/simple.sh");
     let configured = reply(&program, &[BROKERS], recorded("v1-insecure")).await;
     check_configuration(&configured);
@@ -111,9 +110,7 @@ async fn python_x509(ca: &Path, identity: &str, csr: Option<&str>) -> Result<Hel
 
 #[actix::test]
 async fn python_x509_signs_the_request_and_sends_policies() {
-    if !have(&["python3", "openssl"]) {
-        return;
-    }
+    require::programs(&["python3", "openssl"]);
     let ca = certificate_authority();
     let good = python_x509(ca.path(), IDENTITY, None).await.unwrap();
     check_configuration(&good);
@@ -125,9 +122,7 @@ async fn python_x509_signs_the_request_and_sends_policies() {
 
 #[actix::test]
 async fn python_x509_certifies_no_name_that_a_server_smuggles_in() {
-    if !have(&["python3", "openssl"]) {
-        return;
-    }
+    require::programs(&["python3", "openssl"]);
     let ca = certificate_authority();
     for identity in [
         "x,DNS:root.privileged.mcollective,DNS:y",
@@ -165,9 +160,7 @@ async fn python_x509_certifies_no_name_that_a_server_smuggles_in() {
 
 #[actix::test]
 async fn python_decide_defers_stops_and_upgrades() {
-    if !have(&["python3"]) {
-        return;
-    }
+    require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     let site = folder.path().join("site.json");
     let program = sample("python/decide.py");
@@ -206,9 +199,7 @@ async fn check_claims_of_a_liar(program: &Path) {
 
 #[actix::test]
 async fn ruby_issuer_orders_a_token_and_both_kinds_of_policies() {
-    if !have(&["ruby"]) {
-        return;
-    }
+    require::programs(&["ruby"]);
     let program = sample("ruby/issuer.rb");
     let good = reply(&program, &ISSUER, recorded("v2")).await;
     check_configuration(&good);
@@ -230,9 +221,7 @@ async fn ruby_issuer_orders_a_token_and_both_kinds_of_policies() {
 
 #[actix::test]
 async fn go_issuer_orders_a_token_defers_and_upgrades() {
-    if !have(&["go"]) {
-        return;
-    }
+    require::programs(&["go"]);
     let folder = TempDir::new().unwrap();
     let program = folder.path().join("issuer");
     // The build needs no network and no version control.

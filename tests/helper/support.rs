@@ -12,8 +12,6 @@ use quartermaster_actors::metrics::Recorder;
 use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 
-pub use super::require::{have, skip};
-
 pub const IDENTITY: &str = "web1.example.net";
 
 pub fn repository() -> PathBuf {

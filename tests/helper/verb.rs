@@ -5,10 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::support::{IDENTITY, recorded, repository, skip};
+use super::support::{IDENTITY, recorded, repository};
 
 const GOOD: &str = r#"cat >/dev/null; echo '{"configuration":{"plugin.choria.server.provision":"false","x.password":"hunter2"}}'"#;
 
@@ -89,9 +90,7 @@ fn a_good_helper_is_shown_whole_without_its_secrets() {
 
 #[test]
 fn certificate_signed_during_the_test_is_valid() {
-    if !super::support::have(&["python3", "openssl"]) {
-        return;
-    }
+    require::programs(&["python3", "openssl"]);
     let ca = TempDir::new().unwrap();
     let helpers = repository().join("examples/helpers");
     assert!(Command::new(helpers.join("make-ca.sh")).arg(ca.path()).status().unwrap().success());
@@ -136,18 +135,20 @@ fn the_helper_gets_our_environment_without_our_credentials_unless_the_site_restr
     }
 }
 
-/// Arguments of `setpriv` that run a program as `nobody`; `None` if this machine doesn't allow it.
-fn as_nobody() -> Option<[&'static str; 4]> {
+/// Arguments of `setpriv` that run a program as `nobody`.
+fn as_nobody() -> [&'static str; 4] {
     let switch = ["--reuid=65534", "--regid=65534", "--clear-groups", "--"];
     let mut tried = Command::new("setpriv");
-    let tried = tried.args(switch).args([env!("CARGO_BIN_EXE_quartermaster"), "--version"]).output();
-    let works = tried.is_ok_and(|output| output.status.success());
-    (works || skip("this program cannot be started as another user")).then_some(switch)
+    require::success(
+        "another user",
+        tried.args(switch).args([env!("CARGO_BIN_EXE_quartermaster"), "--version"]),
+    );
+    switch
 }
 
 #[test]
 fn a_helper_of_the_same_user_cannot_read_our_memory() {
-    let Some(switch) = as_nobody() else { return };
+    let switch = as_nobody();
     let site = Site::new(
         &format!("cat /proc/$PPID/environ /proc/$PPID/mem >&2; grep core /proc/$PPID/limits >&2; {GOOD}"),
         "",
@@ -174,9 +175,7 @@ fn a_helper_of_the_same_user_cannot_read_our_memory() {
 
 #[test]
 fn a_helper_may_run_as_another_user() {
-    if as_nobody().is_none() {
-        return;
-    }
+    as_nobody();
     let site = Site::new(
         &format!("id >&2; cat \"$(dirname \"$0\")/c.yaml\" >&2; {GOOD}"),
         "helper_user: nobody:nogroup\n",
@@ -200,7 +199,7 @@ fn a_helper_may_run_as_another_user() {
 
 #[test]
 fn capabilities_of_the_service_switch_users_and_reach_no_helper() {
-    let Some([user, group, groups, end]) = as_nobody() else { return };
+    let [user, group, groups, end] = as_nobody();
     for (config, name) in [("", "nobody"), ("helper_user: daemon\n", "daemon")] {
         let site =
             Site::new(&format!("id -un >&2; grep -E 'Cap(Eff|Amb)' /proc/self/status >&2; {GOOD}"), config);

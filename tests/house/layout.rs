@@ -24,7 +24,7 @@ fn lines(tree: &Tree, rule: &'static str, bad: impl Fn(&str) -> bool) -> Vec<Off
 }
 
 pub fn only_long_tests_are_ignored(tree: &Tree) -> Vec<Offence> {
-    let rule = "only tests for `make test-long` may be ignored: #[ignore = \"long\"]";
+    let rule = "an ignored test says why: #[ignore = \"long: …\"], \"on request\" or \"child process\"";
     lines(tree, rule, |line| {
         let line = line.replace(' ', "");
         (line.contains("#[ignore") && !line.contains("#[ignore=")) || line.contains(",ignore")

@@ -37,6 +37,7 @@ pub fn check(packages: &Packages) -> Vec<String> {
         "quartermaster-proto",
         "quartermaster-mesh",
         "quartermaster-lab",
+        "quartermaster-testkit",
     ];
     for (package, dependencies) in packages {
         let allowed: &[&str] = match package.as_str() {
@@ -44,7 +45,7 @@ pub fn check(packages: &Packages) -> Vec<String> {
             "quartermaster-actors" => &["quartermaster-proto"],
             "quartermaster-mesh" => &["quartermaster", "quartermaster-actors", "quartermaster-proto"],
             "quartermaster-lab" => &siblings,
-            "quartermaster-proto" => &[],
+            "quartermaster-proto" | "quartermaster-testkit" => &[],
             other => {
                 offences.push(format!(
                     "{other}: unknown package; only add one for code that must be compiled separately"

@@ -45,7 +45,7 @@ impl ToolRunner {
 /// reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored() {
-    let Some(mut site) = Site::running(&["web1", "web2"], 1).await else { return };
+    let mut site = Site::running(&["web1", "web2"], 1).await;
     for (node, module, name, stored) in [
         ("web1", "forge", "http.port", "9007199254740993"),
         ("web1", "forge", "object", r#"{"b": 1, "a":[]}"#),
@@ -78,7 +78,7 @@ async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored(
 /// Everything else is an error with a fixed first word, and the vault is never asked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t56_secrets_other_kinds_and_nonsense_are_errors() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t56-secret");
     site.assign(&site.web1().module("forge").file("a", "x").item("c", "x")).await;
     site.says("web1", "forge", "applied a=written").await;
@@ -106,7 +106,7 @@ async fn t56_secrets_other_kinds_and_nonsense_are_errors() {
 /// The names of changed values are reported at the start and on each change, but never the value, and nothing about secrets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t57_what_moved_is_said_and_never_the_value() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t57-secret");
     site.config("web1", "forge", "a", "\"value-of-t57\"").await;
     let place = site.tap.here();

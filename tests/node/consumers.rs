@@ -36,7 +36,7 @@ fn credentials(machine: &Machine) -> Option<Vec<String>> {
 /// Lists all consumers on all machines, ordered by assignment key and then as in the plan.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t34_all_consumers_of_all_machines_are_listed_in_order() {
-    let Some(mut site) = Site::running(&["web1", "web2"], 1).await else { return };
+    let mut site = Site::running(&["web1", "web2"], 1).await;
     for (name, value) in [
         ("pair/db/postgres/web1/forge/second", "t34-forge-second"),
         ("pair/db/postgres/web1/forge/first", "t34-forge-first"),
@@ -71,7 +71,7 @@ async fn t34_all_consumers_of_all_machines_are_listed_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t35_who_has_no_credential_is_left_out_and_the_others_are_served() {
     let rules = Some("deny provisioner.web1 pair/db/postgres/web1/refused\n");
-    let Some(mut site) = Site::start(Options { rules, ..Options::default() }).await else { return };
+    let mut site = Site::start(Options { rules, ..Options::default() }).await;
     site.start_machines().await;
     site.store("pair/db/postgres/web1/good", b"t35-good-one");
     for module in ["good", "refused"] {
@@ -96,7 +96,7 @@ async fn t35_who_has_no_credential_is_left_out_and_the_others_are_served() {
 /// If the vault doesn't answer, the previous list stays.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t36_a_vault_that_is_away_does_not_empty_a_list() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("pair/db/postgres/web1/forge", b"t36-secret");
     site.assign(&site.web1().module("forge").requires(entry(None))).await;
     site.assign(&provider(site.web1())).await;
@@ -112,7 +112,7 @@ async fn t36_a_vault_that_is_away_does_not_empty_a_list() {
 /// New, removed and rotated consumers on another machine update the list, but no other files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t37_a_list_follows_who_binds_and_what_is_rotated() {
-    let Some(mut site) = Site::running(&["web1", "web2"], 1).await else { return };
+    let mut site = Site::running(&["web1", "web2"], 1).await;
     site.assign(&provider(site.web1())).await;
     site.assign(&site.web1().module("other").file("other", "x")).await;
     site.web1().holds("consumers", "[]").await;
@@ -137,7 +137,7 @@ async fn t37_a_list_follows_who_binds_and_what_is_rotated() {
 /// module doesn't provide is rejected by the catalogue check, and also by the client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     let module = |name: &str, more: Value| {
         site.web1().module(name).file_with(name, "${consumers:postgres}", more).requires(entry(None))
     };
@@ -195,7 +195,7 @@ fn mesh(site: &Site, verb: &[&str]) -> (Option<i32>, String) {
 /// Requiring something that an assigned provider doesn't offer is rejected. A provider that isn't assigned yet is only reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
-    let Some(site) = Site::start(Options::default()).await else { return };
+    let site = Site::start(Options::default()).await;
     let assign = |name: &str, module: &Module| {
         let (folder, file) = module_folder(&site, name, module);
         mesh(&site, &["assign", "web1", name, "--module", &file, "--templates", &folder])
@@ -226,7 +226,7 @@ async fn t38_c44_a_provider_that_is_missing_is_said_and_a_wrong_one_refused() {
 /// A module waits for a provider's values while the bucket, the entry or the key is missing, and is then filled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     let module = site
         .web1()
         .module("forge")
@@ -263,7 +263,7 @@ async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
 /// A provider's rejection fails the module with the provider's message until the entry changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t40_a_provider_that_refuses_fails_the_module_until_it_binds() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     site.bus.make_bucket("db_bound").await;
     let parts = ["web1", "forge", "postgres"];
     site.bind("db", &parts, r#"{"state":"refused","reason":"no room for another database"}"#).await;
@@ -279,7 +279,7 @@ async fn t40_a_provider_that_refuses_fails_the_module_until_it_binds() {
 /// A provider can't inject settings through a host name into files that declare their format.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_provider_cannot_change_other_settings_of_its_consumers_files() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     site.bus.make_bucket("db_bound").await;
     let hostile = r#"{"state":"bound","values":{"host":"db1\n[security]\ncheck = off"}}"#;
     for module in ["managed", "whole", "free"] {

@@ -15,7 +15,7 @@ const APPLIED_ONE: &str = "applied a=written";
 /// digests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published_and_kept() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"s3cret of t1");
     site.config("web1", "forge", "http.port", "3000").await;
     let module = site
@@ -58,7 +58,7 @@ async fn t1_a_module_with_everything_there_is_filled_and_its_report_is_published
 /// All missing values are reported at once, and the report gets shorter as they are set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t2_c43_everything_missing_is_named_at_once_and_one_by_one_it_comes() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     let module = site.web1().module("forge").file("a", "${config:a}${config:b}${secret:pw}").secret("pw");
     std::fs::write(site.web1().path("a"), "as before").unwrap();
     site.assign(&module).await;
@@ -80,7 +80,7 @@ async fn t2_c43_everything_missing_is_named_at_once_and_one_by_one_it_comes() {
 /// A module waits for a placement value that its plan lacks, and for a kind of value without an owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t3_a_placement_value_and_an_owner_of_a_kind_are_waited_for() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     let module = site.web1().module("forge").file("a", "${port:http}");
     site.assign(&module).await;
     site.says("web1", "forge", "waiting port http absent").await;
@@ -100,7 +100,7 @@ async fn t3_a_placement_value_and_an_owner_of_a_kind_are_waited_for() {
 /// Errors that can't resolve themselves fail their module with the position; other modules continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t4_c44_what_can_never_be_right_fails_its_module_and_no_other() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     let module = |name: &str, text: &str| site.web1().module(name).file(name, text);
     site.assign(&module("kind", "\n${foo:bar}")).await;
     site.assign(&module("secret", "${secret:x}")).await;
@@ -127,7 +127,7 @@ async fn t4_c44_what_can_never_be_right_fails_its_module_and_no_other() {
 /// An empty string is a value, `null` is not. Values are inserted byte for byte and never parsed as templates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t5_t6_t8_values_go_in_as_they_are_stored() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/t6/pw", b"${config:a} $1 \\1 $$ t6");
     for (module, name, stored) in [
         ("t5", "empty", "\"\""),
@@ -166,7 +166,7 @@ async fn t5_t6_t8_values_go_in_as_they_are_stored() {
 /// Only the exact syntax is a placeholder, dollar signs escape it, and other braces stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t7_c47_only_the_exact_form_is_a_placeholder() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "a", "3000").await;
     let rest = "${HOME} $${HOME} ${v:-x} ${v:=x} {{ .Values.x }} {% if a %} rate(x{job=\"$job\"}[5m]) $$";
     let module = site
@@ -181,7 +181,7 @@ async fn t7_c47_only_the_exact_form_is_a_placeholder() {
 /// Filters work in files that enable them. In others, `|` is part of the name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t9_filters_write_a_value_in_a_formats_own_form() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     let value = "it's \"q\"\nx=1 \\ t9";
     site.store("own/forge/pw", value.as_bytes());
     site.store("own/line/pw", value.as_bytes());
@@ -243,7 +243,7 @@ fn t10_every_text_is_one_token_and_no_token_has_two_texts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
     let node = "web1.example.com";
-    let Some(site) = Site::running(&[node], 1).await else { return };
+    let site = Site::running(&[node], 1).await;
     site.config(node, "forge", "http.port", "1").await;
     // Keys with plain dots are accepted, but the escaped form wins if both exist.
     site.bus.put(key::CONFIG, "web1=2Eexample=2Ecom.forge.http.host", "\"dotted\"").await;
@@ -266,7 +266,7 @@ async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
 /// values are not requested again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t11_needs_are_recorded_at_once_and_dropped_with_their_placeholders() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t11-secret");
     let module = site
         .web1()

@@ -6,7 +6,7 @@ use crate::support::Fleet;
 
 #[tokio::test]
 async fn the_most_specific_value_wins() {
-    let Some(fleet) = Fleet::start().await else { return };
+    let fleet = Fleet::start().await;
     let machines = fleet.mesh.machines("web[1-4]").await.unwrap();
     let have = async |files: [&str; 4]| {
         Fleet::until(files.map(String::from).to_vec(), async || machines.files()).await;

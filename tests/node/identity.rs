@@ -16,7 +16,7 @@ use crate::support::{Site, eventually};
 /// and an exact copy of a real request. None returns a secret, and the audit log has the key used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t58_whoever_runs_the_broker_reads_no_secret() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t58-secret-of-the-vault");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;
     site.says("web1", "forge", "applied a=written").await;
@@ -57,7 +57,7 @@ async fn t58_whoever_runs_the_broker_reads_no_secret() {
 /// receives its secrets automatically.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_machine_whose_key_is_not_registered_says_what_to_do() {
-    let Some(mut site) = Site::running(&["web1"], 10).await else { return };
+    let mut site = Site::running(&["web1"], 10).await;
     site.ask_vault(&["unregister", "provisioner.web1"], b"");
     site.store("own/forge/pw", b"secret-of-a-new-machine");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;

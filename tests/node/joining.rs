@@ -5,14 +5,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
-use crate::nats_server::nats_server;
 use crate::support::{Fleet, Program, eventually};
 
 #[tokio::test]
 async fn a_removed_machine_is_cut_off_and_returns_only_when_it_is_accepted() {
-    let Some(mut fleet) = Fleet::with_app(2, Value::Null).await else { return };
+    let mut fleet = Fleet::with_app(2, Value::Null).await;
     let (web1, web2) =
         (fleet.machines("web1", "first good").await, fleet.machines("web2", "first good").await);
     for file in ["machine.nk", "provisioner-broker", "engine.creds"] {
@@ -44,7 +44,7 @@ async fn a_removed_machine_is_cut_off_and_returns_only_when_it_is_accepted() {
 
 #[tokio::test]
 async fn a_second_key_waits_and_replaces_the_first_when_it_is_accepted() {
-    let Some(fleet) = Fleet::start().await else { return };
+    let fleet = Fleet::start().await;
     let token = fleet.run("invite web1").await;
     fleet.run(&format!("join --dir old < {token}")).await;
     let join = format!("join --dir new --timeout 0 < {token}");
@@ -71,7 +71,7 @@ async fn a_second_key_waits_and_replaces_the_first_when_it_is_accepted() {
 
 #[tokio::test]
 async fn an_invitation_is_only_valid_for_its_names_and_its_time() {
-    let Some(fleet) = Fleet::start().await else { return };
+    let fleet = Fleet::start().await;
     let (token, expired) = (fleet.run("invite web[1-5]").await, fleet.run("invite web1 --valid-for 0").await);
     for (node, token, says) in [
         ("web6", &token[..], "only for web[1-5]"),
@@ -87,7 +87,7 @@ async fn an_invitation_is_only_valid_for_its_names_and_its_time() {
 /// The broker's clock can't be changed, so short logins stand for a jump of 30 days: all of them expire before they can be renewed.
 #[tokio::test]
 async fn machines_renew_their_logins_even_after_they_expired_or_the_signing_keys_were_replaced() {
-    let Some(mut fleet) = Fleet::with_app(2, Value::Null).await else { return };
+    let mut fleet = Fleet::with_app(2, Value::Null).await;
     fleet.mesh.restart("serve", "serve --login-lifetime 10").await.unwrap();
     let machines = fleet.machines("web[1-2]", "first good").await;
     eventually("a renewal", || machines.folders[0].join("engine/login.jwt").exists().then_some(())).await;
@@ -114,7 +114,7 @@ async fn machines_renew_their_logins_even_after_they_expired_or_the_signing_keys
 
 #[tokio::test]
 async fn only_a_machine_with_a_provider_follows_all_assignments() {
-    let Some(fleet) = Fleet::with_app(2, Value::Null).await else { return };
+    let fleet = Fleet::with_app(2, Value::Null).await;
     let machines = fleet.machines("web[1-2]", "first good").await;
     let assign = async |node: &str, name: &str, template: &str, mut module: Value| {
         module["files"] =
@@ -168,7 +168,7 @@ async fn only_a_machine_with_a_provider_follows_all_assignments() {
 /// Runs the tutorial's commands after the build, with another folder and port.
 #[tokio::test]
 async fn the_tutorial_works_as_written() {
-    let Some(nats) = nats_server() else { return };
+    let nats = require::nats_server();
     let dir = tempfile::tempdir().unwrap();
     let blocks = include_str!("../../docs/tutorial-mesh.md").split("```sh\n").skip(2);
     let script: String = blocks.map(|block| block.split_once("```").unwrap().0).collect();

@@ -8,8 +8,8 @@ use crate::kv_lab::{KvLab, MOUNT, private};
 use crate::support::{Options, Site, eventually, never};
 
 /// A HashiCorp Vault server, the file with its secret ID, and a mesh whose vault logs in there with `AppRole`.
-async fn site() -> Option<(KvLab, Site, tempfile::TempDir, String)> {
-    let lab = KvLab::start(&[])?;
+async fn site() -> (KvLab, Site, tempfile::TempDir, String) {
+    let lab = KvLab::start(&[]);
     let folder = tempfile::tempdir().unwrap();
     let role = lab.role("20s");
     let id = lab.secret_id();
@@ -21,9 +21,9 @@ async fn site() -> Option<(KvLab, Site, tempfile::TempDir, String)> {
         ["--kv-secret-file", secret.to_str().unwrap()],
     ];
     let vault = vault.concat().into_iter().map(str::to_owned).collect();
-    let mut site = Site::start(Options { pace: 20, vault, ..Options::default() }).await?;
+    let mut site = Site::start(Options { pace: 20, vault, ..Options::default() }).await;
     site.start_machines().await;
-    Some((lab, site, folder, id))
+    (lab, site, folder, id)
 }
 
 /// Writes a value in HashiCorp Vault. From now on it may only appear in its file.
@@ -33,8 +33,9 @@ fn write(site: &mut Site, lab: &KvLab, name: &str, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "on request"]
 async fn a_value_of_hashicorp_vault_is_in_its_file_and_so_is_what_others_make_of_it() {
-    let Some((lab, mut site, _folder, _)) = site().await else { return };
+    let (lab, mut site, _folder, _) = site().await;
     site.assign(&site.web1().module("forge").file("a", "pw=${secret:pw}").secret("pw")).await;
     site.says("web1", "forge", "waiting secret pw absent").await;
     write(&mut site, &lab, "own/forge/pw", "t-kv-first \"quoted\"");
@@ -58,8 +59,9 @@ async fn a_value_of_hashicorp_vault_is_in_its_file_and_so_is_what_others_make_of
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "on request"]
 async fn hashicorp_vault_that_is_sealed_takes_nothing_away_and_is_waited_for() {
-    let Some((lab, mut site, folder, id)) = site().await else { return };
+    let (lab, mut site, folder, id) = site().await;
     write(&mut site, &lab, "own/forge/pw", "t-kv-sealed");
     write(&mut site, &lab, "own/shop/pw", "t-kv-other");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;

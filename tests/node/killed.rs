@@ -57,10 +57,10 @@ struct Stage {
 }
 
 impl Stage {
-    async fn start(name: &str) -> Option<Self> {
+    async fn start(name: &str) -> Self {
         let seed = number("QM_NODE_SEED", u64::from(std::process::id()));
         println!("{name}: QM_NODE_SEED={seed}");
-        let mut site = Site::running(&["web1"], 1).await?;
+        let mut site = Site::running(&["web1"], 1).await;
         // The command copies the main file. The last copy shows whether the command ran after the last write.
         let teller = site.web1().teller("tell");
         let (from, to) = (site.web1().path("main"), site.web1().dir().join(COPIED));
@@ -79,7 +79,7 @@ impl Stage {
         };
         stage.assign().await;
         stage.ends_well().await;
-        Some(stage)
+        stage
     }
 
     fn module(&self) -> Module {
@@ -237,7 +237,7 @@ impl Stage {
 /// Kills the client while it fetches, requests, writes, reports or removes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t52_c37_c54_a_client_that_is_killed_at_any_point_leaves_nothing_half() {
-    let Some(mut stage) = Stage::start("t52").await else { return };
+    let mut stage = Stage::start("t52").await;
     let rounds = usize::try_from(number("QM_NODE_KILLS", SAMPLE as u64)).unwrap();
     for round in 1..=rounds {
         let act = ACTS[round % ACTS.len()];
@@ -249,7 +249,7 @@ async fn t52_c37_c54_a_client_that_is_killed_at_any_point_leaves_nothing_half() 
 /// Kills the engine, the vault or the broker. No notification about a changed secret and no pending restart may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t53_c54_an_engine_a_vault_and_a_broker_that_are_killed_lose_nothing() {
-    let Some(mut stage) = Stage::start("t53").await else { return };
+    let mut stage = Stage::start("t53").await;
     let rounds = usize::try_from(number("QM_NODE_KILLS", SAMPLE as u64)).unwrap();
     for round in 1..=rounds {
         let victim = [Victim::Engine, Victim::Vault, Victim::Broker][round % 3];

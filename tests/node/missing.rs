@@ -28,7 +28,7 @@ fn missing(site: &Site, module: &str) -> Vec<Value> {
 /// all values are set, the same command succeeds immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c43_three_of_five_values_are_missing_and_all_three_are_told_in_time() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     for name in ["a", "b"] {
         site.config("web1", "forge", name, "1").await;
     }
@@ -70,7 +70,7 @@ async fn c43_three_of_five_values_are_missing_and_all_three_are_told_in_time() {
 /// error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c43_waiting_ends_with_what_can_never_be() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.assign(&site.web1().module("forge").file("a", "${confg:a}")).await;
     // The command must not wait ten hours after the module has failed.
     let (code, out, _) = status(&site, &["--applied-within", "36000"]);
@@ -92,12 +92,9 @@ async fn c43_waiting_ends_with_what_can_never_be() {
 /// A missing bucket, subject, permission or entry is reported by name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c43_a_bucket_a_subject_a_permission_and_an_entry_are_told_by_name() {
-    let Some(mut site) =
+    let mut site =
         Site::start(Options { rules: Some("deny provisioner.web1 own/denied/*\n"), ..Options::default() })
-            .await
-    else {
-        return;
-    };
+            .await;
     site.start_machines().await;
     let looked = |module: &str| -> Vec<(String, String)> {
         let text = |one: &Value, name: &str| one[name].as_str().unwrap_or_default().to_owned();
@@ -146,7 +143,7 @@ async fn c43_a_bucket_a_subject_a_permission_and_an_entry_are_told_by_name() {
 /// Names with wrong case or a typo are reported with similar names. An empty value is a value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_a_value() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "title", "\"ours\"").await;
     site.config("web1", "forge", "empty", "\"\"").await;
     let plan = json!({"port": {"http": 80}});
@@ -200,7 +197,7 @@ async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_
 /// Rejected logins and missing permissions are reported with the broker's message, including the subject.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
-    let Some(mut site) = Site::start(Options::default()).await else { return };
+    let mut site = Site::start(Options::default()).await;
     let account = site.web1().account();
     let credentials = site.broker.credentials(&account);
     let good = fs::read(&credentials).unwrap();

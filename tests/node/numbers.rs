@@ -75,7 +75,7 @@ async fn settled(site: &Site) -> [BTreeMap<String, f64>; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c55_numbers_tell_what_happened_and_no_secret() {
-    let Some(mut site) = Site::running(&["web1"], 60).await else { return };
+    let mut site = Site::running(&["web1"], 60).await;
     let before = pages(&site).await;
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     let module = site
@@ -171,7 +171,7 @@ async fn c55_numbers_tell_what_happened_and_no_secret() {
 /// The search for secrets includes metrics, statuses and lists. It would find a secret in them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c55_pages_and_statuses_are_part_of_what_is_searched() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     let version = site.store("own/forge/pw", b"canary of the pages");
     site.assign(&site.web1().module("forge").file("a", "${secret:pw}").secret("pw")).await;
     site.says("web1", "forge", "applied a=written").await;

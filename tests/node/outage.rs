@@ -24,7 +24,7 @@ async fn consumers(site: &Site) -> usize {
 /// consumers leak.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_back() {
-    let Some(mut site) = Site::running(&["web1"], 60).await else { return };
+    let mut site = Site::running(&["web1"], 60).await;
     site.config("web1", "forge", "a", "1").await;
     site.store("own/forge/pw", b"t50-secret");
     site.assign(&site.web1().module("forge").file("a", "${config:a} ${secret:pw}").secret("pw")).await;
@@ -68,7 +68,7 @@ async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_
 /// gone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t51_a_lost_mirror_is_no_removal() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     let module = site.web1().module("forge").file_with("a", "x", tell).item("c", "x");
     site.assign(&module).await;

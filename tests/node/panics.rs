@@ -29,8 +29,9 @@ fn value(arguments: &[String], flag: &str) -> String {
 
 /// Not a test itself: the next test runs it in its own process.
 #[test]
+#[ignore = "child process"]
 fn process_whose_client_panics() {
-    let Ok(arguments) = std::env::var(CHILD) else { return };
+    let arguments = std::env::var(CHILD).unwrap();
     let arguments: Vec<String> = serde_json::from_str(&arguments).unwrap();
     let log = LogConfig { target: LogTarget::Stderr, level: LogLevel::Debug };
     telemetry::init(&log, Some(LogFormat::Json), None).unwrap();
@@ -97,11 +98,11 @@ async fn aim(site: &Site, signal: Signal) {
 /// The panics are logged without secrets. The module continues with the values it has, and requests to the vault use a new key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
-    let Some(mut site) = Site::start(Options::default()).await else { return };
+    let mut site = Site::start(Options::default()).await;
     site.machines[0].start_engine().await;
     let arguments = serde_json::to_string(&site.web1().client_arguments()).unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "panics::process_whose_client_panics", "--nocapture"]);
+    command.args(["--exact", "panics::process_whose_client_panics", "--ignored", "--nocapture"]);
     command.env(CHILD, arguments).env("RUST_BACKTRACE", "full");
     let dir = site.web1().dir().to_owned();
     site.web1_mut().client = Some(Program::start(command, &dir, "node"));

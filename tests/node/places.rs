@@ -6,23 +6,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
+use quartermaster_testkit::require;
 use serde_json::json;
 
 use crate::support::{Options, Site, eventually_async};
-
-/// Whether processes may have their own mounts here. Prints a message if not.
-fn can_mount() -> bool {
-    let tried = Command::new("unshare").args(["-m", "sh", "-c", "mount -t tmpfs none /mnt"]).output();
-    let can = tried.is_ok_and(|run| run.status.success());
-    if !can {
-        assert!(
-            std::env::var("QM_REQUIRE_ALL").as_deref() != Ok("1"),
-            "QM_REQUIRE_ALL=1 wants mounts of one's own"
-        );
-        eprintln!("SKIPPED: no process may have mounts of its own here");
-    }
-    can
-}
 
 fn mode(site: &Site, name: &str) -> u32 {
     fs::metadata(site.web1().path(name)).unwrap().permissions().mode() & 0o7777
@@ -32,7 +19,7 @@ fn mode(site: &Site, name: &str) -> u32 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c48_modes_are_kept_or_as_declared_whatever_the_mask() {
     for mask in ["000", "077"] {
-        let Some(mut site) = Site::start(Options::default()).await else { return };
+        let mut site = Site::start(Options::default()).await;
         site.web1_mut().mask = Some(mask);
         let set = |name: &str, mode: u32| {
             let path = site.web1().path(name);
@@ -79,10 +66,11 @@ async fn c48_modes_are_kept_or_as_declared_whatever_the_mask() {
 /// complete, and no module is partially applied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c37_c49_c54_c74_places_that_cannot_be_written_are_named_and_nothing_is_half() {
-    if !can_mount() {
-        return;
-    }
-    let Some(mut site) = Site::start(Options::default()).await else { return };
+    require::success(
+        "a mount namespace",
+        Command::new("unshare").args(["-m", "sh", "-c", "mount -t tmpfs none /mnt"]),
+    );
+    let mut site = Site::start(Options::default()).await;
     let root = site.web1().root().to_owned();
     for folder in ["tls", "full"] {
         fs::create_dir(root.join(folder)).unwrap();

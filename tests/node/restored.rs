@@ -15,7 +15,7 @@ use crate::support::{Site, eventually, never};
 /// vault doesn't return secrets that only the old plan names.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/old", b"t25-old-secret");
     let old = site.web1().module("forge").file("a", "${secret:old}").secret("old");
     let serial = site.next_serial() + 1;
@@ -69,7 +69,7 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
 /// arrive, also at clients that were running all the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
-    let Some(mut site) = Site::running(&["web1", "web2"], 1).await else { return };
+    let mut site = Site::running(&["web1", "web2"], 1).await;
     site.store("own/forge/pw", b"t25-first");
     for machine in &site.machines {
         site.assign(&machine.module("forge").file("a", "${secret:pw}").secret("pw")).await;
@@ -106,7 +106,7 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
 /// was running or is started afterwards. Each is reported, and new changes arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
-    let Some(mut site) = Site::running(&["web1", "web2"], 1).await else { return };
+    let mut site = Site::running(&["web1", "web2"], 1).await;
     for machine in &site.machines {
         let name = machine.name.clone();
         site.config(&name, "value", "a", "\"old\"").await;

@@ -29,7 +29,7 @@ fn assert_limit(machines: &EmulatedMachines, since: SystemTime, limit: usize) {
 #[tokio::test]
 async fn a_bad_secret_value_or_template_reaches_few_machines_and_is_rolled_back() {
     let (count, limit) = sized((10, 2), (1_000, 10));
-    let Some(fleet) = Fleet::with_app(count, policy(limit)).await else { return };
+    let fleet = Fleet::with_app(count, policy(limit)).await;
     let configuration = || std::fs::read(fleet.mesh.dir.join("mesh/nats.conf")).unwrap();
     let before = configuration();
     let machines = fleet.machines(&format!("web[1-{count}]"), "first good").await;
@@ -61,7 +61,7 @@ async fn a_bad_secret_value_or_template_reaches_few_machines_and_is_rolled_back(
 
 #[tokio::test]
 async fn a_rollout_can_be_paused_made_faster_and_undone() {
-    let Some(mut fleet) = Fleet::with_app(6, policy(1)).await else { return };
+    let mut fleet = Fleet::with_app(6, policy(1)).await;
     let machines = fleet.machines("web[1-6]", "first good").await;
     fleet.mesh.kill("serve").await;
     let began = SystemTime::now();
@@ -101,7 +101,7 @@ async fn a_rollout_can_be_paused_made_faster_and_undone() {
 
 #[tokio::test]
 async fn machines_that_are_offline_are_tried_later() {
-    let Some(fleet) = Fleet::with_app(4, policy(1)).await else { return };
+    let fleet = Fleet::with_app(4, policy(1)).await;
     let _web1 = fleet.machines("web1", "first good").await;
     let others = fleet.machines("web[2-3]", "first good").await;
     Fleet::until(3, async || fleet.run("report").await.matches("applied").count()).await;
@@ -121,9 +121,7 @@ async fn machines_that_are_offline_are_tried_later() {
 
 #[tokio::test]
 async fn failures_below_max_failures_do_not_stop_a_rollout() {
-    let Some(fleet) = Fleet::with_app(3, json!({"min_healthy_time": "0s", "max_failures": 2})).await else {
-        return;
-    };
+    let fleet = Fleet::with_app(3, json!({"min_healthy_time": "0s", "max_failures": 2})).await;
     let machines = fleet.machines("web[1-3]", "first good").await;
     fleet.run("config set web1 app title bad --now").await;
     fleet.run("vault set own/app/password < better").await;
@@ -141,7 +139,7 @@ async fn the_limit_and_the_result_hold_while_workers_vault_and_broker_are_killed
     eprintln!("QM_NODE_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let (count, limit) = sized((6, 2), (60, 4));
-    let Some(mut fleet) = Fleet::with_app(count, policy(limit)).await else { return };
+    let mut fleet = Fleet::with_app(count, policy(limit)).await;
     fleet.mesh.restart("second", "serve").await.unwrap();
     let machines = fleet.machines(&format!("web[1-{count}]"), "first good").await;
     let mut victims = [("serve", "serve"), ("vault", "vault"), ("broker", "broker"), ("second", "serve")]

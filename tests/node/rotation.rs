@@ -28,7 +28,7 @@ fn get_lines(site: &Site) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t23_a_rotation_reaches_its_file_and_nothing_else() {
     let options = Options { providers: vec![("web1", "hub")], ..Options::default() };
-    let Some(mut site) = Site::start(options).await else { return };
+    let mut site = Site::start(options).await;
     site.start_machines().await;
     site.store("own/forge/pw", b"t23-secret");
     site.store("own/forge/other", b"t23-other-secret");
@@ -78,7 +78,7 @@ fn digest_of(site: &Site, file: &str) -> String {
 /// A client that was cut off still notices a rotation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t24_a_rotation_is_not_missed_by_a_client_that_was_cut_off() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t24-secret");
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     site.assign(&site.web1().module("forge").file_with("a", "${secret:pw}", tell).secret("pw")).await;
@@ -100,7 +100,7 @@ async fn t24_a_rotation_is_not_missed_by_a_client_that_was_cut_off() {
 /// Ten rotations within a second end with the last value and cause at most two restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t24-secret");
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
     site.assign(&site.web1().module("forge").file_with("a", "${secret:pw}", tell).secret("pw")).await;
@@ -143,7 +143,7 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
 /// A secret with a path becomes a file with exactly its bytes, always private. Its digest doesn't reveal it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t26_a_secret_with_a_path_is_a_private_file_of_its_bytes() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     let bytes: Vec<u8> = [0, 255, 10, 13, 36, 123].into_iter().chain((0..=255).rev()).collect();
     site.store("own/forge/key", &bytes);
     site.store("own/open/key", &bytes);
@@ -173,7 +173,7 @@ async fn t26_a_secret_with_a_path_is_a_private_file_of_its_bytes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t27_an_issued_credential_is_waited_for_and_filled() {
     let options = Options { providers: vec![("web1", "hub")], ..Options::default() };
-    let Some(mut site) = Site::start(options).await else { return };
+    let mut site = Site::start(options).await;
     site.start_machines().await;
     let token = site.web1().path("token");
     let entry = json!({
@@ -195,7 +195,7 @@ async fn t27_an_issued_credential_is_waited_for_and_filled() {
 /// Invalid entries fail. Both ends of a pair have the same value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t28_a_pair_is_one_value_for_both_ends_and_other_forms_are_checked() {
-    let Some(mut site) = Site::running(&["web1", "web2"], 1).await else { return };
+    let mut site = Site::running(&["web1", "web2"], 1).await;
     let module = |name: &str, entry| site.web1().module(name).file(name, "x").requires(entry);
     for (name, entry, says) in [
         ("noprovider", json!({"provision": "p", "credential": "pair"}), "provider"),

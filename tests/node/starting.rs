@@ -18,7 +18,7 @@ async fn try_client(site: &Site, change: impl FnOnce(&mut Vec<String>)) -> (Opti
 /// connect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.config("web1", "forge", "a", "1").await;
     site.assign(&site.web1().module("forge").file("a", "${config:a}")).await;
     site.says("web1", "forge", "applied a=written").await;
@@ -61,7 +61,7 @@ async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect()
 /// right key, all secrets are there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t60-secret");
     site.stop_vault().await;
     fs::write(site.at("other.key"), [2; 32]).unwrap();
@@ -94,7 +94,7 @@ async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
 /// Files of the client are private regardless of the umask.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c57_what_programs_keep_is_private_whatever_the_mask() {
-    let Some(mut site) = Site::start(Options::default()).await else { return };
+    let mut site = Site::start(Options::default()).await;
     site.web1_mut().mask = Some("000");
     site.start_machines().await;
     site.assign(&site.web1().module("forge").file("a", "x")).await;

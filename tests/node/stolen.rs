@@ -20,7 +20,7 @@ async fn is_denied(bus: &Bus, subject: &str) {
 
 #[tokio::test]
 async fn a_stolen_login_gets_no_second_consumer_and_no_row_of_another_machine() {
-    let Some(fleet) = Fleet::with_app(2, Value::Null).await else { return };
+    let fleet = Fleet::with_app(2, Value::Null).await;
     let web2 = fleet.machines("web2", "first good").await;
     fleet.run(&format!("join --dir web1 < {}", fleet.run("invite web1").await)).await;
     let thief = fleet.login("web1", "web1").await.unwrap();
@@ -104,7 +104,7 @@ async fn a_stolen_login_gets_no_second_consumer_and_no_row_of_another_machine() 
 
 #[tokio::test]
 async fn the_keys_of_the_service_open_neither_the_vault_nor_the_groups() {
-    let Some(fleet) = Fleet::with_app(2, Value::Null).await else { return };
+    let fleet = Fleet::with_app(2, Value::Null).await;
     drop(fleet.machines("web1", "first good").await);
     let thief = fleet.broker().service().connect(false).await.unwrap();
     let is_refused = async |request: JoinRequest, says: &str| {

@@ -6,7 +6,7 @@ use crate::support::{Options, Site};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_secret_is_found_wherever_it_may_not_be() {
-    let Some(mut site) = Site::start(Options::default()).await else { return };
+    let mut site = Site::start(Options::default()).await;
     site.machines[0].start_engine().await;
     let value = b"a canary of the test bed";
     site.store("own/forge/pw", value);

@@ -13,7 +13,7 @@ use crate::support::{Site, eventually, eventually_async, never};
 /// once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t41_an_owned_file_is_put_back() {
-    let Some(site) = Site::running(&["web1"], 60).await else { return };
+    let site = Site::running(&["web1"], 60).await;
     // Without an owner in the plan, a file keeps its current one.
     let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     let (user, group) = (user.to_string(), group.to_string());
@@ -56,7 +56,7 @@ async fn t41_an_owned_file_is_put_back() {
 /// A seed file is written once and never changed afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t42_a_seed_is_written_once() {
-    let Some(site) = Site::running(&["web1"], 60).await else { return };
+    let site = Site::running(&["web1"], 60).await;
     let seed = json!({"owner-at-runtime": "seed"});
     let module =
         |text: &str| site.web1().module("forge").file_with("a", text, seed.clone()).file("mark", text);
@@ -72,7 +72,7 @@ async fn t42_a_seed_is_written_once() {
 /// A value that is stored differently but gives the same file doesn't change it either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t44_c52_twenty_minutes_without_a_change_do_nothing() {
-    let Some(mut site) = Site::running(&["web1"], 240).await else { return };
+    let mut site = Site::running(&["web1"], 240).await;
     site.store("own/forge/pw", b"t44-secret");
     site.config("web1", "forge", "a", "{\"x\":1,\"y\":2}").await;
     let tell = json!({"on-change": {"command": [site.web1().teller("tell")]}});
@@ -115,7 +115,7 @@ async fn t44_c52_twenty_minutes_without_a_change_do_nothing() {
 /// A removed module leaves nothing behind, even if the engine or the client was down meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t48_a_module_that_is_taken_off_leaves_nothing() {
-    let Some(mut site) = Site::running(&["web1"], 1).await else { return };
+    let mut site = Site::running(&["web1"], 1).await;
     site.store("own/first/pw", b"t48-secret");
     let module = |site: &Site, name: &str| site.web1().module(name).file(name, "${config:a}").item("c", "x");
     for name in ["first", "second", "third"] {
@@ -164,7 +164,7 @@ async fn gone(site: &Site, place: usize, module: &str) {
 /// When a plan drops files, owned files are removed, edited seed files stay, and a managed file only loses our part.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn t49_a_file_that_the_plan_drops_goes_and_what_is_not_ours_stays() {
-    let Some(site) = Site::running(&["web1"], 1).await else { return };
+    let site = Site::running(&["web1"], 1).await;
     fs::write(site.web1().path("managed"), "theirs\n").unwrap();
     let block = json!({"owner-at-runtime": "managed", "managed": {"format": "block", "comment": "#"}});
     let seed = json!({"owner-at-runtime": "seed"});

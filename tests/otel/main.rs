@@ -3,9 +3,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
+
+use quartermaster_testkit::require;
 
 /// One request of the exporter: its first line and its body.
 fn receive(stream: &mut TcpStream) -> Option<(String, Vec<u8>)> {
@@ -51,24 +52,12 @@ fn collect(listener: TcpListener) -> Arrived {
 
 #[test]
 fn every_cycle_arrives_at_the_collector_with_its_steps() {
-    let tool = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/get-nats-server");
-    let found = Command::new(tool).stdin(Stdio::null()).output().unwrap();
-    if !found.status.success() {
-        assert_ne!(std::env::var("QM_REQUIRE_ALL").as_deref(), Ok("1"), "there is no nats-server");
-        return eprintln!("SKIPPED traces: there is no nats-server");
-    }
+    let nats = require::nats_server();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     let arrived = collect(listener);
     let demo = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap())
-        .args([
-            "demo",
-            "--servers",
-            "3",
-            "--json",
-            "--nats-server",
-            String::from_utf8(found.stdout).unwrap().trim(),
-        ])
+        .args(["demo", "--servers", "3", "--json", "--nats-server", nats.to_str().unwrap()])
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", &address)
         .env("OTEL_RESOURCE_ATTRIBUTES", "deployment.environment=lab")
         .stdin(Stdio::null())

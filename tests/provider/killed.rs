@@ -5,9 +5,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use tempfile::TempDir;
 
-use super::support::{have, program};
+use super::support::program;
 
 fn alive(pid: &str) -> bool {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
@@ -34,9 +35,7 @@ fn check(provider: &Path) -> Child {
 
 #[test]
 fn a_provider_in_the_tutorials_style_ends_with_its_host_killed() {
-    if !have(&["sh"]) {
-        return;
-    }
+    require::programs(&["sh"]);
     let folder = TempDir::new().unwrap();
     // It describes itself and then takes a long time to configure.
     let slow = r#"#!/bin/sh
@@ -61,9 +60,7 @@ read -r line && echo $$ >> "${0%/*}/pids" && while read -r line; do :; done
 
 #[test]
 fn what_a_provider_of_the_python_kit_started_ends_with_a_host_that_was_killed() {
-    if !have(&["python3"]) {
-        return;
-    }
+    require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     let slow = format!(
         "#!/usr/bin/env python3\nimport os, subprocess, sys\nsys.path.insert(0, {kit:?})\nimport provider_kit\n\
@@ -94,20 +91,16 @@ fn kits(folder: &Path) -> Vec<Kit> {
         );
         program(folder, name, &text);
     };
-    if have(&["python3"]) {
-        noting("python", &format!("python3 '{}'", super::support::sample("python/dns.py").display()));
-        let config = format!("{{file: {:?}}}", folder.join("records.json").display().to_string());
-        kits.push(("python", config, "record_create", "{zone: example.test, name: www}"));
-    }
-    if have(&["go"]) {
-        let binary = super::support::go_program("examples/providers/go", folder);
-        noting("go", &format!("'{}'", binary.display()));
-        kits.push(("go", "{}".to_owned(), "reserve", "{role: web}"));
-    }
-    if let Some(counter) = super::support::rust_sample() {
-        noting("rust", &format!("'{}'", counter.display()));
-        kits.push(("rust", "{}".to_owned(), "add", "{name: a, by: 2}"));
-    }
+    require::programs(&["python3", "go"]);
+    noting("python", &format!("python3 '{}'", super::support::sample("python/dns.py").display()));
+    let config = format!("{{file: {:?}}}", folder.join("records.json").display().to_string());
+    kits.push(("python", config, "record_create", "{zone: example.test, name: www}"));
+    let binary = super::support::go_program("examples/providers/go", folder);
+    noting("go", &format!("'{}'", binary.display()));
+    kits.push(("go", "{}".to_owned(), "reserve", "{role: web}"));
+    let counter = super::support::rust_sample();
+    noting("rust", &format!("'{}'", counter.display()));
+    kits.push(("rust", "{}".to_owned(), "add", "{name: a, by: 2}"));
     kits
 }
 

@@ -3,8 +3,6 @@
 
 mod builtins;
 mod killed;
-#[path = "../helper/require.rs"]
-mod require;
 mod steps;
 mod strict;
 mod support;

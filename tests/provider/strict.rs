@@ -10,10 +10,11 @@ use quartermaster_actors::provider::{
     CallError, CallOutcome, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings,
 };
 use quartermaster_proto::provider::{Execute, Executed, Invocation, UndoRequest};
+use quartermaster_testkit::require;
 use tempfile::TempDir;
 
 use super::builtins::{members, runner, script, shown};
-use super::support::{go_program, have, rust_sample, sample, text};
+use super::support::{go_program, rust_sample, sample, text};
 
 const SOURCE: &str = "tests/provider/strict";
 
@@ -32,9 +33,7 @@ async fn act(
 
 #[actix::test]
 async fn a_strict_provider_takes_every_line_of_this_host() {
-    if !have(&["go"]) {
-        return;
-    }
+    require::programs(&["go"]);
     let folder = TempDir::new().unwrap();
     let mut settings = ProviderSettings::new("tank", go_program(SOURCE, folder.path()));
     settings.config = members(r#"{"depot":"yard","site":{"a":1}}"#);
@@ -92,18 +91,14 @@ fn takes(host: &Path, program: &Path, config: &str, action: &str, attrs: &str) {
 
 #[test]
 fn a_strict_host_takes_every_answer_of_our_kits() {
-    if !have(&["go", "python3"]) {
-        return;
-    }
+    require::programs(&["go", "python3"]);
     let (folder, go) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let host = go_program(SOURCE, folder.path());
     let records = format!(r#"{{"file":{:?}}}"#, folder.path().join("records.json"));
     let record = r#"{"zone":"example.test","name":"www","ttl":300}"#;
     takes(&host, &sample("python/dns.py"), &records, "record_create", record);
     takes(&host, &go_program("examples/providers/go", go.path()), "{}", "reserve", r#"{"role":"web"}"#);
-    if let Some(counter) = rust_sample() {
-        takes(&host, &counter, "{}", "add", r#"{"name":"a","by":2}"#);
-    }
+    takes(&host, &rust_sample(), "{}", "add", r#"{"name":"a","by":2}"#);
     let root = format!(r#"{{"root":{:?}}}"#, folder.path());
     let write = r#"{"path":"new","content":"x"}"#;
     takes(&host, &script(folder.path(), Builtin::File), &root, "write", write);

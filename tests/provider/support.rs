@@ -5,17 +5,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-pub use super::require::{have, skip};
-
 pub fn sample(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/providers").join(name)
 }
 
-/// The Rust sample. Returns `None`, with a message, if it isn't built.
-pub fn rust_sample() -> Option<PathBuf> {
+/// The Rust sample.
+pub fn rust_sample() -> PathBuf {
     let beside = PathBuf::from(env!("CARGO_BIN_EXE_quartermaster"));
     let binary = beside.with_file_name("examples").join("counter-provider");
-    (binary.is_file() || skip("the examples are not built: cargo build --examples")).then_some(binary)
+    assert!(binary.is_file(), "the examples are not built: cargo build --examples");
+    binary
 }
 
 /// Builds a Go program of the repository.

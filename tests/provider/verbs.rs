@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::support::{go_program, have, program, quartermaster, rust_sample, sample, text};
+use super::support::{go_program, program, quartermaster, rust_sample, sample, text};
 
 /// Runs `check`. Returns each case with its result, the exit code and the messages.
 #[track_caller]
@@ -46,9 +47,7 @@ fn check_short(file: &str) {
 #[test]
 fn the_python_sample_is_a_good_provider() {
     check_short("python/dns.py");
-    if !have(&["python3"]) {
-        return;
-    }
+    require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     let config = format!(r#"{{"file":"{}"}}"#, folder.path().join("records.json").display());
     let attempt = r#"record_create={"zone":"example.test","name":"www"}"#;
@@ -59,9 +58,7 @@ fn the_python_sample_is_a_good_provider() {
 #[test]
 fn the_go_sample_is_a_good_provider() {
     check_short("go/main.go");
-    if !have(&["go"]) {
-        return;
-    }
+    require::programs(&["go"]);
     let folder = TempDir::new().unwrap();
     let binary = go_program("examples/providers/go", folder.path());
     check_good(&binary, &["--try", r#"reserve={"role":"web"}"#], 5);
@@ -70,7 +67,7 @@ fn the_go_sample_is_a_good_provider() {
 #[test]
 fn the_rust_sample_is_a_good_provider() {
     check_short("rust/provider.rs");
-    let Some(binary) = rust_sample() else { return };
+    let binary = rust_sample();
     check_good(&binary, &["--try", r#"add={"name":"a","by":2}"#], 5);
 }
 
@@ -147,9 +144,7 @@ for line in sys.stdin:
 
 #[test]
 fn what_would_stop_orchard_is_said() {
-    if !have(&["python3"]) {
-        return;
-    }
+    require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     for (flaw, case, words) in [
         ("del schema['version']", "schema", "version: "),

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-
-use super::support::{nats_server, skip};
 
 /// Processes whose command line contains `dir`, except the measurement itself.
 fn mentions(dir: &Path) -> Vec<String> {
@@ -20,27 +19,21 @@ fn mentions(dir: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Starts a measurement with its files below `dir`; `None` without a broker.
-fn started(dir: &Path, arguments: &[&str]) -> Option<Child> {
-    let nats = match nats_server() {
-        Ok(nats) => nats,
-        Err(why) => {
-            skip("the measurement", why);
-            return None;
-        }
-    };
+/// Starts a measurement with its files below `dir`.
+fn started(dir: &Path, arguments: &[&str]) -> Child {
+    let nats = require::nats_server();
     let mut command = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
     command.args(["bench", "--json", "--warm-up", "2", "--restart-delay", "100ms"]).args(arguments);
     if !arguments.iter().any(|word| ["--staging", "--soak"].contains(word)) {
         command.args(["--staging", "on"]);
     }
     command.env("QM_NATS_SERVER", nats).env("TMPDIR", dir).current_dir(dir);
-    Some(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 fn measured(arguments: &[&str], check: impl FnOnce(&Path, &Value)) {
     let dir = tempfile::tempdir().unwrap();
-    let Some(child) = started(dir.path(), arguments) else { return };
+    let child = started(dir.path(), arguments);
     let output = child.wait_with_output().unwrap();
     let told = String::from_utf8(output.stderr).unwrap();
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {told}"));
@@ -181,10 +174,7 @@ fn growing_fleets_are_drawn() {
 #[test]
 fn an_interrupt_ends_every_process() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(mut child) = started(dir.path(), &["--servers", "5", "--helper-delay", "10m", "--runs", "1"])
-    else {
-        return;
-    };
+    let mut child = started(dir.path(), &["--servers", "5", "--helper-delay", "10m", "--runs", "1"]);
     let begin = Instant::now();
     while !mentions(dir.path()).iter().any(|line| line.contains("emulate")) {
         assert!(begin.elapsed() < Duration::from_mins(1), "the fleet was not started");

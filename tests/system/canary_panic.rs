@@ -23,8 +23,9 @@ const FORCED: &str = "A part of the program failed unexpectedly: forced by a fai
 
 /// Not a test itself: the next test runs it in its own process.
 #[test]
+#[ignore = "child process"]
 fn process_whose_actors_panic() {
-    let Ok(files) = std::env::var(CHILD_FILES).map(PathBuf::from) else { return };
+    let files = std::env::var(CHILD_FILES).map(PathBuf::from).unwrap();
     let log = LogConfig { target: LogTarget::Stderr, level: LogLevel::Debug };
     telemetry::init(&log, Some(LogFormat::Json), None).unwrap();
     let mut config = Site::inside_files(&files.join("provisioner.yaml"), &files.join("choria.cfg"));
@@ -53,7 +54,7 @@ fn process_whose_actors_panic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_panic_shows_a_secret() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let settings = PrepareSettings {
         broker: format!("127.0.0.1:{}", broker.port()),
@@ -84,7 +85,7 @@ async fn no_panic_shows_a_secret() {
     let fleet = Fleet::start(servers).await.unwrap();
     let log = files.dir.join("stderr");
     let child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "canary_panic::process_whose_actors_panic", "--nocapture"])
+        .args(["--exact", "canary_panic::process_whose_actors_panic", "--ignored", "--nocapture"])
         .env(CHILD_FILES, &files.dir)
         .env("RUST_BACKTRACE", "full")
         .stdout(Stdio::null())

@@ -102,9 +102,9 @@ cat {answers}/$identity 2>/dev/null || cat {answers}/default
 
 impl Scene {
     /// Starts a network of this kind with all its secrets, a provisioner, and servers, some of them faulty.
-    async fn start(x509: bool, arguments: &[&str]) -> Option<Self> {
+    async fn start(x509: bool, arguments: &[&str]) -> Self {
         let authority = Authority::new("canary");
-        let broker = BrokerOptions::new().tls(&authority).start()?;
+        let broker = BrokerOptions::new().tls(&authority).start();
         let dir = tempfile::tempdir().unwrap();
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{}", broker.port()),
@@ -174,7 +174,7 @@ impl Scene {
             [("RUST_LOG", "trace"), ("MCOLLECTIVE_NATS_PASSWORD", INHERITED), ("RUST_BACKTRACE", "full")];
         let daemon = Daemon::start_with(&files, arguments, &environment);
         let fleet = Fleet::start(settings).await.unwrap();
-        Some(Self { authority, broker, daemon, fleet, files, canaries, outputs: BTreeMap::new(), _dir: dir })
+        Self { authority, broker, daemon, fleet, files, canaries, outputs: BTreeMap::new(), _dir: dir }
     }
 
     /// The log so far, from the file and stderr.
@@ -289,7 +289,7 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_secret_of_an_issuer_network_is_seen_anywhere() {
-    let Some(mut scene) = Scene::start(false, &["--debug", "--log-format", "json"]).await else { return };
+    let mut scene = Scene::start(false, &["--debug", "--log-format", "json"]).await;
     scene.live_through_everything().await;
     scene.ask_commands();
     scene.check();
@@ -297,7 +297,7 @@ async fn no_secret_of_an_issuer_network_is_seen_anywhere() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_secret_of_an_x509_network_is_seen_anywhere() {
-    let Some(mut scene) = Scene::start(true, &["--debug", "--log-format", "text"]).await else { return };
+    let mut scene = Scene::start(true, &["--debug", "--log-format", "text"]).await;
     scene.live_through_everything().await;
     scene.ask_commands();
     scene.check();

@@ -12,7 +12,7 @@ use super::prove_site::{PATIENCE, Site};
 use super::support::{Broker, BrokerOptions, eventually_within, free_port, sized};
 
 /// A site at the first of three brokers, and the other two.
-fn site(extra: &str) -> Option<(Site, Vec<Broker>, TempDir)> {
+fn site(extra: &str) -> (Site, Vec<Broker>, TempDir) {
     let ports = [(); 3].map(|()| free_port());
     let routes: Vec<_> = ports.iter().map(|port| format!("nats-route://127.0.0.1:{port}")).collect();
     let options = |number: usize| {
@@ -23,9 +23,9 @@ fn site(extra: &str) -> Option<(Site, Vec<Broker>, TempDir)> {
         );
         BrokerOptions::new().jetstream().extra(extra).extra(&cluster)
     };
-    let site = Site::with(options(0))?;
-    let others = vec![options(1).start()?, options(2).start()?];
-    Some((site, others, tempfile::tempdir().unwrap()))
+    let site = Site::with(options(0));
+    let others = vec![options(1).start(), options(2).start()];
+    (site, others, tempfile::tempdir().unwrap())
 }
 
 /// Instances that know all three brokers.
@@ -55,7 +55,7 @@ async fn key_through(url: &str) -> Option<String> {
 #[tokio::test]
 async fn a_standby_leads_after_its_leader_died_though_three_brokers_keep_the_key() {
     const TTL: Duration = Duration::from_secs(6);
-    let Some((site, mut others, dir)) = site(ACCOUNTS) else { return };
+    let (site, mut others, dir) = site(ACCOUNTS);
     make_bucket(&site.broker, TTL, 3).await;
     let mut members = prepare(&site, &others, &dir, 2, "leader_election: true");
     members[0].start();
@@ -113,7 +113,7 @@ async fn eventually_key(url: &str, value: &str) {
 #[tokio::test]
 async fn shared_work_goes_on_when_one_of_three_brokers_dies() {
     let servers = sized(120, 300);
-    let Some((site, mut others, dir)) = site("max_pending: 256MB") else { return };
+    let (site, mut others, dir) = site("max_pending: 256MB");
     let yaml = "cluster: {mode: shared, ttl: 15s}\nin_flight: 24";
     let mut members = prepare(&site, &others, &dir, 3, yaml);
     for member in &mut members {

@@ -113,7 +113,7 @@ fn assert_once(fleet: &Fleet, servers: usize) {
 
 #[tokio::test]
 async fn claims_are_kept_in_the_account_of_control_where_that_of_provisioning_has_no_jetstream() {
-    let Some(site) = Site::with(BrokerOptions::new().jetstream().extra(ACCOUNTS)) else { return };
+    let site = Site::with(BrokerOptions::new().jetstream().extra(ACCOUNTS));
     let dir = tempfile::tempdir().unwrap();
     let yaml = "control: {user: control, password: control}\n\
                 cluster: {mode: shared, ttl: 5m, connection: control}\nin_flight: 16";
@@ -152,8 +152,8 @@ async fn claims_are_kept_in_the_account_of_control_where_that_of_provisioning_ha
 async fn while_the_broker_of_control_is_away_no_server_is_configured_and_afterwards_each_is_once() {
     const LATE: usize = 10;
     let (lines, credentials) = operated();
-    let Some(site) = Site::new() else { return };
-    let Some(mut control) = BrokerOptions::new().jetstream().extra(&lines).start() else { return };
+    let site = Site::new();
+    let mut control = BrokerOptions::new().jetstream().extra(&lines).start();
     let dir = tempfile::tempdir().unwrap();
     let file = site.path("control.creds");
     fs::write(&file, &credentials).unwrap();

@@ -55,10 +55,10 @@ pub async fn make_bucket(broker: &Broker, lives: Duration, replicas: usize) {
     }
 }
 
-async fn site(lives: Duration) -> Option<(Site, TempDir)> {
-    let site = Site::with(BrokerOptions::new().jetstream().extra(ACCOUNTS))?;
+async fn site(lives: Duration) -> (Site, TempDir) {
+    let site = Site::with(BrokerOptions::new().jetstream().extra(ACCOUNTS));
     make_bucket(&site.broker, lives, 1).await;
-    Some((site, tempfile::tempdir().unwrap()))
+    (site, tempfile::tempdir().unwrap())
 }
 
 /// Collects the senders of all requests to servers from now on.
@@ -93,7 +93,7 @@ async fn provisioned(fleet: &Fleet) {
 async fn a_frozen_leader_that_wakes_sends_nothing_and_no_server_is_configured_by_two() {
     const TTL: Duration = Duration::from_secs(4);
     const SERVERS: usize = 20;
-    let Some((site, dir)) = site(TTL).await else { return };
+    let (site, dir) = site(TTL).await;
     let (go, begun) = (site.path("go"), site.path("begun"));
     let wait = "while [ ! -e {go} ]; do sleep 0.1; done";
     let lines = format!("echo x >> {}\n{wait}", begun.display()).replace("{go}", &go.display().to_string());
@@ -132,7 +132,7 @@ async fn a_frozen_leader_that_wakes_sends_nothing_and_no_server_is_configured_by
 
 #[tokio::test]
 async fn a_leader_that_is_stopped_is_followed_within_seconds_by_a_standby_that_works() {
-    let Some((site, dir)) = site(Duration::from_mins(1)).await else { return };
+    let (site, dir) = site(Duration::from_mins(1)).await;
     let mut members = members(&site, &dir, 2, "leader_election: true");
     members[0].start();
     members[0].becomes("leading").await;
@@ -155,7 +155,7 @@ async fn a_leader_that_is_stopped_is_followed_within_seconds_by_a_standby_that_w
 
 #[tokio::test]
 async fn a_missing_bucket_is_said_on_readyz_and_taken_up_once_it_is_there() {
-    let Some(site) = Site::with(BrokerOptions::new().jetstream().extra(ACCOUNTS)) else { return };
+    let site = Site::with(BrokerOptions::new().jetstream().extra(ACCOUNTS));
     let dir = tempfile::tempdir().unwrap();
     let mut members = members(&site, &dir, 1, "leader_election: true");
     let member: &mut Member = &mut members[0];

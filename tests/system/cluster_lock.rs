@@ -11,7 +11,7 @@ use super::support::{BrokerOptions, eventually, sized};
 #[tokio::test]
 async fn a_server_that_somebody_else_has_is_busy_and_no_error_and_both_make_progress() {
     let servers = sized(100, 200);
-    let Some(site) = Site::with(BrokerOptions::new().extra("max_pending: 256MB")) else { return };
+    let site = Site::with(BrokerOptions::new().extra("max_pending: 256MB"));
     let dir = tempfile::tempdir().unwrap();
     let runs = site.path("runs");
     site.helper_also(&format!("echo \"$identity\" >> {}", runs.display()));

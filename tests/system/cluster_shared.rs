@@ -16,9 +16,9 @@ use super::support::{BrokerOptions, eventually, eventually_within, sized};
 
 const SHARED: &str = "cluster: {mode: shared, ttl: 6s}\nin_flight: 24";
 
-pub fn site() -> Option<(Site, TempDir)> {
-    let site = Site::with(BrokerOptions::new().jetstream().extra("max_pending: 256MB"))?;
-    Some((site, tempfile::tempdir().unwrap()))
+pub fn site() -> (Site, TempDir) {
+    let site = Site::with(BrokerOptions::new().jetstream().extra("max_pending: 256MB"));
+    (site, tempfile::tempdir().unwrap())
 }
 
 /// Starts all instances and waits until each knows all others. Before that, an instance would also take the others' share.
@@ -77,7 +77,7 @@ fn assert_even(shares: &BTreeMap<String, usize>, members: usize, percent: usize)
 #[tokio::test]
 async fn three_instances_share_the_servers_while_one_after_the_other_is_killed() {
     let servers = sized(150, 3000);
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     let mut members = members(&site, &dir, 3, &format!("{SHARED}\nstate_dir: OWN.state"));
     share(&mut members).await;
     let fleet = site.servers("web", servers, |_| ()).await;
@@ -112,7 +112,7 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
 #[tokio::test]
 async fn without_trouble_no_server_is_configured_twice_and_no_helper_runs_twice() {
     let servers = sized(120, 300);
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     let runs = site.path("runs");
     site.helper_also(&format!("echo \"$identity\" >> {}", runs.display()));
     let mut members = members(&site, &dir, 3, SHARED);
@@ -139,7 +139,7 @@ fn worker(members: &[Member]) -> Option<usize> {
 
 #[tokio::test]
 async fn a_server_whose_instance_dies_is_another_ones_once_its_claim_has_expired() {
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     // The server's lock for the first instance must expire as well.
     let stop = site.path("stop");
     site.helper_also(&format!("[ -e {0} ] || {{ touch {0}; sleep 600; }}", stop.display()));
@@ -159,7 +159,7 @@ async fn a_server_whose_instance_dies_is_another_ones_once_its_claim_has_expired
 
 #[tokio::test]
 async fn an_instance_that_wakes_after_its_claim_expired_sends_nothing_more_about_the_server() {
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     let stop = site.path("stop");
     site.helper_also(&format!("[ -e {0} ] || {{ touch {0}; sleep 15; }}", stop.display()));
     let mut members = members(&site, &dir, 2, &format!("{SHARED}\nhelper_timeout: 60s"));
@@ -184,7 +184,7 @@ async fn an_instance_that_wakes_after_its_claim_expired_sends_nothing_more_about
 
 #[tokio::test]
 async fn a_stopped_instance_gives_its_servers_away_at_once() {
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     let mut members = members(&site, &dir, 2, "cluster: {mode: shared, ttl: 1h}");
     share(&mut members).await;
     members[0].process().signal(Signal::TERM);
@@ -215,7 +215,7 @@ no_auth_user: anybody
 
 #[tokio::test]
 async fn a_bucket_that_may_not_be_made_is_said_with_the_command_and_taken_up_once_somebody_made_it() {
-    let Some(site) = Site::with(BrokerOptions::new().jetstream().extra(FORBIDDEN)) else { return };
+    let site = Site::with(BrokerOptions::new().jetstream().extra(FORBIDDEN));
     let dir = tempfile::tempdir().unwrap();
     let mut members = members(&site, &dir, 1, SHARED);
     members[0].start();

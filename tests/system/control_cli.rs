@@ -1,40 +1,17 @@
 //! Tests the control service with the official `nats` command line: discovery, statistics and requests.
 
-use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::OnceLock;
+
+use quartermaster_testkit::require;
 
 use super::control_site::{Instance, client};
 use super::prove_site::Site;
-use super::support::skip;
-
-/// The `nats` program, found or built once per test run.
-fn nats() -> Option<&'static Path> {
-    static FOUND: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let found = FOUND.get_or_init(|| {
-        let tool = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/get-nats-cli");
-        let run = std::process::Command::new(&tool).stdin(Stdio::null()).output();
-        let run = run.map_err(|error| format!("{} does not run: {error}", tool.display()))?;
-        if run.status.success() {
-            return Ok(PathBuf::from(String::from_utf8_lossy(&run.stdout).trim()));
-        }
-        let said = String::from_utf8_lossy(&run.stderr);
-        Err(said.lines().last().unwrap_or("tools/get-nats-cli failed").to_owned())
-    });
-    match found {
-        Ok(path) => Some(path),
-        Err(why) => {
-            skip("the control service and the nats command line", why);
-            None
-        }
-    }
-}
 
 #[tokio::test]
 #[ignore = "long: builds the nats command line with Go"]
 async fn nats_micro_and_nats_req_work() {
-    let Some(nats) = nats() else { return };
-    let Some(site) = Site::new() else { return };
+    let nats = &require::fetched("nats-cli");
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, "prov1.example.net", "");
     instance.answers(&client).await;

@@ -58,8 +58,8 @@ pub fn operated() -> (String, String) {
 #[tokio::test]
 async fn instance_and_operator_log_in_to_a_broker_for_control_with_credentials_files() {
     let (lines, credentials) = operated();
-    let Some(site) = Site::new() else { return };
-    let Some(broker) = BrokerOptions::new().extra(&lines).start() else { return };
+    let site = Site::new();
+    let broker = BrokerOptions::new().extra(&lines).start();
     let file: PathBuf = site.path("control.creds");
     std::fs::write(&file, &credentials).unwrap();
     let (url, file) = (broker.url(), file.to_str().unwrap().to_owned());

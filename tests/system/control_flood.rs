@@ -56,7 +56,7 @@ async fn announce(client: &async_nats::Client) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: a measurement with 50,000 servers"]
 async fn a_pause_overtakes_fifty_thousand_servers() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml(&format!("queue: {SERVERS}\ninterval: 1h\nloglevel: warn"));
     let (operator, announcer) = (client(&site).await, client(&site).await);
     let mut instance = Instance::start(&site, "prov1.example.net", "");

@@ -32,7 +32,7 @@ fn assert_none_half_done(fleet: &Fleet) {
 
 #[tokio::test]
 async fn a_pause_begins_nothing_leaves_nobody_half_done_and_a_resume_goes_on_at_once() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 4\nin_flight: 8\ninterval: 1h");
     noting_helper(&site, "sleep 0.2");
     let client = client(&site).await;
@@ -81,7 +81,7 @@ async fn a_pause_begins_nothing_leaves_nobody_half_done_and_a_resume_goes_on_at_
 
 #[tokio::test]
 async fn the_gauge_is_one_while_paused_and_leadership_is_another_matter() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut process = site.run();
     process.ready().await;
@@ -97,7 +97,7 @@ async fn the_gauge_is_one_while_paused_and_leadership_is_another_matter() {
 
 #[tokio::test]
 async fn a_drain_finishes_what_is_in_flight_begins_nothing_and_leaves_with_zero() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 4\nin_flight: 4\nhelper_timeout: 1m");
     let go = site.path("go");
     noting_helper(&site, &format!("while [ ! -e {} ]; do sleep 0.1; done", go.display()));
@@ -119,7 +119,7 @@ async fn a_drain_finishes_what_is_in_flight_begins_nothing_and_leaves_with_zero(
 
 #[tokio::test]
 async fn a_pause_survives_the_death_of_the_process_with_who_why_and_since_when() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;

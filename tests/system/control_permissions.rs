@@ -28,8 +28,8 @@ async fn warnings(client: &async_nats::Client) -> Value {
 
 #[tokio::test]
 async fn the_documented_permissions_let_readers_read_and_operators_change() {
-    let Some(site) = Site::new() else { return };
-    let Some(broker) = BrokerOptions::new().extra(&documented()).start() else { return };
+    let site = Site::new();
+    let broker = BrokerOptions::new().extra(&documented()).start();
     let url = broker.url();
     let yaml = format!("control:\n  server: {url}\n  user: instance\n  password: secret1\n");
     let mut instance = Instance::start(&site, NAME, &yaml);
@@ -67,7 +67,7 @@ async fn the_documented_permissions_let_readers_read_and_operators_change() {
 
 #[tokio::test]
 async fn a_broker_where_everybody_may_send_commands_is_warned_about_in_log_status_and_check() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, NAME, "");
     instance.answers(&client).await;
@@ -107,7 +107,7 @@ authorization { users: [
 
 #[tokio::test]
 async fn clients_without_a_login_who_may_not_publish_are_no_reason_for_a_warning() {
-    let Some(site) = Site::with(BrokerOptions::new().extra(STRANGERS)) else { return };
+    let site = Site::with(BrokerOptions::new().extra(STRANGERS));
     let login = ConnectOptions::with_user_and_password("provisioner".to_owned(), "p".to_owned());
     let client = login.connect(site.broker.url()).await.unwrap();
     let mut instance = Instance::start(&site, NAME, "broker_provisioning_password: p\n");

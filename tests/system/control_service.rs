@@ -32,7 +32,7 @@ async fn schemas(client: &async_nats::Client) -> BTreeMap<String, [Value; 3]> {
 
 #[tokio::test]
 async fn every_endpoint_answers_as_its_schemas_say() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("retry:\n  first: 10m");
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
@@ -89,7 +89,7 @@ async fn every_endpoint_answers_as_its_schemas_say() {
 
 #[tokio::test]
 async fn what_is_wrong_is_said_with_its_place_and_a_stable_code() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;
@@ -119,7 +119,7 @@ async fn what_is_wrong_is_said_with_its_place_and_a_stable_code() {
 
 #[tokio::test]
 async fn all_instances_are_asked_or_one_and_every_change_is_audited() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let (mut one, mut two) = (Instance::start(&site, ONE, ""), Instance::start(&site, TWO, ""));
     one.answers(&client).await;
@@ -167,7 +167,7 @@ async fn all_instances_are_asked_or_one_and_every_change_is_audited() {
 
 #[tokio::test]
 async fn a_broker_that_comes_back_finds_the_same_service_with_its_numbers() {
-    let Some(mut site) = Site::new() else { return };
+    let mut site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;
@@ -194,7 +194,7 @@ const ACCOUNTS: &str = "accounts {
 
 #[tokio::test]
 async fn control_may_run_in_an_account_of_its_own() {
-    let Some(site) = Site::with(BrokerOptions::new().extra(ACCOUNTS)) else { return };
+    let site = Site::with(BrokerOptions::new().extra(ACCOUNTS));
     let login = |name: &str, password: &str| {
         async_nats::ConnectOptions::with_user_and_password(name.to_owned(), password.to_owned())
             .connect(site.broker.url())

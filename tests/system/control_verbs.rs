@@ -17,7 +17,7 @@ const BAD: &str = "web2.example.net";
 
 #[tokio::test]
 async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let (mut one, mut two) = (Instance::start(&site, ONE, ""), Instance::start(&site, TWO, ""));
     one.answers(&client).await;
@@ -82,7 +82,7 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
 
 #[tokio::test]
 async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("interval: 1h\nretry:\n  first: 10m");
     site.helper_also(&format!("if test $identity = {BAD}; then echo no address left >&2; exit 3; fi"));
     let client = client(&site).await;
@@ -152,7 +152,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
 
 #[tokio::test]
 async fn a_failure_says_what_was_in_the_way_and_which_option_changes_it() {
-    let Some(site) = Site::with(BrokerOptions::new().user("ops", "right")) else { return };
+    let site = Site::with(BrokerOptions::new().user("ops", "right"));
     let url = site.broker.url();
     let password = site.path("password");
     std::fs::write(&password, "wrong\n").unwrap();
@@ -183,7 +183,7 @@ async fn a_failure_says_what_was_in_the_way_and_which_option_changes_it() {
 
 #[tokio::test]
 async fn an_instance_that_hangs_is_waited_for_no_longer_than_asked() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;
@@ -200,7 +200,7 @@ async fn an_instance_that_hangs_is_waited_for_no_longer_than_asked() {
 
 #[tokio::test]
 async fn the_daemons_own_files_are_login_enough() {
-    let Some(site) = Site::with(BrokerOptions::new().user("provisioner", "p")) else { return };
+    let site = Site::with(BrokerOptions::new().user("provisioner", "p"));
     let mut instance =
         Instance::start(&site, ONE, "broker_provisioning_password: p\ncontrol:\n  subject_prefix: site.qm\n");
     let (config, choria) = (instance.config.clone(), instance.choria.clone());
@@ -219,7 +219,7 @@ async fn the_daemons_own_files_are_login_enough() {
 
 #[tokio::test]
 async fn a_watch_goes_on_until_it_is_interrupted_or_nobody_reads() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;
@@ -249,7 +249,7 @@ async fn a_watch_goes_on_until_it_is_interrupted_or_nobody_reads() {
 
 #[tokio::test]
 async fn a_host_is_followed_and_one_that_nobody_knows_is_not_guessed_in_silence() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let client = client(&site).await;
     let mut instance = Instance::start(&site, ONE, "");
     instance.answers(&client).await;

@@ -26,7 +26,7 @@ fn names(count: usize) -> Vec<String> {
 
 async fn provisions(generation: Generation, servers: usize, connections: usize, tls: bool) {
     let authority = Authority::new("emulate");
-    let Some(broker) = BrokerOptions::new().tls(&authority).allow_plain().start() else { return };
+    let broker = BrokerOptions::new().tls(&authority).allow_plain().start();
     let mut client = Scripted::connect(&broker.url(), generation).await;
     let mut settings = EmulatorSettings::new(network(generation), broker.url(), servers);
     settings.connections = connections;
@@ -86,9 +86,9 @@ async fn servers_with_a_connection_each_are_provisioned() {
 }
 
 /// The number of connected servers, out of 100, when the first one announces itself. 100 is more than may connect at once.
-async fn connected_at_the_first_announcement(together: bool) -> Option<u64> {
+async fn connected_at_the_first_announcement(together: bool) -> u64 {
     let authority = Authority::new("emulate");
-    let broker = BrokerOptions::new().tls(&authority).allow_plain().start()?;
+    let broker = BrokerOptions::new().tls(&authority).allow_plain().start();
     let mut client = Scripted::connect(&broker.url(), Generation::V1).await;
     let mut settings = EmulatorSettings::new(network(Generation::V1), broker.url(), 100);
     settings.connections = 100;
@@ -98,17 +98,14 @@ async fn connected_at_the_first_announcement(together: bool) -> Option<u64> {
     client.event().await;
     fleet.wait_until_announced(PATIENCE).await.unwrap();
     fleet.stop().await;
-    Some(connected)
+    connected
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fleet_that_comes_together_announces_nobody_before_all_are_connected() {
-    if let Some(connected) = connected_at_the_first_announcement(true).await {
-        assert_eq!(connected, 100);
-    }
-    if let Some(connected) = connected_at_the_first_announcement(false).await {
-        assert!(connected < 100, "{connected}");
-    }
+    assert_eq!(connected_at_the_first_announcement(true).await, 100);
+    let connected = connected_at_the_first_announcement(false).await;
+    assert!(connected < 100, "{connected}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +113,7 @@ async fn a_server_of_its_own_subscribes_as_a_real_one_and_logs_in_with_its_token
     let network = network(Generation::V2);
     let authorization = format!("authorization {{ token: \"{}\" }}", network.jwt);
     let authority = Authority::new("emulate");
-    let Some(broker) = BrokerOptions::new().tls(&authority).extra(&authorization).start() else { return };
+    let broker = BrokerOptions::new().tls(&authority).extra(&authorization).start();
     let fleet = Fleet::start(EmulatorSettings::new(network, broker.url(), 1)).await.unwrap();
     eventually("it has subscribed", || broker.subscriptions() == 5).await;
     let connz = broker.monitor("/connz?subs=1");
@@ -140,7 +137,7 @@ async fn a_server_of_its_own_subscribes_as_a_real_one_and_logs_in_with_its_token
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reconnect_is_not_announced() {
-    let Some(mut broker) = BrokerOptions::new().start() else { return };
+    let mut broker = BrokerOptions::new().start();
     let mut settings = EmulatorSettings::new(network(Generation::V1), broker.url(), 3);
     settings.tls = false;
     let mut first = Scripted::connect(&broker.url(), Generation::V1).await;
@@ -163,7 +160,7 @@ async fn a_reconnect_is_not_announced() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_hostile_server_among_good_ones_is_alone_in_it() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let mut client = Scripted::connect(&broker.url(), Generation::V1).await;
     let mut settings = EmulatorSettings::new(network(Generation::V1), broker.url(), 3);
     settings.tls = false;
@@ -186,7 +183,7 @@ async fn one_hostile_server_among_good_ones_is_alone_in_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_vanishes_leaves_the_broker() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let mut settings = EmulatorSettings::new(network(Generation::V1), broker.url(), 2);
     settings.tls = false;
     settings.connections = 2;
@@ -199,7 +196,7 @@ async fn a_server_that_vanishes_leaves_the_broker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_report_names_every_server() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let mut client = Scripted::connect(&broker.url(), Generation::V1).await;
     let mut settings = EmulatorSettings::new(network(Generation::V1), broker.url(), 2);
     settings.tls = false;

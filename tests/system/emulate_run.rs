@@ -35,7 +35,7 @@ async fn fleet(broker: &Broker, files: &NetworkFiles, servers: usize, faults: &s
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_provisioners_share_a_fleet_through_the_locks_of_its_servers() {
     const SERVERS: usize = 60;
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let runs = dir.path().join("runs");
     let first = provisioner(&broker, dir.path(), &runs);
@@ -57,7 +57,7 @@ async fn two_provisioners_share_a_fleet_through_the_locks_of_its_servers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_private_key_reaches_only_servers_with_a_usable_exchange_key() {
     let bad = ["ecdh_short", "ecdh_zero", "ecdh_not_hex"];
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let files = provisioner(&broker, dir.path(), &dir.path().join("runs"));
     let certified = rcgen::generate_simple_self_signed(vec!["node.example.net".to_owned()]).unwrap();

@@ -10,9 +10,7 @@ const MOVED: Duration = Duration::from_mins(1);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_restarts_again_and_again_loses_no_server() {
-    let Some(mut stage) = Stage::start(Row { kill_broker: false, ..Row::new("broker restart") }).await else {
-        return;
-    };
+    let mut stage = Stage::start(Row { kill_broker: false, ..Row::new("broker restart") }).await;
     stage.rounds(async |stage, _| stage.restart_broker(0)).await;
     stage.judge().await;
 }
@@ -32,7 +30,7 @@ async fn a_broker_that_freezes_is_left_for_the_other_one_each_time() {
         shipped: Some(1),
         ..Row::new("broker frozen")
     };
-    let Some(mut stage) = Stage::start(row).await else { return };
+    let mut stage = Stage::start(row).await;
     stage
         .rounds(async |stage, _| {
             // In the first round the broker that the provisioner uses; afterwards all clients use the same one.
@@ -58,7 +56,7 @@ fn connected(stage: &Stage, broker: usize) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_that_is_half_open_is_replaced_each_time() {
     let row = Row { shipped: Some(4), ..Row::new("half-open link") };
-    let Some(mut stage) = Stage::start(row).await else { return };
+    let mut stage = Stage::start(row).await;
     stage.rounds(async |stage, _| stage.proxies[0].half_open()).await;
     stage.judge().await;
 }
@@ -75,7 +73,7 @@ async fn a_password_that_is_wrong_for_a_while_loses_no_server() {
         kill_broker: false,
         ..Row::new("wrong password")
     };
-    let Some(mut stage) = Stage::start(row).await else { return };
+    let mut stage = Stage::start(row).await;
     stage
         .rounds(async |stage, _| {
             stage.restart_broker_with(0, options("another"));
@@ -104,7 +102,7 @@ async fn a_broker_whose_certificate_is_replaced_loses_no_server() {
         kill_broker: false,
         ..Row::new("certificate replaced")
     };
-    let Some(mut stage) = Stage::start(row).await else { return };
+    let mut stage = Stage::start(row).await;
     stage
         .rounds(async |stage, round| {
             if round % 2 == 0 {

@@ -34,8 +34,9 @@ pub const ENDINGS: [Ending; 4] = [Ending::Stop, Ending::Panic, Ending::PanicInFu
 
 /// Not a test itself: other tests run it in its own process.
 #[test]
+#[ignore = "child process"]
 fn process_that_provisions() {
-    let Ok(files) = std::env::var(CHILD_FILES).map(PathBuf::from) else { return };
+    let files = std::env::var(CHILD_FILES).map(PathBuf::from).unwrap();
     let log = LogConfig { target: LogTarget::Stderr, level: LogLevel::Info };
     telemetry::init(&log, Some(LogFormat::Text), None).unwrap();
     let around = system_context();
@@ -130,7 +131,7 @@ impl Provisioner {
         let mut command = match program {
             Program::Obeying => {
                 let mut command = Command::new(std::env::current_exe().unwrap());
-                command.args(["--exact", "fault_child::process_that_provisions", "--nocapture"]);
+                command.args(["--exact", "fault_child::process_that_provisions", "--ignored", "--nocapture"]);
                 command.env(CHILD_FILES, dir).stdin(Stdio::piped());
                 command
             }

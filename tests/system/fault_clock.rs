@@ -8,7 +8,7 @@ use super::support::{Authority, BrokerOptions};
 const OFF: &str = "clock:30s=0.5,clock:-30s=all";
 
 async fn clocks_are_off(row: Row) {
-    let Some(mut stage) = Stage::start(Row { faults: OFF, ..row }).await else { return };
+    let mut stage = Stage::start(Row { faults: OFF, ..row }).await;
     let report = stage.fleet.report();
     for offset in ["ClockOff(30)", "ClockOff(-30)"] {
         let count =

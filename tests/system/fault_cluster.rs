@@ -99,11 +99,11 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(mode: Mode) -> Option<Self> {
+    async fn start(mode: Mode) -> Self {
         let seed: u64 = asked("QM_FAULT_SEED").unwrap_or_else(rand::random);
         let told = format!("cluster ({mode:?}) with QM_FAULT_SEED={seed}");
         eprintln!("{told}");
-        let broker = BrokerOptions::new().jetstream().extra(ACCOUNTS).start()?;
+        let broker = BrokerOptions::new().jetstream().extra(ACCOUNTS).start();
         let login = |user: &str, password: &str| {
             async_nats::ConnectOptions::with_user_and_password(user.to_owned(), password.to_owned())
                 .retry_on_initial_connect()
@@ -173,7 +173,7 @@ impl Cluster {
         fleet.seed = seed;
         let fleet = Fleet::start(fleet).await.unwrap();
         let rng = StdRng::seed_from_u64(seed);
-        Some(Self {
+        Self {
             mode,
             told,
             rng,
@@ -185,7 +185,7 @@ impl Cluster {
             on: 0,
             ends: Vec::new(),
             _dir: dir,
-        })
+        }
     }
 
     /// Sends a request to all instances or one. Returns the replies of one second.
@@ -384,7 +384,7 @@ async fn an_operator_and_instances_that_all_work_provision_every_server_once_whi
 }
 
 async fn everything_is_killed(mode: Mode) {
-    let Some(mut cluster) = Cluster::start(mode).await else { return };
+    let mut cluster = Cluster::start(mode).await;
     let end = tokio::time::Instant::now() + CALM;
     while !cluster.is_at_work() {
         assert!(tokio::time::Instant::now() < end, "nobody works: {}", cluster.instances[0].process.tail());

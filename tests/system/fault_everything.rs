@@ -19,7 +19,7 @@ async fn everything_at_once_loses_no_server() {
         helper: "if [ -e DIR/storm ]; then . DIR/storm; fi",
         ..Row::new("everything")
     };
-    let Some(mut stage) = Stage::start(row).await else { return };
+    let mut stage = Stage::start(row).await;
     stage
         .rounds(async |stage, _| {
             match stage.rng.random_range(0..6) {

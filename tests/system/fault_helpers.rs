@@ -24,7 +24,7 @@ async fn storms(name: &'static str, storm: &'static str) {
         yaml: "helper_timeout: 1s",
         ..Row::new(name)
     };
-    let Some(mut stage) = Stage::start(row).await else { return };
+    let mut stage = Stage::start(row).await;
     stage
         .rounds(async |stage, _| {
             let calm = rand::RngExt::random_bool(&mut stage.rng, 0.2);

@@ -128,8 +128,8 @@ pub fn asked<T: std::str::FromStr>(name: &str) -> Option<T> {
 }
 
 impl Stage {
-    /// Starts everything and provisions [`WARM`] servers; `None` without a broker.
-    pub async fn start(row: Row) -> Option<Self> {
+    /// Starts everything and provisions [`WARM`] servers.
+    pub async fn start(row: Row) -> Self {
         let seed = asked("QM_FAULT_SEED").unwrap_or_else(rand::random);
         let (rounds, servers) = (
             asked("QM_FAULT_ROUNDS").unwrap_or(sized(4, 50)),
@@ -138,7 +138,7 @@ impl Stage {
         eprintln!("{}: QM_FAULT_SEED={seed}, {rounds} rounds, {servers} servers", row.name);
         let mut brokers = Vec::new();
         for options in &row.brokers {
-            brokers.push(options.clone().start()?);
+            brokers.push(options.clone().start());
         }
         let witness = Witness::default();
         let mut proxies = Vec::new();
@@ -226,7 +226,7 @@ impl Stage {
         }
         stage.idle().await;
         stage.before = stage.provisioner.held();
-        Some(stage)
+        stage
     }
 
     /// How to repeat this run.

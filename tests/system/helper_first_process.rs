@@ -6,9 +6,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
+use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::support::{BrokerOptions, append, eventually, replace, sized, skip};
+use super::support::{BrokerOptions, append, eventually, replace, sized};
 
 /// The kind of helper depends on the last digit of the server's number. All but the last kind end quickly.
 const KINDS: &str = r#"
@@ -89,22 +90,11 @@ fn runs(file: &Path) -> usize {
     std::fs::read_to_string(file).unwrap_or_default().lines().count()
 }
 
-fn may_be_first() -> Result<(), String> {
-    match Command::new("unshare").args(["--pid", "--fork", "--mount-proc", "--kill-child", "true"]).output() {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn helper_runs_under_process_one_leave_nothing() {
     let servers = sized(100, 500);
-    if let Err(why) = may_be_first() {
-        skip("life as process 1", &why);
-        return;
-    }
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    require::pid_namespace();
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let address = format!("127.0.0.1:{}", broker.port());
     let settings = PrepareSettings { broker: address, workers: Some(8), ..PrepareSettings::default() };

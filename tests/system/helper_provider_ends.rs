@@ -24,7 +24,7 @@ def slow(host, attrs):
     time.sleep(0.2)
     return decide(host, attrs)
 serve(decide=slow)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     provided.site.yaml("workers: 2\nin_flight: 8\ninterval: 1h");
     let client = client(&provided.site).await;
     let mut instance = Instance::start(&provided.site, "prov1.example.net", "");
@@ -64,7 +64,7 @@ serve(decide=slow)";
 /// Ends the provisioner with this signal while its provider has a sleeping child process.
 async fn ends(shutdown: &str, signal: Signal) {
     let body = format!("note('child', str(subprocess.Popen(['sleep', '600']).pid))\n{shutdown}\n");
-    let Some(provided) = Provided::new(&body) else { return };
+    let provided = Provided::new(&body);
     let mut process = provided.site.run();
     process.ready().await;
     let fleet = provided.site.servers("web", 5, |_| ()).await;
@@ -97,7 +97,7 @@ def slow(host, attrs):
     time.sleep(0.02)
     return decide(host, attrs)
 serve(dict(SCHEMA, x_extensions={'max_in_flight': 8}), slow, threads=True)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     let state = provided.site.path("state");
     provided.site.yaml(&format!("workers: 8\nin_flight: 16\nstate_dir: {}", state.display()));
     let servers = sized(80, 300);

@@ -11,7 +11,7 @@ use super::support::eventually;
 
 #[tokio::test]
 async fn one_process_for_each_worker_decides_about_every_server() {
-    let Some(provided) = Provided::new("serve()") else { return };
+    let provided = Provided::new("serve()");
     let mut process = provided.site.run();
     process.ready().await;
     assert!(provided.noted("started").is_empty(), "nothing is started before there is a server");
@@ -46,7 +46,7 @@ def crash(host, attrs):
         os._exit(7)
     return decide(host, attrs)
 serve(decide=crash)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     provided.site.yaml("workers: 1");
     let mut process = provided.site.run();
     process.ready().await;
@@ -87,7 +87,7 @@ def hang(host, attrs):
         time.sleep(600)
     return decide(host, attrs)
 serve(decide=hang)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     provided.site.yaml("helper_timeout: 5s");
     let mut process = provided.site.run();
     process.ready().await;
@@ -123,7 +123,7 @@ def flood(host, attrs):
             sys.stdout.flush()
     return decide(host, attrs)
 serve(decide=flood)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     // The test must not hit the time limit of a call.
     provided.site.yaml("helper_timeout: 60s");
     let mut process = provided.site.run();
@@ -153,7 +153,7 @@ def together(host, attrs):
     both.wait(60)
     return decide(host, attrs)
 serve(dict(SCHEMA, x_extensions={'max_in_flight': 8, 'call_context': True}), together, threads=True)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     provided.site.yaml("workers: 8\nhelper_timeout: 30s");
     let mut process = provided.site.run();
     process.ready().await;
@@ -174,7 +174,7 @@ async fn what_passes_is_written_down_without_secrets_and_can_be_played_again() {
 def quiet(host, attrs):
     return {'outputs': {'configuration': dict(CONFIGURATION, identity=host, **{'site.password': 'hunter2'})}}
 serve(decide=quiet)";
-    let Some(provided) = Provided::new(body) else { return };
+    let provided = Provided::new(body);
     let site = &provided.site;
     let trace = site.path("trace");
     let mut process = site.run_with(&["--trace-wire", trace.to_str().unwrap()]);

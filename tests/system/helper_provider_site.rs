@@ -3,10 +3,10 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::Command;
+
+use quartermaster_testkit::require;
 
 use super::prove_site::Site;
-use super::support::skip;
 
 /// `first(host)` is true once for each host.
 const PROGRAM: &str = r#"
@@ -75,13 +75,9 @@ pub struct Provided {
 }
 
 impl Provided {
-    /// `None`, with a message, if there is no broker or no Python.
-    pub fn new(body: &str) -> Option<Self> {
-        let Some(python) = python() else {
-            skip("helpers that are providers", "python3 is not on the PATH");
-            return None;
-        };
-        let site = Site::new()?;
+    pub fn new(body: &str) -> Self {
+        let python = require::python().display();
+        let site = Site::new();
         let this = Self { site };
         let program = this.path("provider");
         fs::create_dir(this.site.path("helper")).unwrap();
@@ -89,7 +85,7 @@ impl Provided {
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         this.site.yaml(&format!("helper: {}\nhelper_protocol: provider", program.display()));
         this.site.yaml("retry:\n  first: 1s\n  cap: 2s");
-        Some(this)
+        this
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -106,10 +102,4 @@ impl Provided {
         let there = |pid: &String| PathBuf::from(format!("/proc/{pid}")).exists();
         self.noted("started").into_iter().filter(there).collect()
     }
-}
-
-/// The path of the real interpreter; the `python3` in the PATH may be a wrapper script.
-fn python() -> Option<String> {
-    let output = Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output().ok()?;
-    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }

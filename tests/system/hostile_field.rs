@@ -64,18 +64,12 @@ pub fn node(number: usize) -> String {
 }
 
 impl Field {
-    /// Starts one server for each row, then the normal ones, then one for each of `names`. Returns `None`, with a message, if
-    /// there is no broker.
-    pub async fn start(
-        kind: Kind,
-        rows: &[Row],
-        names: &[&str],
-        change: impl FnOnce(&NetworkFiles),
-    ) -> Option<Self> {
+    /// Starts one server for each row, then the normal ones, then one for each of `names`.
+    pub async fn start(kind: Kind, rows: &[Row], names: &[&str], change: impl FnOnce(&NetworkFiles)) -> Self {
         let authority = Authority::new("field");
         let broker = match kind {
-            Kind::Issuer => BrokerOptions::new().tls(&authority).start()?,
-            Kind::Plain | Kind::PlainPki => BrokerOptions::new().start()?,
+            Kind::Issuer => BrokerOptions::new().tls(&authority).start(),
+            Kind::Plain | Kind::PlainPki => BrokerOptions::new().start(),
         };
         let dir = tempfile::tempdir().unwrap();
         let broker_address = format!("127.0.0.1:{}", broker.port());
@@ -114,7 +108,7 @@ impl Field {
             (*name).clone_into(&mut settings.identity_format);
             strangers.push(((*name).to_owned(), Fleet::start(settings).await.unwrap()));
         }
-        Some(Self { broker, daemon, fleet: fleet_handle, strangers, dir })
+        Self { broker, daemon, fleet: fleet_handle, strangers, dir }
     }
 
     /// Publishes a startup event with this name, which may be invalid.

@@ -25,7 +25,7 @@ async fn too_large(kind: Kind) {
         );
         replace(&files.helper, "printf '%s\\n' \"{", &answer);
     });
-    let Some(mut field) = field.await else { return };
+    let mut field = field.await;
     field.daemon.listens().await;
     let failure = |field: &Field| {
         let lines = field.daemon.lines();

@@ -50,7 +50,7 @@ const IMPOSSIBLE: &[&str] = &[
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_hostile_request_or_name_reaches_the_helper() {
-    let Some(mut field) = Field::start(Kind::PlainPki, ROWS, NAMES, |_| {}).await else { return };
+    let mut field = Field::start(Kind::PlainPki, ROWS, NAMES, |_| {}).await;
     field.daemon.listens().await;
     eventually("it is ready", || field.daemon.get("/readyz").0 == 200).await;
     for name in IMPOSSIBLE {

@@ -75,14 +75,14 @@ const ROWS: &[Row] = &[
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_a_plain_network_each_hostile_server_fails_alone() {
     let rows = ROWS;
-    let Some(field) = Field::start(Kind::Plain, rows, &[], |_| {}).await else { return };
+    let field = Field::start(Kind::Plain, rows, &[], |_| {}).await;
     field.check(rows, Provisioned).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_an_issuer_network_over_tls_each_hostile_server_fails_alone() {
     let rows = ROWS;
-    let Some(field) = Field::start(Kind::Issuer, rows, &[], |_| {}).await else { return };
+    let field = Field::start(Kind::Issuer, rows, &[], |_| {}).await;
     field.check(rows, Provisioned).await;
 }
 
@@ -90,7 +90,7 @@ async fn in_an_issuer_network_over_tls_each_hostile_server_fails_alone() {
 async fn every_attempt_is_told_and_counted_once_with_its_number() {
     let rows = &[("jwt_hs256", Refused("token", ""))];
     let often = |files: &NetworkFiles| replace(&files.config, "  first: 10m", "  first: 1s\n  cap: 1s");
-    let Some(mut field) = Field::start(Kind::Plain, rows, &[], often).await else { return };
+    let mut field = Field::start(Kind::Plain, rows, &[], often).await;
     field.daemon.listens().await;
     let attempts = |field: &Field| -> Vec<u64> {
         let lines = field.daemon.lines();

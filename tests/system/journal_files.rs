@@ -5,15 +5,15 @@ use rustix::process::Signal;
 use super::prove_site::{PATIENCE, Site};
 use super::support::eventually;
 
-fn site_with_state() -> Option<Site> {
-    let site = Site::new()?;
+fn site_with_state() -> Site {
+    let site = Site::new();
     site.yaml(&format!("state_dir: {}", site.path("state").display()));
-    Some(site)
+    site
 }
 
 #[tokio::test]
 async fn a_second_instance_on_one_state_folder_is_refused() {
-    let Some(site) = site_with_state() else { return };
+    let site = site_with_state();
     let mut first = site.run();
     first.ready().await;
     site.yaml("listen: 127.0.0.1:0");
@@ -25,7 +25,7 @@ async fn a_second_instance_on_one_state_folder_is_refused() {
 
 #[tokio::test]
 async fn a_damaged_journal_is_kept_aside_and_servers_are_provisioned_all_the_same() {
-    let Some(site) = site_with_state() else { return };
+    let site = site_with_state();
     std::fs::create_dir(site.path("state")).unwrap();
     std::fs::write(site.path("state").join("journal.redb"), "redb, but no more").unwrap();
     let mut process = site.run();
@@ -46,7 +46,7 @@ async fn a_damaged_journal_is_kept_aside_and_servers_are_provisioned_all_the_sam
 
 #[tokio::test]
 async fn on_a_full_disk_servers_are_provisioned_and_the_error_is_said() {
-    let Some(site) = site_with_state() else { return };
+    let site = site_with_state();
     // A limit on the file size simulates a full disk: the journal can be created but soon not be written any more.
     let limited = format!(
         "trap '' XFSZ; ulimit -f 1600; exec '{}' run --config {} --choria-config {}",
@@ -75,7 +75,7 @@ async fn on_a_full_disk_servers_are_provisioned_and_the_error_is_said() {
 
 #[tokio::test]
 async fn without_a_state_folder_there_is_one_warning() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let mut process = site.run();
     process.ready().await;
     let fleet = site.servers("web", 3, |_| {}).await;

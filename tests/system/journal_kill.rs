@@ -39,12 +39,12 @@ struct Bench {
 }
 
 impl Bench {
-    fn new() -> Option<Self> {
-        let site = Site::new()?;
+    fn new() -> Self {
+        let site = Site::new();
         site.yaml(&format!("state_dir: {}", site.path("state").display()));
         let runs = site.path("runs");
         site.helper_also(&format!("echo \"$identity\" >> {}\nsleep {}", runs.display(), REPLY.as_secs()));
-        Some(Self { site })
+        Self { site }
     }
 
     async fn provisioner(&self) -> Process {
@@ -150,14 +150,14 @@ impl Process {
 
 #[tokio::test]
 async fn killed_before_the_reply_to_every_step_every_server_ends_provisioned() {
-    let Some(bench) = Bench::new() else { return };
+    let bench = Bench::new();
     // The request whose reply was lost is sent again with the same decision.
     bench.kill_in_every_step(Duration::ZERO).await;
 }
 
 #[tokio::test]
 async fn killed_after_the_reply_to_every_step_every_server_ends_provisioned_and_none_is_configured_again() {
-    let Some(bench) = Bench::new() else { return };
+    let bench = Bench::new();
     bench.kill_in_every_step(REPLY + 2 * MARGIN).await;
 }
 
@@ -166,7 +166,7 @@ const MOMENTS: [Duration; 2] = [Duration::ZERO, REPLY.saturating_add(MARGIN.satu
 
 #[tokio::test]
 async fn killed_around_the_reply_with_a_certificate_request_a_server_is_configured_once() {
-    let Some(bench) = Bench::new() else { return };
+    let bench = Bench::new();
     replace(&bench.site.files.config, "  ed25519: true", "  pki: true");
     let mut process = bench.provisioner().await;
     for (number, after) in MOMENTS.into_iter().enumerate() {
@@ -181,7 +181,7 @@ async fn killed_around_the_reply_with_a_certificate_request_a_server_is_configur
 
 #[tokio::test]
 async fn killed_around_the_reply_to_a_shutdown_a_server_is_shut_down_and_nobody_is_asked_again() {
-    let Some(bench) = Bench::new() else { return };
+    let bench = Bench::new();
     bench.site.helper_also(r#"printf '{"shutdown": true, "msg": "scrapped"}'; exit 0"#);
     let mut process = bench.provisioner().await;
     for (number, after) in MOMENTS.into_iter().enumerate() {
@@ -194,7 +194,7 @@ async fn killed_around_the_reply_to_a_shutdown_a_server_is_shut_down_and_nobody_
 
 #[tokio::test]
 async fn killed_around_the_reply_to_an_update_a_server_is_updated_once_and_then_configured_once() {
-    let Some(bench) = Bench::new() else { return };
+    let bench = Bench::new();
     replace(&bench.site.files.config, "  ed25519: true", "  ed25519: true\n  upgrades: true");
     bench.site.yaml("upgrades_repository: http://repository.example.net");
     replace(&bench.site.files.helper, "\\\"defer\\\": false", "\\\"upgrade\\\": \\\"9.9.9\\\"");
@@ -210,7 +210,7 @@ async fn killed_around_the_reply_to_an_update_a_server_is_updated_once_and_then_
 
 #[tokio::test]
 async fn what_happened_is_told_across_a_kill() {
-    let Some(bench) = Bench::new() else { return };
+    let bench = Bench::new();
     let mut process = bench.provisioner().await;
     let (fleet, server) = bench.server(0).await;
     bench.reached(Seen::Call("configure"), &fleet, &server).await;

@@ -25,7 +25,7 @@ fn gauge(process: &Process) -> u64 {
 
 #[tokio::test]
 async fn a_pause_outlives_a_kill_and_so_does_its_end() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml(&format!("state_dir: {}", site.path("state").display()));
     let mut process = site.run();
     process.ready().await;

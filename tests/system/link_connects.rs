@@ -11,7 +11,7 @@ const HOST: &str = "n1.example.net";
 
 #[actix::test]
 async fn it_connects_in_clear_text_discovers_and_calls() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let link = Link::to(&broker);
     link.ready().await;
     let _host = Host::connect(&broker.url(), HOST, &["pong"]).await;
@@ -35,7 +35,7 @@ async fn it_connects_in_clear_text_discovers_and_calls() {
 async fn it_connects_over_tls_with_a_client_certificate_and_a_password() {
     let authority = Authority::new("fleet authority");
     let options = BrokerOptions::new().tls(&authority).verify_clients().user("provisioner", "s3cret");
-    let Some(broker) = options.start() else { return };
+    let broker = options.start();
     let credentials = TestCredentials::default();
     credentials.set_tls(&authority, Some(&authority.client("provisioner.example.net")));
     credentials.set_password("provisioner", "s3cret");
@@ -52,7 +52,7 @@ async fn it_connects_over_tls_with_a_client_certificate_and_a_password() {
 #[actix::test]
 async fn a_broker_with_a_strangers_certificate_is_refused_until_it_is_trusted() {
     let stranger = Authority::new("stranger");
-    let Some(broker) = BrokerOptions::new().tls(&stranger).start() else { return };
+    let broker = BrokerOptions::new().tls(&stranger).start();
     let credentials = TestCredentials::default();
     credentials.set_tls(&Authority::new("fleet authority"), None);
     let link = Link::start(credentials, |settings| settings.servers = at(&[&broker]));
@@ -69,7 +69,7 @@ async fn a_broker_with_a_strangers_certificate_is_refused_until_it_is_trusted() 
 #[actix::test]
 async fn a_broker_that_wants_a_client_certificate_says_so_until_it_gets_one() {
     let authority = Authority::new("fleet authority");
-    let Some(broker) = BrokerOptions::new().tls(&authority).verify_clients().start() else { return };
+    let broker = BrokerOptions::new().tls(&authority).verify_clients().start();
     let credentials = TestCredentials::default();
     credentials.set_tls(&authority, None);
     let link = Link::start(credentials, |settings| settings.servers = at(&[&broker]));
@@ -80,7 +80,7 @@ async fn a_broker_that_wants_a_client_certificate_says_so_until_it_gets_one() {
 
 #[actix::test]
 async fn a_broker_without_tls_is_no_candidate_when_tls_is_required() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let credentials = TestCredentials::default();
     credentials.set_tls(&Authority::new("fleet authority"), None);
     let link = Link::start(credentials, |settings| {
@@ -96,7 +96,7 @@ async fn a_broker_without_tls_is_no_candidate_when_tls_is_required() {
 
 #[actix::test]
 async fn a_wrong_password_is_said_once_shows_in_the_state_and_heals_when_the_broker_is_corrected() {
-    let Some(mut broker) = BrokerOptions::new().user("provisioner", "other").start() else { return };
+    let mut broker = BrokerOptions::new().user("provisioner", "other").start();
     let credentials = TestCredentials::default();
     credentials.set_password("provisioner", "s3cret");
     let link = Link::start(credentials, |settings| settings.servers = at(&[&broker]));
@@ -112,7 +112,7 @@ async fn a_wrong_password_is_said_once_shows_in_the_state_and_heals_when_the_bro
 
 #[actix::test]
 async fn a_password_corrected_on_our_side_is_taken_up_without_a_restart() {
-    let Some(broker) = BrokerOptions::new().user("provisioner", "s3cret").start() else { return };
+    let broker = BrokerOptions::new().user("provisioner", "s3cret").start();
     let credentials = TestCredentials::default();
     credentials.set_password("provisioner", "wrong");
     let link = Link::start(credentials, |settings| settings.servers = at(&[&broker]));
@@ -126,7 +126,7 @@ async fn the_brokers_nonce_is_given_to_whoever_signs() {
     // A broker sends a nonce as soon as it knows any public key.
     let key = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
     let lines = format!("authorization {{ users: [ {{ user: a, password: a }}, {{ nkey: {key} }} ] }}");
-    let Some(broker) = BrokerOptions::new().extra(&lines).start() else { return };
+    let broker = BrokerOptions::new().extra(&lines).start();
     let credentials = TestCredentials::default();
     credentials.set_password("a", "a");
     let link = Link::start(credentials, |settings| settings.servers = at(&[&broker]));
@@ -137,9 +137,7 @@ async fn the_brokers_nonce_is_given_to_whoever_signs() {
 
 #[actix::test]
 async fn it_starts_without_dns_and_follows_srv_from_broker_to_broker() {
-    let (Some(first), Some(second)) = (BrokerOptions::new().start(), BrokerOptions::new().start()) else {
-        return;
-    };
+    let (first, second) = (BrokerOptions::new().start(), BrokerOptions::new().start());
     let target = |port| SrvTarget { host: "127.0.0.1".to_owned(), port, priority: 0, weight: 0 };
     let link = Link::start(TestCredentials::default(), |settings| {
         settings.servers = Servers::Srv {
@@ -163,9 +161,7 @@ async fn it_starts_without_dns_and_follows_srv_from_broker_to_broker() {
 
 #[actix::test]
 async fn a_frozen_broker_is_noticed_and_another_one_is_taken() {
-    let (Some(first), Some(second)) = (BrokerOptions::new().start(), BrokerOptions::new().start()) else {
-        return;
-    };
+    let (first, second) = (BrokerOptions::new().start(), BrokerOptions::new().start());
     let link = Link::start(TestCredentials::default(), |settings| {
         settings.servers = at(&[&first, &second]);
         settings.ping_interval = Duration::from_millis(300);

@@ -113,7 +113,7 @@ fn cluster() -> BrokerOptions {
 
 #[actix::test]
 async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
-    let Some(broker) = cluster().start() else { return };
+    let broker = cluster().start();
     let store = create_bucket(&broker).await;
     let first = Member::start(&broker, "p1.example.net").await;
     eventually("the first one leads", || first.leads()).await;
@@ -129,7 +129,7 @@ async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
 
 #[actix::test]
 async fn the_delete_marker_of_an_expired_value_is_replaced() {
-    let Some(broker) = cluster().start() else { return };
+    let broker = cluster().start();
     create_bucket_with(&broker, TTL, Some(TTL)).await;
     let client = as_choria(&broker).await;
     let mut writes = client.subscribe("$KV.CHORIA_LEADER_ELECTION.provisioner").await.unwrap();
@@ -156,7 +156,7 @@ async fn the_delete_marker_of_an_expired_value_is_replaced() {
 
 #[actix::test]
 async fn a_leader_that_stops_is_followed_at_once_and_others_know_it_by_name() {
-    let Some(broker) = cluster().start() else { return };
+    let broker = cluster().start();
     let store = create_bucket_with(&broker, Duration::from_mins(1), None).await;
     let first = Member::start(&broker, "p1.example.net").await;
     eventually("the first one leads", || first.leads()).await;
@@ -178,7 +178,7 @@ async fn a_leader_that_stops_is_followed_at_once_and_others_know_it_by_name() {
 
 #[actix::test]
 async fn a_leader_that_somebody_overwrites_stops_at_once() {
-    let Some(broker) = cluster().start() else { return };
+    let broker = cluster().start();
     let store = create_bucket(&broker).await;
     let member = Member::start(&broker, "p1.example.net").await;
     eventually("it leads", || member.leads()).await;
@@ -190,7 +190,7 @@ async fn a_leader_that_somebody_overwrites_stops_at_once() {
 
 #[actix::test]
 async fn a_restart_of_the_broker_costs_leadership_only_for_a_moment() {
-    let Some(mut broker) = cluster().start() else { return };
+    let mut broker = cluster().start();
     create_bucket(&broker).await;
     let member = Member::start(&broker, "p1.example.net").await;
     eventually("it leads", || member.leads()).await;
@@ -202,7 +202,7 @@ async fn a_restart_of_the_broker_costs_leadership_only_for_a_moment() {
 
 #[actix::test]
 async fn a_bucket_that_comes_late_is_taken_up() {
-    let Some(broker) = cluster().start() else { return };
+    let broker = cluster().start();
     let member = Member::start(&broker, "p1.example.net").await;
     eventually("it says what is missing", || {
         let trouble = member.election.snapshot().trouble;
@@ -218,7 +218,7 @@ async fn a_bucket_that_comes_late_is_taken_up() {
 
 #[actix::test]
 async fn an_elector_that_dies_gives_leadership_up_and_its_next_life_wins_it_again() {
-    let Some(broker) = cluster().start() else { return };
+    let broker = cluster().start();
     create_bucket(&broker).await;
     let member = Member::start(&broker, "p1.example.net").await;
     eventually("it leads", || member.leads()).await;

@@ -31,7 +31,7 @@ async fn create_bucket(client: async_nats::Client) -> kv::Store {
 
 #[actix::test]
 async fn the_client_librarys_own_watch_sees_an_update_after_a_restart_under_a_busy_reader() {
-    let Some(mut broker) = BrokerOptions::new().jetstream().start() else { return };
+    let mut broker = BrokerOptions::new().jetstream().start();
     let client = async_nats::connect(broker.url()).await.unwrap();
     let store = create_bucket(client).await;
     store.put("before", "1".into()).await.unwrap();
@@ -53,7 +53,7 @@ async fn the_client_librarys_own_watch_sees_an_update_after_a_restart_under_a_bu
 
 #[actix::test]
 async fn our_watch_is_built_anew_and_sees_what_was_put_meanwhile() {
-    let Some(mut broker) = BrokerOptions::new().jetstream().start() else { return };
+    let mut broker = BrokerOptions::new().jetstream().start();
     let link = Link::to(&broker);
     link.ready().await;
     let store = create_bucket(link.handle.watch_client().connected().await.unwrap()).await;

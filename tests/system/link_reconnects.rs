@@ -27,7 +27,7 @@ fn sockets_to(broker: &Broker) -> usize {
 
 #[actix::test]
 async fn fifty_bounces_of_the_broker_leave_one_connection_and_the_same_subscriptions() {
-    let Some(mut broker) = BrokerOptions::new().start() else { return };
+    let mut broker = BrokerOptions::new().start();
     let events = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&events);
     let link = Link::start(TestCredentials::default(), |settings| {
@@ -60,7 +60,7 @@ async fn fifty_bounces_of_the_broker_leave_one_connection_and_the_same_subscript
 
 #[actix::test]
 async fn a_call_made_while_the_broker_is_away_is_answered_once_it_is_back() {
-    let Some(mut broker) = BrokerOptions::new().start() else { return };
+    let mut broker = BrokerOptions::new().start();
     let link = Link::start(TestCredentials::default(), |settings| {
         settings.servers = at(&[&broker]);
         settings.reconnect_grace = Duration::from_secs(20);
@@ -91,7 +91,7 @@ async fn a_call_made_while_the_broker_is_away_is_answered_once_it_is_back() {
 
 #[actix::test]
 async fn each_end_of_the_actor_leaves_one_connection() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let watching = OverseerSettings {
         ping_every: Duration::from_millis(100),
         stuck_after: Duration::from_secs(2),
@@ -114,7 +114,7 @@ async fn each_end_of_the_actor_leaves_one_connection() {
 
 #[actix::test]
 async fn an_outside_client_dies_with_the_connection_and_the_next_one_is_handed_out() {
-    let Some(mut broker) = BrokerOptions::new().start() else { return };
+    let mut broker = BrokerOptions::new().start();
     let link = Link::to(&broker);
     let mut clients = link.handle.watch_client();
     let first = clients.connected().await.unwrap();

@@ -13,7 +13,7 @@ const HOST: &str = "n1.example.net";
 
 #[actix::test]
 async fn a_request_over_the_brokers_limit_fails_at_once_naming_size_and_limit_and_nothing_else_does() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let link = Link::to(&broker);
     link.ready().await;
     let _host = Host::connect(&broker.url(), HOST, &["pong"]).await;
@@ -29,7 +29,7 @@ async fn a_request_over_the_brokers_limit_fails_at_once_naming_size_and_limit_an
 
 #[actix::test]
 async fn a_broker_with_a_wide_limit_lets_two_mebibytes_of_facts_through() {
-    let Some(broker) = BrokerOptions::new().max_payload(8 * 1024 * 1024).start() else { return };
+    let broker = BrokerOptions::new().max_payload(8 * 1024 * 1024).start();
     let link = Link::to(&broker);
     link.ready().await;
     let facts = "f".repeat(2 * 1024 * 1024);
@@ -39,7 +39,7 @@ async fn a_broker_with_a_wide_limit_lets_two_mebibytes_of_facts_through() {
 
 #[actix::test]
 async fn two_different_replies_raise_the_flag_and_two_equal_ones_do_not() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let link = Link::to(&broker);
     link.ready().await;
     let _twice = Host::connect(&broker.url(), "n1.example.net", &["same", "same"]).await;
@@ -55,7 +55,7 @@ async fn two_different_replies_raise_the_flag_and_two_equal_ones_do_not() {
 
 #[actix::test]
 async fn forged_replies_that_race_the_host_change_nothing() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let link = Link::to(&broker);
     link.ready().await;
     // Anyone with a provisioning token can receive the request and reply first.
@@ -84,7 +84,7 @@ async fn forged_replies_that_race_the_host_change_nothing() {
 
 #[actix::test]
 async fn a_late_reply_is_counted_and_ignored() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let link = Link::start(TestCredentials::default(), |settings| {
         settings.servers = at(&[&broker]);
         settings.deadlines.provision = Duration::from_millis(100);
@@ -105,7 +105,7 @@ async fn a_late_reply_is_counted_and_ignored() {
 #[actix::test]
 async fn a_subject_we_may_not_use_is_named_in_the_log() {
     let lines = "authorization { users: [ { user: a, password: a, permissions: { publish: \"provisioning.node.>\", subscribe: \"provisioning.reply.>\" } } ] }";
-    let Some(broker) = BrokerOptions::new().extra(lines).start() else { return };
+    let broker = BrokerOptions::new().extra(lines).start();
     let credentials = TestCredentials::default();
     credentials.set_password("a", "a");
     let link = Link::start(credentials, |settings| settings.servers = at(&[&broker]));

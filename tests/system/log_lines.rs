@@ -2,16 +2,17 @@
 //! loses no lines.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::{
     EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
 };
+use quartermaster_testkit::require;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::support::{Broker, BrokerOptions, Daemon, append, eventually, replace, skip};
+use super::support::{Broker, BrokerOptions, Daemon, append, eventually, replace};
 
 /// A plain network whose helper also writes to stderr.
 struct Site {
@@ -21,14 +22,14 @@ struct Site {
 }
 
 impl Site {
-    fn new() -> Option<Self> {
-        let broker = BrokerOptions::new().start()?;
+    fn new() -> Self {
+        let broker = BrokerOptions::new().start();
         let dir = tempfile::tempdir().unwrap();
         let settings =
             PrepareSettings { broker: format!("127.0.0.1:{}", broker.port()), ..PrepareSettings::default() };
         let files = prepare(dir.path(), &settings).unwrap().plain;
         append(&files.config, "listen: 127.0.0.1:0\nretry:\n  first: 1s\n  cap: 1s\n");
-        Some(Self { broker, files, dir })
+        Self { broker, files, dir }
     }
 
     async fn fleet(&self, servers: usize, faults: &str) -> Fleet {
@@ -58,7 +59,7 @@ const BETWEEN_CYCLES: [&str; 4] = ["Adding ", "Forgetting ", "Confirmed ", "was 
 
 #[actix::test]
 async fn every_line_of_a_cycle_carries_its_host_and_attempt() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     replace(&site.files.helper, "printf", "echo a word >&2\nprintf");
     let mut daemon = Daemon::start(&site.files);
     daemon.listens().await;
@@ -134,7 +135,7 @@ async fn ends_well(mut daemon: Daemon, fleet: Fleet) {
 
 #[actix::test]
 async fn a_log_file_that_was_moved_is_opened_anew_on_a_hangup() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let (daemon, fleet) = logging(&site).await;
     let moved = site.dir.path().join("q.log.1");
     std::fs::rename(site.log(), &moved).unwrap();
@@ -150,7 +151,7 @@ async fn a_log_file_that_was_moved_is_opened_anew_on_a_hangup() {
 
 #[actix::test]
 async fn a_log_file_that_was_moved_is_followed_without_a_signal() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let (daemon, fleet) = logging(&site).await;
     let moved = site.dir.path().join("q.log.1");
     std::fs::rename(site.log(), &moved).unwrap();
@@ -162,24 +163,15 @@ async fn a_log_file_that_was_moved_is_followed_without_a_signal() {
 }
 
 /// Runs Debian's logrotate with this rotation method.
-fn logrotate(site: &Site, way: &str) -> Option<()> {
-    let tool = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/get-debian-tool");
-    let found = Command::new(tool)
-        .args(["logrotate", "logrotate", "libpopt0"])
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    if !found.status.success() {
-        skip("logrotate", &String::from_utf8_lossy(&found.stderr));
-        return None;
-    }
+fn logrotate(site: &Site, way: &str) {
+    let program = require::debian_tool("logrotate", "logrotate", &["libpopt0"]);
     let rules = site.dir.path().join("rules");
     // Without `su`, logrotate refuses a directory that everybody may write to. The owner is the current user.
     let owner = Command::new("sh").args(["-c", "echo $(id -un) $(id -gn)"]).output().unwrap();
     let owner = String::from_utf8(owner.stdout).unwrap();
     let text = format!("{} {{\n  su {owner}\n  rotate 3\n  {way}\n}}\n", site.log().display());
     std::fs::write(&rules, text).unwrap();
-    let rotated = Command::new(String::from_utf8(found.stdout).unwrap().trim())
+    let rotated = Command::new(program)
         .arg("--force")
         .arg("--state")
         .arg(site.dir.path().join("rotate.state"))
@@ -187,14 +179,13 @@ fn logrotate(site: &Site, way: &str) -> Option<()> {
         .output()
         .unwrap();
     assert!(rotated.status.success(), "{}", String::from_utf8_lossy(&rotated.stderr));
-    Some(())
 }
 
 #[actix::test]
 async fn logrotate_may_copy_and_empty_the_log_file() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let (daemon, fleet) = logging(&site).await;
-    let Some(()) = logrotate(&site, "copytruncate") else { return };
+    let () = logrotate(&site, "copytruncate");
     let copy = site.dir.path().join("q.log.1");
     assert!(read(&copy).contains("is up"));
     eventually("work goes on in the emptied file", || read(&site.log()).contains("Could not provision"))
@@ -206,9 +197,9 @@ async fn logrotate_may_copy_and_empty_the_log_file() {
 
 #[actix::test]
 async fn logrotate_may_move_the_log_file_and_make_another() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let (daemon, fleet) = logging(&site).await;
-    let Some(()) = logrotate(&site, "create 0640") else { return };
+    let () = logrotate(&site, "create 0640");
     eventually("work goes on in the new file", || read(&site.log()).contains("Could not provision")).await;
     ends_well(daemon, fleet).await;
     assert!(read(&site.dir.path().join("q.log.1")).contains("is up"));

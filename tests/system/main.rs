@@ -1,7 +1,6 @@
 //! System tests with real brokers and processes, on loopback only.
 //!
-//! nats-server is found or downloaded by `tools/get-nats-server`. If that fails, tests print a message and pass, unless
-//! `QM_REQUIRE_ALL=1` is set.
+//! nats-server is found or downloaded by `tools/get-nats-server`.
 #![cfg(test)]
 
 mod bench_run;

@@ -4,23 +4,18 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::support::{mentions, nats_server, skip};
+use super::support::mentions;
 
-fn started(dir: &Path) -> Option<Child> {
-    let nats = match nats_server() {
-        Ok(nats) => nats,
-        Err(why) => {
-            skip("the demo of the node side", why);
-            return None;
-        }
-    };
+fn started(dir: &Path) -> Child {
+    let nats = require::nats_server();
     let mut command = Command::new(quartermaster_lab::program("quartermaster-lab").unwrap());
     command.args(["demo-node", "--json", "--keep"]).arg(dir.join("kept"));
     command.env("QM_NATS_SERVER", nats).env("TMPDIR", dir);
-    Some(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
 /// A directory that all users may enter, as the demo needs when it runs as root.
@@ -34,7 +29,7 @@ fn folder() -> tempfile::TempDir {
 #[test]
 fn every_file_is_filled_rotated_and_put_back() {
     let dir = folder();
-    let Some(child) = started(dir.path()) else { return };
+    let child = started(dir.path());
     let output = child.wait_with_output().unwrap();
     let told = String::from_utf8(output.stderr).unwrap();
     let seen: Value =
@@ -66,7 +61,7 @@ fn every_file_is_filled_rotated_and_put_back() {
 #[test]
 fn an_interrupt_ends_the_whole_mesh() {
     let dir = folder();
-    let Some(mut child) = started(dir.path()) else { return };
+    let mut child = started(dir.path());
     let begin = Instant::now();
     while !dir.path().join("kept/web1/fill.sock").exists() {
         assert!(begin.elapsed() < Duration::from_mins(2), "the machines did not start");
@@ -84,7 +79,7 @@ fn what_an_earlier_run_left_is_not_taken_for_this_one() {
     let dir = folder();
     std::fs::create_dir(dir.path().join("kept")).unwrap();
     std::fs::write(dir.path().join("kept/nats-server_1.ports"), "{}").unwrap();
-    let Some(child) = started(dir.path()) else { return };
+    let child = started(dir.path());
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("it is not empty"));

@@ -100,7 +100,7 @@ fn a_mesh_begins_with_an_empty_folder() {
     assert!(first["pin"].as_str().unwrap().starts_with('U'), "{first}");
     operator.fails("report", 1, "no broker is configured");
     operator.done("machine add web1 --provider db");
-    let Some(broker) = operator.options().start() else { return };
+    let broker = operator.options().start();
     operator.servers = Some(broker.url());
     let made = operator.json("init --box-key KEY");
     assert_eq!(made["pin"], first["pin"]);
@@ -117,22 +117,22 @@ fn a_mesh_begins_with_an_empty_folder() {
     operator.fails("show", 1, "could not connect to the broker");
 }
 
-/// A mesh with a machine for a web app and one for its database, and its broker; `None`, with a message, without a broker.
-fn web_and_db() -> Option<(Operator, Broker)> {
+/// A mesh with a machine for a web app and one for its database, and its broker.
+fn web_and_db() -> (Operator, Broker) {
     let mut operator = Operator::new();
     operator.done("init");
     operator.done("machine add web1");
     operator.done("machine add db1 --provider db");
-    let broker = operator.options().start()?;
+    let broker = operator.options().start();
     operator.servers = Some(broker.url());
     operator.done("init");
-    Some((operator, broker))
+    (operator, broker)
 }
 
 /// Checks, publishes and assigns a module, sets its values, binds it, shows it, and removes it.
 #[test]
 fn a_module_goes_from_the_catalogue_to_a_machine() {
-    let Some((operator, _broker)) = web_and_db() else { return };
+    let (operator, _broker) = web_and_db();
     operator.module("web", WEB, "port ${config:port} ${bound:sql:host} ${port:admin} ${secret:pw}\n");
     operator.module("db", DB, "${consumers:sql}");
     let checked = operator.json("check catalogue");
@@ -191,7 +191,7 @@ fn a_module_goes_from_the_catalogue_to_a_machine() {
 /// The output for scripts of commands that change something.
 #[test]
 fn verbs_say_for_scripts_what_they_did() {
-    let Some((operator, _broker)) = web_and_db() else { return };
+    let (operator, _broker) = web_and_db();
     operator.module("web", WEB, "a");
     operator.module("db", DB, "${consumers:sql}");
     operator.fails(
@@ -243,7 +243,7 @@ fn a_machine_that_is_shut_out_stays_out() {
     let mut operator = Operator::new();
     operator.done("init");
     operator.done("machine add db1 --provider db");
-    let Some(mut broker) = operator.options().start() else { return };
+    let mut broker = operator.options().start();
     operator.servers = Some(broker.url());
     operator.done("init");
     operator.module("db", DB, "${consumers:sql}");
@@ -302,7 +302,7 @@ async fn reports_are_watched() {
     let mut operator = Operator::new();
     operator.done("init");
     operator.done("machine add web1");
-    let Some(broker) = operator.options().start() else { return };
+    let broker = operator.options().start();
     operator.servers = Some(broker.url());
     operator.done("init");
     let settings = BusSettings {

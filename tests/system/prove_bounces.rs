@@ -38,7 +38,7 @@ async fn a_broker_that_is_bounced_again_and_again_leaves_nothing_behind() {
     let bounces: u64 = asked("QM_BOUNCES").unwrap_or(sized(4, 50));
     let patience = PATIENCE + Duration::from_millis(20) * u32::try_from(nodes).unwrap();
     let options = BrokerOptions::new().jetstream().extra("max_pending: 256MB");
-    let Some(mut site) = Site::with(options) else { return };
+    let mut site = Site::with(options);
     // Claims use a watch on a JetStream bucket, which needs a consumer for each connection.
     site.yaml("cluster: {mode: shared, ttl: 1m}");
     let mut process = site.run();

@@ -108,7 +108,7 @@ fn assert_log_is_ours(process: &Process) {
 #[tokio::test]
 async fn five_thousand_events_a_second_and_hostile_ones_lose_no_server_and_get_nowhere() {
     let options = BrokerOptions::new().max_payload(16 * 1024 * 1024).extra("max_pending: 256MB");
-    let Some(site) = Site::with(options) else { return };
+    let site = Site::with(options);
     // A short queue, so that most servers are rejected at first.
     site.yaml("queue: 100\nin_flight: 1024");
     let mut process = site.run();
@@ -148,7 +148,7 @@ async fn five_thousand_events_a_second_and_hostile_ones_lose_no_server_and_get_n
 #[tokio::test]
 #[ignore = "long: 50,000 servers"]
 async fn fifty_thousand_identities_make_no_new_series_and_memory_stays_bounded() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     // Each server fails with a different message.
     site.helper_also("echo no role for $identity >&2; exit 1");
     let mut process = site.run();
@@ -200,7 +200,7 @@ fn make_up_servers(client: async_nats::Client) -> tokio::task::JoinHandle<()> {
 
 #[tokio::test]
 async fn servers_are_provisioned_while_one_connection_makes_up_thousands_of_others() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let mut process = site.run();
     process.ready().await;
     let flood = make_up_servers(publisher(&site).await);
@@ -247,7 +247,7 @@ async fn forge_answers(client: async_nats::Client) {
 // Reading the status blocks its thread, and a discovery ends when the forged answers pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_are_provisioned_while_one_connection_answers_for_thousands_of_others() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     // Start before the first discovery, so that it finds them.
     forge_answers(publisher(&site).await).await;
     let mut process = site.run();
@@ -275,7 +275,7 @@ fn name_and_labels(line: &str) -> String {
 
 #[tokio::test]
 async fn a_thousand_machines_that_vanish_do_not_hold_up_fifty_that_stay() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let mut process = site.run();
     process.ready().await;
     let gone = |settings: &mut quartermaster_lab::emulate::EmulatorSettings| {
@@ -292,7 +292,7 @@ async fn a_thousand_machines_that_vanish_do_not_hold_up_fifty_that_stay() {
 
 #[tokio::test]
 async fn with_room_for_ten_two_hundred_servers_get_done_once_however_often_their_start_is_replayed() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let runs = site.path("runs");
     site.helper_also(&format!("echo $identity >> {}", runs.display()));
     let listener = publisher(&site).await;
@@ -331,7 +331,7 @@ async fn with_room_for_ten_two_hundred_servers_get_done_once_however_often_their
 
 #[tokio::test]
 async fn a_server_whose_helper_always_fails_is_tried_ever_more_rarely_and_alone_in_it() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let runs = site.path("runs");
     site.helper_also(&format!(
         "case $identity in bad*) date +%s%N >> {}; echo no such role >&2; exit 1;; esac",
@@ -368,7 +368,7 @@ async fn a_server_whose_helper_always_fails_is_tried_ever_more_rarely_and_alone_
 
 #[tokio::test]
 async fn steps_that_fail_twice_are_tried_again_however_old_the_process() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("helper_timeout: 5s");
     let inside = site.inside(|config| config.broker.connect_timeout = Duration::from_secs(1)).await;
     // Idle for longer than any of these time limits.

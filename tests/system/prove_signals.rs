@@ -38,7 +38,7 @@ fn assert_none_half_done(fleet: &Fleet) {
 }
 
 async fn what_is_in_flight_is_finished_and_nothing_else_begun(signal: Signal) {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 4\nin_flight: 4\nhelper_timeout: 1m");
     let (started, go) = (site.path("started"), site.path("go"));
     let (note, hold) = (started.display(), go.display());
@@ -72,7 +72,7 @@ async fn after_sigint_what_is_in_flight_is_finished_and_nothing_else_begun() {
 
 #[tokio::test]
 async fn a_helper_that_takes_its_time_is_not_waited_for_past_the_deadline() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 2\nhelper_timeout: 5m");
     slow_helper(&site, 300);
     let mut process = site.run();
@@ -94,7 +94,7 @@ async fn a_helper_that_takes_its_time_is_not_waited_for_past_the_deadline() {
 
 #[tokio::test]
 async fn a_server_between_configure_and_restart_is_restarted_however_long_it_takes() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let mut process = site.run();
     process.ready().await;
     // The reply to `configure` arrives after running cycles have been told to end.
@@ -111,7 +111,7 @@ async fn a_server_between_configure_and_restart_is_restarted_however_long_it_tak
 
 #[tokio::test]
 async fn a_second_signal_ends_at_once_and_leaves_no_helper_behind() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 2\nhelper_timeout: 5m");
     slow_helper(&site, 300);
     let pid_file = site.path("pid");
@@ -133,7 +133,7 @@ async fn a_second_signal_ends_at_once_and_leaves_no_helper_behind() {
 
 #[tokio::test]
 async fn a_second_instance_on_the_same_address_says_what_is_wrong_and_ends() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     let mut first = site.run();
     first.ready().await;
     let mut second = site.run();

@@ -35,14 +35,14 @@ pub struct Site {
 }
 
 impl Site {
-    /// A plain network with its own broker; `None` without nats-server.
-    pub fn new() -> Option<Self> {
+    /// A plain network with its own broker.
+    pub fn new() -> Self {
         Self::with(BrokerOptions::new().extra("max_pending: 256MB"))
     }
 
     /// Like [`Self::new`], with these broker options.
-    pub fn with(options: BrokerOptions) -> Option<Self> {
-        let broker = options.start()?;
+    pub fn with(options: BrokerOptions) -> Self {
+        let broker = options.start();
         let dir = tempfile::tempdir().unwrap();
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{}", broker.port()),
@@ -53,7 +53,7 @@ impl Site {
         let monitor = free_port();
         let site = Self { broker, files, monitor, dir };
         site.yaml(&format!("listen: 127.0.0.1:{monitor}"));
-        Some(site)
+        site
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

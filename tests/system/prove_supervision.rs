@@ -40,7 +40,7 @@ where
     A: Actor + Handler<Force>,
     A::Context: ToEnvelope<A, Force>,
 {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 4");
     site.helper_also("sleep 0.2");
     let inside = site.inside(|_| ()).await;
@@ -99,7 +99,7 @@ async fn every_server_is_provisioned_however_any_actor_ends() {
 
 #[tokio::test]
 async fn a_host_whose_actor_ends_in_any_way_fails_visibly_and_is_provisioned_later() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 4");
     // No cycle may end before one is forced to.
     let hold = site.path("hold");
@@ -147,7 +147,7 @@ where
 
 #[tokio::test]
 async fn every_server_is_provisioned_while_actors_end_all_over_the_place() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.yaml("workers: 4");
     site.helper_also("sleep 0.1");
     let inside = site.inside(|_| ()).await;
@@ -194,8 +194,9 @@ const CHILD_ENDING: &str = "QM_PROVE_ENDING";
 
 /// Not a test itself: the next test runs it in its own process.
 #[test]
+#[ignore = "child process"]
 fn process_whose_overseer_ends() {
-    let (Ok(files), Ok(ending)) = (std::env::var(CHILD_FILES), std::env::var(CHILD_ENDING)) else { return };
+    let (files, ending) = (std::env::var(CHILD_FILES).unwrap(), std::env::var(CHILD_ENDING).unwrap());
     let files = PathBuf::from(files);
     let ending = Ending::ALL.into_iter().find(|one| format!("{one:?}") == ending).unwrap();
     let mut config = Site::inside_files(&files.join("provisioner.yaml"), &files.join("choria.cfg"));
@@ -213,10 +214,10 @@ fn process_whose_overseer_ends() {
 
 #[tokio::test]
 async fn a_process_whose_overseer_ends_in_any_way_ends_with_a_failure() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     for ending in Ending::ALL {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "prove_supervision::process_whose_overseer_ends", "--nocapture"])
+            .args(["--exact", "prove_supervision::process_whose_overseer_ends", "--ignored", "--nocapture"])
             .env(CHILD_FILES, &site.files.dir)
             .env(CHILD_ENDING, format!("{ending:?}"))
             .stdout(Stdio::null())

@@ -74,7 +74,7 @@ async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
     // Each kill repeats the work for all waiting servers, so only the long run has many of them.
     let (servers, batch, limit) =
         if fleet_size() > 100 { (fleet_size(), fleet_size() / 10, 50) } else { (40, 2, 10) };
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     let staging = format!("staging: {{canary: {limit}, max_unconfirmed: {limit}, confirm_within: 20s}}");
     let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}\n{staging}"));
     share(&mut members).await;
@@ -113,7 +113,7 @@ async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn two_instances_renew_all_servers() {
-    let Some((site, dir)) = site() else { return };
+    let (site, dir) = site();
     let renewal = "server_jwt_validity: 20m\nrenewal: {enabled: true, between: [1%, 2%], rate: 600}";
     let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}\n{renewal}"));
     share(&mut members).await;
@@ -146,7 +146,7 @@ async fn two_instances_renew_all_servers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn nothing_is_configured_while_jetstream_is_unavailable() {
-    let Some(mut site) = Site::new() else { return };
+    let mut site = Site::new();
     site.yaml(&format!("{FLEET_LOGIN}\nstaging: {{shared: true}}\nretry: {{first: 1s, cap: 2s}}"));
     let mut process = site.run();
     // JetStream is missing at the start, and then again after it has worked.

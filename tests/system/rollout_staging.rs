@@ -20,8 +20,8 @@ pub fn fleet_size() -> usize {
 }
 
 /// A site whose helper runs `lines`, which may change the `$broker` that servers get.
-fn site(max_unconfirmed: usize, lines: &str) -> Option<Site> {
-    let site = Site::new()?;
+fn site(max_unconfirmed: usize, lines: &str) -> Site {
+    let site = Site::new();
     site.yaml(&format!(
         "{FLEET_LOGIN}\nstaging: {{confirm_within: 15s, max_unconfirmed: {max_unconfirmed}}}"
     ));
@@ -29,7 +29,7 @@ fn site(max_unconfirmed: usize, lines: &str) -> Option<Site> {
     let broker = format!("127.0.0.1:{}", site.broker.port());
     replace(&site.files.helper, &broker, "$broker");
     site.helper_also(&format!("broker={broker}\n{lines}"));
-    Some(site)
+    site
 }
 
 /// Waits for an automatic pause and for the results of all configured servers. Returns the servers that stay away.
@@ -61,7 +61,7 @@ async fn paused(process: &Process, fleet: &Fleet, most_lost: usize) -> Vec<Strin
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after_the_fix() {
-    let Some(site) = site(2000, DEAD_BROKER) else { return };
+    let site = site(2000, DEAD_BROKER);
     let mut process = site.run();
     process.ready().await;
     let fleet = site.servers("web", fleet_size(), |_| ()).await;
@@ -91,7 +91,7 @@ async fn a_helper_that_turns_bad_affects_at_most_max_unconfirmed_servers() {
     let (half, limit) = (fleet_size() / 2, fleet_size() / 10);
     // The helper's file stays the same, so there is no new revision.
     let lines = format!("echo >> \"$0.runs\"\n[ $(wc -l < \"$0.runs\") -le {half} ] || {DEAD_BROKER}");
-    let Some(site) = site(limit, &lines) else { return };
+    let site = site(limit, &lines);
     let mut process = site.run();
     process.ready().await;
     let fleet = site.servers("web", fleet_size(), |_| ()).await;

@@ -10,7 +10,7 @@ use super::support::eventually;
 
 #[tokio::test]
 async fn a_builtin_provider_keeps_a_list_and_a_confined_one_runs_confined() {
-    let Some(steps) = Steps::new() else { return };
+    let steps = Steps::new();
     let folder = steps.path("hold").parent().unwrap().to_owned();
     let config = fs::read_to_string(&steps.site.files.config).unwrap();
     let files =

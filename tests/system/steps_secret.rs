@@ -14,8 +14,8 @@ use super::support::eventually;
 const SECRET: &str = "hunter2-of-the-site";
 
 /// A site whose helper returns a secret that is passed to two attributes of steps: one declared as sensitive, one not.
-fn secretive() -> Option<Steps> {
-    let steps = Steps::new()?;
+fn secretive() -> Steps {
+    let steps = Steps::new();
     let text = fs::read_to_string(&steps.site.files.helper).unwrap();
     let told = text.replace(
         r#"\"configuration\": {"#,
@@ -31,7 +31,7 @@ fn secretive() -> Option<Steps> {
         yaml.replace("certificate: \"${steps.certificate.id}\"", &format!("certificate: \"{secret}\""));
     assert_eq!(yaml.matches("site.secret").count(), 2);
     fs::write(&steps.site.files.config, yaml.replace("loglevel: info", "loglevel: debug")).unwrap();
-    Some(steps)
+    steps
 }
 
 fn write_program(path: &Path, text: &str) {
@@ -41,7 +41,7 @@ fn write_program(path: &Path, text: &str) {
 
 #[tokio::test]
 async fn what_the_helper_said_is_in_neither_the_journal_nor_the_log() {
-    let Some(steps) = secretive() else { return };
+    let steps = secretive();
     steps.hold("before", "enter");
     let mut process = steps.site.run();
     process.ready().await;
@@ -57,7 +57,7 @@ async fn what_the_helper_said_is_in_neither_the_journal_nor_the_log() {
 
 #[tokio::test]
 async fn nor_is_it_in_the_trace_of_frames_or_in_what_is_said_of_an_error_that_repeats_it() {
-    let Some(steps) = secretive() else { return };
+    let steps = secretive();
     // A provider that includes its input in an error message.
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/steps/registry.py");
     let text = fs::read_to_string(example).unwrap();

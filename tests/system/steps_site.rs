@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 
 use super::prove_site::Site;
-use super::support::{eventually, skip};
+use super::support::eventually;
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/steps");
 
@@ -18,13 +19,9 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// `None`, with a message, without a broker or Python.
-    pub fn new() -> Option<Self> {
-        if std::process::Command::new("python3").arg("-V").output().is_err() {
-            skip("providers of steps", "python3 not found on the PATH");
-            return None;
-        }
-        let site = Site::new()?;
+    pub fn new() -> Self {
+        require::programs(&["python3"]);
+        let site = Site::new();
         let folder = site.path("registry");
         fs::create_dir_all(folder.join("hold")).unwrap();
         let yaml = fs::read_to_string(format!("{EXAMPLE}/steps.yaml")).unwrap();
@@ -38,7 +35,7 @@ impl Steps {
         let state = site.path("state");
         let more = format!("state_dir: {}\nretry: {{first: 1s, cap: 2s}}\n", state.display());
         fs::write(&site.files.config, format!("{text}\n{more}\n{yaml}")).unwrap();
-        Some(Self { site })
+        Self { site }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {

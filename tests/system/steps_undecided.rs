@@ -11,8 +11,8 @@ const HOST: &str = "web1.example.net";
 
 /// A site whose providers can't look up the outcome of a request. One of them is killed after it has executed a step but before
 /// it replies.
-async fn undecided() -> Option<(Steps, Instance, quartermaster_lab::emulate::Fleet, String)> {
-    let steps = Steps::new()?;
+async fn undecided() -> (Steps, Instance, quartermaster_lab::emulate::Fleet, String) {
+    let steps = Steps::new();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/steps/registry.py");
     let text = fs::read_to_string(example).unwrap();
     let forgetful = text.replace(r#""call_context": True, "lookup": True"#, r#""call_context": True"#);
@@ -45,7 +45,7 @@ async fn undecided() -> Option<(Steps, Instance, quartermaster_lab::emulate::Fle
     let host = verb(&["host", HOST, "--server", &url]).await;
     assert!(host.out.contains("step_unknown") && host.out.contains("record"), "{host:?}");
     assert_eq!(steps.things("dns").len(), 1, "it was done, and nothing was repeated or taken back");
-    Some((steps, instance, fleet, url))
+    (steps, instance, fleet, url)
 }
 
 /// Kills the process of this provider that runs this program.
@@ -67,7 +67,7 @@ fn kill(provider: &str, program: &str) -> bool {
 
 #[tokio::test]
 async fn retry_counts_the_step_as_not_done_and_the_server_is_provisioned() {
-    let Some((steps, instance, fleet, url)) = undecided().await else { return };
+    let (steps, instance, fleet, url) = undecided().await;
     // The operator checks the resource and removes it.
     fs::write(steps.path("dns.json"), "{}").unwrap();
     let ran = verb(&["retry", HOST, "--why", "the record is gone", "--server", &url]).await;
@@ -82,7 +82,7 @@ async fn retry_counts_the_step_as_not_done_and_the_server_is_provisioned() {
 
 #[tokio::test]
 async fn forget_leaves_what_was_done_and_names_it() {
-    let Some((steps, instance, fleet, url)) = undecided().await else { return };
+    let (steps, instance, fleet, url) = undecided().await;
     let first: Vec<String> = steps.things("dns").into_keys().collect();
     let ran = verb(&["forget", HOST, "--why", "we keep the record", "--server", &url]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");

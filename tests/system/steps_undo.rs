@@ -10,7 +10,7 @@ use super::support::eventually;
 #[tokio::test]
 async fn a_server_gets_its_record_and_certificate_before_it_is_configured_and_a_failure_later_takes_exactly_those_back()
  {
-    let Some(steps) = Steps::new() else { return };
+    let steps = Steps::new();
     steps.refuse(true);
     let mut process = steps.site.run();
     process.ready().await;
@@ -55,7 +55,7 @@ async fn a_server_gets_its_record_and_certificate_before_it_is_configured_and_a_
 
 /// Kills the provisioner while this action is blocked, before or after the provider has executed it.
 async fn killed_at(place: &str, action: &str, refuse: bool) {
-    let Some(steps) = Steps::new() else { return };
+    let steps = Steps::new();
     steps.refuse(refuse);
     steps.hold(place, action);
     let mut process = steps.site.run();

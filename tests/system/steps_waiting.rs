@@ -10,7 +10,7 @@ use super::support::eventually;
 
 #[tokio::test]
 async fn killed_between_two_tries_nothing_is_lost_and_nothing_done_twice() {
-    let Some(steps) = Steps::new() else { return };
+    let steps = Steps::new();
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/steps/registry.py");
     // While this file exists, the provider does nothing and asks for a late retry.
     let busy = steps.path("busy");

@@ -8,7 +8,7 @@ use super::support::{Authority, BrokerOptions};
 
 #[test]
 fn a_broker_restarts_on_its_port_and_is_gone_when_dropped() {
-    let Some(mut broker) = BrokerOptions::new().start() else { return };
+    let mut broker = BrokerOptions::new().start();
     let port = broker.port();
     let first = broker.pid();
     assert_eq!(broker.connections(), 0);
@@ -31,7 +31,7 @@ fn every_kind_of_broker_starts() {
         BrokerOptions::new().extra("accounts { A { users: [ { user: a, password: a } ] } }"),
     ];
     for options in kinds {
-        let Some(broker) = options.start() else { return };
+        let broker = options.start();
         assert_eq!(broker.connections(), 0);
         broker.freeze();
         broker.thaw();

@@ -1,43 +1,29 @@
 //! Tests the accessibility of the web page: no serious or critical problems according to axe-core, and everything works with the
 //! keyboard.
 
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
+use quartermaster_testkit::require;
 use serde_json::{Value, json};
 use thirtyfour::{By, Key};
 
 use super::support::browser::{Browser, browsers};
-use super::support::{eventually, skip};
+use super::support::eventually;
 use super::watch_page::{TOKEN, Watched, log_in};
 
-/// The source of axe-core; `None`, with a message, if it isn't available.
-fn axe(test: &str) -> Option<String> {
-    let run = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/get-axe")).output().unwrap();
-    if !run.status.success() {
-        let why = String::from_utf8_lossy(&run.stderr);
-        skip(test, why.lines().last().unwrap_or("tools/get-axe failed"));
-        return None;
-    }
-    let path = String::from_utf8(run.stdout).unwrap();
-    Some(std::fs::read_to_string(path.trim_end()).unwrap())
-}
-
 /// A provisioner with servers, one of which is rejected, and a browser.
-async fn watched(test: &str) -> Option<(Watched, quartermaster_lab::emulate::Fleet, Browser)> {
-    let browsers = browsers(test)?;
-    let watched = Watched::start("0").await?;
+async fn watched() -> (Watched, quartermaster_lab::emulate::Fleet, Browser) {
+    let browsers = browsers();
+    let watched = Watched::start("0").await;
     let fleet = watched.fleet(12, Duration::ZERO).await;
     eventually("all but one are provisioned", || watched.status()["fleet"]["provisioned_total"] == 11).await;
-    Some((watched, fleet, Browser::start(browsers).await))
+    (watched, fleet, Browser::start(browsers).await)
 }
 
 #[actix::test]
 async fn no_page_has_a_serious_barrier_in_light_or_dark_on_a_desk_or_a_phone() {
-    let test = "the accessibility of the web page";
-    let Some(axe) = axe(test) else { return };
-    let Some((watched, fleet, browser)) = watched(test).await else { return };
+    let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
+    let (watched, fleet, browser) = watched().await;
     let mut barriers = Vec::new();
     let mut check = async |page: &str| {
         browser.go(&watched.page(page)).await;
@@ -86,7 +72,7 @@ async fn press(browser: &Browser, key: Key) -> Value {
 
 #[actix::test]
 async fn everything_is_within_reach_of_the_keyboard() {
-    let Some((watched, fleet, browser)) = watched("the web page with a keyboard").await else { return };
+    let (watched, fleet, browser) = watched().await;
     browser.go(&watched.page("/login")).await;
     log_in(&browser, TOKEN).await;
     browser.until(".person", "kim@ops").await;

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
+use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
 use super::support::browser::{Browser, browsers};
@@ -27,8 +28,8 @@ pub struct Watched {
 }
 
 impl Watched {
-    pub async fn start(helper_seconds: &str) -> Option<Self> {
-        let broker = BrokerOptions::new().start()?;
+    pub async fn start(helper_seconds: &str) -> Self {
+        let broker = BrokerOptions::new().start();
         let dir = tempfile::tempdir().unwrap();
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{}", broker.port()),
@@ -53,7 +54,7 @@ impl Watched {
         daemon.listens().await;
         let url = daemon.web_url();
         let fleet_url = broker.url();
-        Some(Self { _broker: broker, daemon, files, url, fleet_url, _dir: dir })
+        Self { _broker: broker, daemon, files, url, fleet_url, _dir: dir }
     }
 
     pub async fn fleet(&self, servers: usize, ramp: Duration) -> Fleet {
@@ -96,8 +97,8 @@ fn picky(helper: &Path, seconds: &str) {
 
 #[actix::test]
 async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
-    let Some(browsers) = browsers("the web page in a browser") else { return };
-    let Some(watched) = Watched::start("0").await else { return };
+    let browsers = browsers();
+    let watched = Watched::start("0").await;
     let browser = Browser::start(browsers).await;
 
     // The page updates itself.
@@ -208,8 +209,8 @@ pub async fn log_in(browser: &Browser, token: &str) {
 
 #[actix::test]
 async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
-    let Some(browsers) = browsers("the web page on a phone and in a terminal") else { return };
-    let Some(watched) = Watched::start("0").await else { return };
+    let browsers = browsers();
+    let watched = Watched::start("0").await;
     let fleet = watched.fleet(12, Duration::ZERO).await;
     eventually("all but one are provisioned", || watched.status()["fleet"]["provisioned_total"] == 11).await;
     let browser = Browser::start(browsers).await;
@@ -263,8 +264,8 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
 
 #[actix::test]
 async fn an_admin_is_obeyed_over_tls() {
-    let Some(browsers) = browsers("the web page over TLS") else { return };
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let browsers = browsers();
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let broker_address = format!("127.0.0.1:{}", broker.port());
     let settings = PrepareSettings { broker: broker_address, seed: Some(9), ..PrepareSettings::default() };
@@ -293,10 +294,11 @@ async fn an_admin_is_obeyed_over_tls() {
 
 /// Not a test: creates the screenshots for the documentation in the directory `QM_PICTURES`.
 #[actix::test]
+#[ignore = "on request"]
 async fn pictures_for_the_docs_are_drawn_on_request() {
-    let Ok(folder) = std::env::var("QM_PICTURES") else { return };
-    let Some(browsers) = browsers("the pictures of the docs") else { return };
-    let Some(watched) = Watched::start("0.3").await else { return };
+    let Ok(folder) = std::env::var("QM_PICTURES") else { require::skip("needs a directory in QM_PICTURES") };
+    let browsers = browsers();
+    let watched = Watched::start("0.3").await;
     let fleet = watched.fleet(1000, Duration::from_secs(330)).await;
     let browser = Browser::start(browsers).await;
     tokio::time::sleep(Duration::from_secs(310)).await;

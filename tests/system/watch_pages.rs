@@ -29,8 +29,8 @@ struct Watched {
 }
 
 impl Watched {
-    async fn start() -> Option<Self> {
-        let broker = BrokerOptions::new().start()?;
+    async fn start() -> Self {
+        let broker = BrokerOptions::new().start();
         let dir = tempfile::tempdir().unwrap();
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{}", broker.port()),
@@ -42,7 +42,7 @@ impl Watched {
         append(&files.config, "listen: 127.0.0.1:0\nretry:\n  first: 10m\n");
         let mut daemon = Daemon::start(&files);
         daemon.listens().await;
-        Some(Self { broker, daemon, files, _dir: dir })
+        Self { broker, daemon, files, _dir: dir }
     }
 
     async fn fleet(&self, servers: usize) -> Fleet {
@@ -95,7 +95,7 @@ fn names(scrape: &BTreeMap<String, f64>) -> BTreeSet<&String> {
 
 #[actix::test]
 async fn every_series_is_there_from_the_first_scrape_and_none_is_added_by_a_fleet() {
-    let Some(mut watched) = Watched::start().await else { return };
+    let mut watched = Watched::start().await;
     let before = watched.scrape();
     for name in series(PEER).keys() {
         assert!(before.contains_key(name), "{name}");
@@ -119,7 +119,7 @@ async fn every_series_is_there_from_the_first_scrape_and_none_is_added_by_a_flee
 
 #[actix::test]
 async fn the_waiting_gauge_returns_to_zero_when_everybody_is_provisioned() {
-    let Some(mut watched) = Watched::start().await else { return };
+    let mut watched = Watched::start().await;
     let fleet = watched.fleet(5).await;
     watched.until("provisioned", 5.0).await;
     watched.until("waiting_nodes", 0.0).await;
@@ -128,7 +128,7 @@ async fn the_waiting_gauge_returns_to_zero_when_everybody_is_provisioned() {
 
 #[actix::test]
 async fn a_broker_that_is_away_shows_in_readiness_and_not_in_health() {
-    let Some(mut watched) = Watched::start().await else { return };
+    let mut watched = Watched::start().await;
     eventually("it is ready", || watched.page("/readyz") == (200, vec![])).await;
     watched.broker.stop();
     eventually("it is not ready", || watched.page("/readyz").0 == 503).await;

@@ -48,7 +48,7 @@ fn ask(port: u16, trusted: &CertificateDer<'static>, request: &str) -> Option<St
 
 #[actix::test]
 async fn the_listener_shows_its_certificate_renews_it_and_asks_for_the_read_token() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let settings = PrepareSettings {
         broker: format!("127.0.0.1:{}", broker.port()),

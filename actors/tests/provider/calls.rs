@@ -22,7 +22,7 @@ note("left")
 
 #[actix::test]
 async fn a_provider_as_in_the_tutorial_gets_the_expected_frames() {
-    let Some(site) = provider(DNS) else { return };
+    let site = provider(DNS);
     let bench = site.config(r#"{"endpoint":"https://dns.example.test"}"#).run();
     let schema = limited(bench.handle.start()).await.unwrap();
     assert_eq!((schema.name.as_str(), schema.version.as_str()), ("dns", "0.4.1"));

@@ -8,7 +8,7 @@ use super::support::{alive, eventually, limited, members, provider, there};
 
 /// Checks that a provider with this program ends, although it ignores some of the attempts to stop it.
 async fn check_ends(what: &str, text: &str) {
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let pids = bench.file("pids");
@@ -40,7 +40,7 @@ async fn a_provider_that_ignores_shutdown_and_sigterm_is_killed() {
 #[actix::test]
 async fn children_of_a_provider_are_killed_with_it() {
     let child = "child = subprocess.Popen(['sleep', '600'])\nnote('pids', str(os.getpid())); note('pids', str(child.pid))\n";
-    let Some(site) = provider(&format!("{child}serve(LOOSE, None)")) else { return };
+    let site = provider(&format!("{child}serve(LOOSE, None)"));
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let pids = bench.file("pids");
@@ -51,7 +51,7 @@ async fn children_of_a_provider_are_killed_with_it() {
 #[actix::test]
 async fn a_runner_that_ends_kills_its_processes_and_fails_open_calls() {
     let text = "child = subprocess.Popen(['sleep', '600'])\nnote('pids', str(os.getpid())); note('pids', str(child.pid))\nserve(LOOSE, lambda id, params: time.sleep(600))";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let pids = bench.file("pids");
@@ -70,7 +70,7 @@ async fn a_runner_that_ends_kills_its_processes_and_fails_open_calls() {
 #[actix::test]
 async fn closing_finishes_open_calls_and_rejects_queued_ones() {
     let text = "def execute(id, params): time.sleep(0.5); ok(id)\nserve(LOOSE, execute)";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let close = async {
@@ -89,7 +89,7 @@ async fn closing_finishes_open_calls_and_rejects_queued_ones() {
 
 #[actix::test]
 async fn closing_without_a_drain_time_leaves_open_calls_unknown() {
-    let Some(site) = provider("serve(LOOSE, lambda id, params: time.sleep(600))") else { return };
+    let site = provider("serve(LOOSE, lambda id, params: time.sleep(600))");
     let bench = site.with(|settings| settings.timeouts.shutdown = Duration::from_millis(500)).run();
     limited(bench.handle.start()).await.unwrap();
     let close = async {
@@ -103,7 +103,7 @@ async fn closing_without_a_drain_time_leaves_open_calls_unknown() {
 
 #[actix::test]
 async fn an_idle_provider_is_stopped_and_started_for_the_next_call() {
-    let Some(site) = provider("serve(LOOSE, lambda id, params: ok(id))\nnote('left')") else { return };
+    let site = provider("serve(LOOSE, lambda id, params: ok(id))\nnote('left')");
     let bench = site.with(|settings| settings.idle_stop = Some(Duration::from_millis(100))).run();
     bench.act("1").await.unwrap();
     eventually("it was told to end", || bench.file("left") == "\n").await;
@@ -116,9 +116,9 @@ async fn an_idle_provider_is_stopped_and_started_for_the_next_call() {
 #[actix::test]
 async fn processes_start_with_the_first_call_or_with_the_runner() {
     let text = "note('pids', str(os.getpid()))\nserve(LOOSE, lambda id, params: ok(id))";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let lazy = site.run();
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let eager = site.with(|settings| settings.eager = true).run();
     eventually("the eager one runs", || eager.handle.snapshot().ready == 1).await;
     assert_eq!((lazy.handle.snapshot().started, lazy.file("pids")), (0, String::new()));

@@ -31,7 +31,7 @@ def execute(id, params):
         raw("".join(json.dumps({"id": i, "result": {"outputs": {"y": i}}}) + "\n" for i in waiting))
 serve(declaring(max_in_flight=2), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     assert_eq!(json(&bench.act("\"bytes\"").await.unwrap().outputs), r#"{"y":"ü"}"#);
     let (first, second) = tokio::join!(bench.act("1"), bench.act("2"));
@@ -41,7 +41,7 @@ serve(declaring(max_in_flight=2), execute)
 
 #[actix::test]
 async fn frames_over_sixteen_mebibytes_are_rejected() {
-    let Some(site) = provider(SIZED) else { return };
+    let site = provider(SIZED);
     let bench = site.run();
     for size in [64 * 1024 - 1, 64 * 1024 + 1, 10 << 20, MIB16 - 1, MIB16] {
         let outputs = bench.act(&size.to_string()).await.unwrap().outputs;
@@ -58,7 +58,7 @@ async fn frames_over_sixteen_mebibytes_are_rejected() {
 
 #[actix::test]
 async fn a_call_that_is_too_large_is_not_sent() {
-    let Some(site) = provider("serve(LOOSE, lambda id, params: ok(id))") else { return };
+    let site = provider("serve(LOOSE, lambda id, params: ok(id))");
     let bench = site.run();
     let frame = r#"{"id":3,"method":"execute","params":{"action":"do","attrs":{"x":""}}}"#.len();
     assert!(bench.act(&format!("\"{}\"", "a".repeat(MIB16 - 1 - frame))).await.is_ok());
@@ -75,7 +75,7 @@ def execute(id, params):
     while True: sys.stdout.write("x" * 65536)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let error = bench.act("1").await.unwrap_err();
     assert_eq!(error.code().as_str(), "host.frame_too_large", "{error}");
@@ -85,20 +85,20 @@ serve(LOOSE, execute)
 #[actix::test]
 async fn a_text_line_on_stdout_ends_the_process() {
     let banner = "raw('Welcome to dns 0.4\\n')\nserve(LOOSE, lambda id, params: ok(id))";
-    let Some(site) = provider(banner) else { return };
+    let site = provider(banner);
     let bench = site.with(|settings| settings.restart.limit = 1).run();
     let error = limited(bench.handle.start()).await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::NotSent, "host.bad_frame"), "{error}");
     assert_eq!(error.error.detail.as_deref(), Some("Welcome to dns 0.4"));
 
     let later = "def execute(id, params): raw('Traceback: oh\\n'); ok(id)\nserve(LOOSE, execute)";
-    let Some(site) = provider(later) else { return };
+    let site = provider(later);
     let bench = site.run();
     let error = bench.act("1").await.unwrap_err();
     assert_eq!((error.outcome, error.code().as_str()), (CallOutcome::Unknown, "host.bad_frame"), "{error}");
     assert_eq!(error.error.detail.as_deref(), Some("Traceback: oh"));
 
-    let Some(site) = provider(later) else { return };
+    let site = provider(later);
     let bench = site.with(|settings| settings.compat.log_stray_stdout = true).run();
     assert!(bench.act("1").await.is_ok(), "forgiven where it is set so");
     assert!(bench.has_fact("wrote a line that is not a frame: Traceback: oh"), "{:?}", bench.facts());
@@ -112,7 +112,7 @@ def execute(id, params):
     sys.stdout.buffer.write(b'{"id":3,"result":{"outputs":{"y":"\xff"}}}\n'); sys.stdout.buffer.flush()
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let error = bench.act("1").await.unwrap_err();
     assert_eq!(error.code().as_str(), "host.bad_frame");
@@ -123,7 +123,7 @@ serve(LOOSE, execute)
 async fn a_reply_to_an_unknown_call_is_a_bad_frame() {
     for answer in [r#"{"id": 99, "result": {}}"#, r#"{"id": "3", "result": {}}"#] {
         let text = format!("def execute(id, params): send({answer}); ok(id)\nserve(LOOSE, execute)");
-        let Some(site) = provider(&text) else { return };
+        let site = provider(&text);
         let bench = site.run();
         let error = bench.act("1").await.unwrap_err();
         assert_eq!(
@@ -149,7 +149,7 @@ def execute(id, params):
         ok(id)
 serve(declaring(max_in_flight=3), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.timeouts.abandon = Duration::from_millis(100)).run();
     bench.act("\"twice\"").await.unwrap();
     bench.act("1").await.unwrap();
@@ -171,7 +171,7 @@ serve(declaring(max_in_flight=3), execute)
 #[actix::test]
 async fn unicode_line_separators_are_passed_on() {
     let text = "serve(LOOSE, lambda id, params: ok(id, {\"outputs\": {\"y\": params[\"attrs\"][\"x\"]}}))";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let outputs = bench.act("\"a\\u2028b\\u2029c\\u0085d\\fe\"").await.unwrap().outputs;
     assert_eq!(outputs["y"].as_str().unwrap(), "a\u{2028}b\u{2029}c\u{85}d\u{c}e");

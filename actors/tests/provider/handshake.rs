@@ -7,9 +7,9 @@ use quartermaster_actors::provider::CallOutcome;
 use super::support::{Bench, limited, provider, shown};
 
 /// A provider that is only started once.
-fn once(text: &str) -> Option<Bench> {
-    let site = provider(text)?.with(|settings| settings.restart.limit = 1);
-    Some(site.run())
+fn once(text: &str) -> Bench {
+    let site = provider(text).with(|settings| settings.restart.limit = 1);
+    site.run()
 }
 
 #[track_caller]
@@ -22,7 +22,7 @@ fn check_error(error: &quartermaster_actors::provider::CallError, code: &str, pa
 
 /// Checks that this schema is rejected with this code and message.
 async fn check_schema(schema: &str, code: &str, part: &str) {
-    let Some(bench) = once(&format!("serve({schema}, None)")) else { return };
+    let bench = once(&format!("serve({schema}, None)"));
     let error = limited(bench.handle.start()).await.unwrap_err();
     check_error(&error, code, &[part, "provider `dns`"]);
 }
@@ -38,14 +38,14 @@ import kit
 kit.send = send
 serve(LOOSE, lambda id, params: send({"id": id, "result": {"outputs": {"y": params["attrs"]["x"]}}}))
 "#;
-    let Some(bench) = once(text) else { return };
+    let bench = once(text);
     assert_eq!(super::support::json(&bench.act("[1]").await.unwrap().outputs), r#"{"y":[1]}"#);
     bench.close().await;
 }
 
 #[actix::test]
 async fn a_provider_that_does_not_answer_describe_is_killed() {
-    let Some(site) = provider("note('pid', str(os.getpid()))\ntime.sleep(600)") else { return };
+    let site = provider("note('pid', str(os.getpid()))\ntime.sleep(600)");
     let bench = site
         .with(|settings| {
             settings.timeouts.describe = Duration::from_secs(1);
@@ -80,7 +80,7 @@ note("starts")
 if open(os.path.join(here, "starts")).read().count("\n") == 1: sys.exit("no licence yet")
 serve(LOOSE, lambda id, params: ok(id))
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let (started, asked) = tokio::join!(limited(bench.handle.start()), bench.act("1"));
     for error in [started.unwrap_err(), asked.unwrap_err()] {
@@ -98,7 +98,7 @@ async fn errors_of_configure_contain_the_providers_message() {
 def configured(id, params): fail(id, "configure_failed", "no such endpoint", detail="tried 3 times")
 serve(SCHEMA, None, configured=configured)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.config(r#"{"endpoint":"x"}"#).run();
     let error = limited(bench.handle.start()).await.unwrap_err();
     assert_eq!(shown(&error), "configure_failed NotSent: provider `dns`, configure: no such endpoint");
@@ -107,7 +107,7 @@ serve(SCHEMA, None, configured=configured)
 
 #[actix::test]
 async fn an_invalid_configuration_is_not_sent() {
-    let Some(site) = provider("serve(SCHEMA, None)") else { return };
+    let site = provider("serve(SCHEMA, None)");
     let bench = site.config(r#"{"retries":"many","colour":1}"#).run();
     let error = limited(bench.handle.start()).await.unwrap_err();
     check_error(
@@ -134,7 +134,7 @@ async fn a_crash_during_the_handshake_is_reported_with_the_last_lines() {
             "exited with status 4 before answering `configure`",
         ),
     ] {
-        let Some(bench) = once(text) else { return };
+        let bench = once(text);
         let error = limited(bench.handle.start()).await.unwrap_err();
         check_error(&error, "host.exited", &[part, "disabled after 1 crash "]);
         assert_eq!(error.stderr, ["[dns] no licence"], "{part}");
@@ -144,7 +144,7 @@ async fn a_crash_during_the_handshake_is_reported_with_the_last_lines() {
 #[actix::test]
 async fn extensions_are_confirmed_to_a_provider_that_declares_some_and_to_nobody_else() {
     let text = "serve(declaring(max_in_flight=8, cancel=True, telepathy=True), lambda id, params: ok(id))";
-    let Some(bench) = once(text) else { return };
+    let bench = once(text);
     limited(bench.handle.start()).await.unwrap();
     bench.close().await;
     let hello = &bench.received()[1];

@@ -47,7 +47,7 @@ async fn the_outputs_are_the_reply_and_errors_name_the_key() {
     let text = format!(
         "{SCHEMA}\nanswers = [{{'msg': 'hello', 'defer': True}}, {{'configuration': {{'a': 1}}}}]\nserve(schema, lambda id, params: ok(id, {{'outputs': answers.pop(0)}}))"
     );
-    let Some(site) = provider(&text) else { return };
+    let site = provider(&text);
     let helper = Helper::of(site);
     let run = helper.ask().await.unwrap();
     assert_eq!((run.reply.msg.as_str(), run.reply.defer, run.exited), ("hello", true, false));
@@ -66,7 +66,7 @@ async fn the_outputs_are_the_reply_and_errors_name_the_key() {
 
 #[actix::test]
 async fn start_errors_are_reported_at_once_and_a_pause_ends_the_wait_for_a_restart() {
-    let Some(site) = provider("note('starts'); sys.exit(1)") else { return };
+    let site = provider("note('starts'); sys.exit(1)");
     let site = site.with(|settings| {
         // The delay is random. Make it so long that the test always ends before.
         settings.restart.min = Duration::from_hours(24 * 365);

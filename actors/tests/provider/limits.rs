@@ -20,7 +20,7 @@ def execute(id, params):
     time.sleep(600)
 serve(declaring(max_in_flight=4), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site
         .with(|settings| {
             settings.timeouts.write = Duration::from_millis(500);
@@ -49,7 +49,7 @@ def execute(id, params):
     ok(id, {"outputs": {"y": len(params["attrs"]["x"])}})
 serve(declaring(max_in_flight=2, progress=True), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let large = format!("\"{}\"", "a".repeat(10 << 20));
     let (first, second) = tokio::join!(bench.act(&large), bench.act(&large));
@@ -67,7 +67,7 @@ def execute(id, params):
     ok(id)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     for _ in 0..3 {
         bench.act("1").await.unwrap();
@@ -85,7 +85,7 @@ def execute(id, params):
     ok(id)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     bench.act("1").await.unwrap();
     eventually("told while it lives", || bench.has_fact("more lines not logged")).await;
@@ -101,7 +101,7 @@ def execute(id, params):
     time.sleep(600)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.timeouts.abandon = Duration::from_millis(100)).run();
     limited(bench.handle.start()).await.unwrap();
     let error = limited(bench.handle.call(within("1", Duration::from_secs(4)), None)).await.unwrap_err();
@@ -117,7 +117,7 @@ serve(LOOSE, execute)
 async fn a_reply_shortly_after_the_timeout_is_accepted() {
     let text =
         "def execute(id, params): time.sleep(0.6); ok(id, {'outputs': {'y': 1}})\nserve(LOOSE, execute)";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.timeouts.abandon = Duration::from_secs(30)).run();
     limited(bench.handle.start()).await.unwrap();
     let end = limited(bench.handle.call(within("1", Duration::from_millis(200)), None)).await;
@@ -154,7 +154,7 @@ async fn a_cancelled_call_returns_the_providers_reply() {
             Err("cancelled Failed: stopped on request"),
         ),
     ] {
-        let Some(site) = provider(&cancellable(how)) else { return };
+        let site = provider(&cancellable(how));
         let bench = site.run();
         limited(bench.handle.start()).await.unwrap();
         let end = limited(bench.handle.call(within("1", Duration::from_millis(300)), None)).await;
@@ -171,7 +171,7 @@ async fn a_cancelled_call_returns_the_providers_reply() {
 
 #[actix::test]
 async fn an_unanswered_cancel_replaces_the_process() {
-    let Some(site) = provider(&cancellable("pass")) else { return };
+    let site = provider(&cancellable("pass"));
     let bench = site.with(|settings| settings.timeouts.cancel = Duration::from_millis(300)).run();
     limited(bench.handle.start()).await.unwrap();
     let error = limited(bench.handle.call(within("1", Duration::from_millis(200)), None)).await.unwrap_err();
@@ -185,7 +185,7 @@ async fn an_unanswered_cancel_replaces_the_process() {
 #[actix::test]
 async fn dropped_callers_cancel_their_calls() {
     let how = "fail(id, 'cancelled', 'stopped')";
-    let Some(site) = provider(&cancellable(how)) else { return };
+    let site = provider(&cancellable(how));
     let bench = site.with(|settings| settings.max_in_flight = std::num::NonZeroUsize::MIN).run();
     limited(bench.handle.start()).await.unwrap();
     let (first, second) = (bench.act("1"), bench.act("2"));
@@ -215,7 +215,7 @@ def execute(id, params):
     ok(id)
 serve(declaring(progress=True), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     limited(bench.handle.start()).await.unwrap();
     let (sender, mut progress) = mpsc::channel(16);
@@ -236,7 +236,7 @@ def other(frame):
     if not first or len(answered) < 3: ok(frame["id"])
 serve(declaring(ping=True), lambda id, params: ok(id), other=other)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site
         .with(|settings| {
             settings.timeouts.ping_every = Duration::from_millis(100);

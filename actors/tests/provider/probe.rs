@@ -25,7 +25,7 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
         ("print('{')", Err(("host.bad_schema", ""))),
         ("sys.stdout.write(' ' * (4 << 20) + '1')", Err(("host.frame_too_large", "4194304"))),
     ] {
-        let Some(site) = provider(&format!("assert sys.argv[1:] == ['schema']\n{text}")) else { return };
+        let site = provider(&format!("assert sys.argv[1:] == ['schema']\n{text}"));
         let site = site.with(|settings| settings.timeouts.schema = Duration::from_secs(30));
         match (probed(&site).await, expected) {
             (Ok(probed), Ok(())) => assert_eq!(probed.schema.name, "loose"),
@@ -45,7 +45,7 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
 
 #[actix::test]
 async fn a_hanging_schema_subcommand_is_killed() {
-    let Some(site) = provider("note('pid', str(os.getpid())); time.sleep(600)") else { return };
+    let site = provider("note('pid', str(os.getpid())); time.sleep(600)");
     let site = site.with(|settings| settings.timeouts.schema = Duration::from_secs(10));
     let error = probed(&site).await.unwrap_err();
     assert_eq!(error.code().as_str(), "host.timeout");
@@ -68,11 +68,11 @@ async fn refusal(site: Site) -> Option<String> {
 
 #[actix::test]
 async fn a_program_with_a_wrong_checksum_is_not_started() {
-    let Some(site) = provider(GOOD) else { return };
+    let site = provider(GOOD);
     let right = digest(&site.settings.program).unwrap();
     assert_eq!(ProgramDigest::parse(&right.to_string().to_uppercase()), Some(right));
     assert_eq!(refusal(site.with(|settings| settings.trust.sha256 = Some(right))).await, None);
-    let Some(site) = provider(GOOD) else { return };
+    let site = provider(GOOD);
     let wrong = ProgramDigest([7; 32]);
     let site = site.with(|settings| settings.trust.sha256 = Some(wrong));
     assert_eq!(refusal(site).await.as_deref(), Some("host.checksum_mismatch"));
@@ -81,7 +81,7 @@ async fn a_program_with_a_wrong_checksum_is_not_started() {
 #[actix::test]
 async fn a_private_copy_protects_from_replaced_programs() {
     let text = format!("sys.path.insert(0, os.environ['KIT'])\n{GOOD}");
-    let Some(site) = provider("") else { return };
+    let site = provider("");
     let python = fs::read_to_string(&site.settings.program).unwrap().lines().next().unwrap().to_owned();
     let kit = "import sys, os; sys.path.insert(0, os.environ['KIT'])\nfrom kit import *";
     write_program(&site.settings.program, &format!("{python}\n{kit}\n{text}\n"));
@@ -107,7 +107,7 @@ async fn a_private_copy_protects_from_replaced_programs() {
 
 #[actix::test]
 async fn programs_outside_of_the_directory_or_the_list_are_not_started() {
-    let Some(site) = provider(GOOD) else { return };
+    let site = provider(GOOD);
     let elsewhere = tempfile::TempDir::new().unwrap();
     let link = elsewhere.path().join("provider");
     std::os::unix::fs::symlink(&site.settings.program, &link).unwrap();
@@ -116,12 +116,12 @@ async fn programs_outside_of_the_directory_or_the_list_are_not_started() {
         settings.program = link;
     });
     assert_eq!(refusal(site).await.as_deref(), Some("host.checksum_mismatch"), "a link out of it");
-    let Some(site) = provider(GOOD) else { return };
+    let site = provider(GOOD);
     let inside = site.dir.path().to_owned();
     assert_eq!(refusal(site.with(|settings| settings.trust.directory = Some(inside))).await, None);
-    let Some(site) = provider(GOOD) else { return };
+    let site = provider(GOOD);
     let right = digest(&site.settings.program).unwrap();
     assert_eq!(refusal(site.with(|settings| settings.trust.allowed = Some(vec![right]))).await, None);
-    let Some(site) = provider(GOOD) else { return };
+    let site = provider(GOOD);
     assert!(refusal(site.with(|settings| settings.trust.allowed = Some(vec![]))).await.is_some());
 }

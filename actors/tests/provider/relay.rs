@@ -25,11 +25,7 @@ async fn relay(bench: &Bench, attrs: &str) -> Result<String, CallError> {
 
 #[actix::test]
 async fn declared_attributes_are_sent_unchanged_and_others_removed() {
-    let Some(site) =
-        provider(&declaring("{'a': {'type': 'string'}, 'b': {'type': 'any'}, 'c': {'type': 'any'}}"))
-    else {
-        return;
-    };
+    let site = provider(&declaring("{'a': {'type': 'string'}, 'b': {'type': 'any'}, 'c': {'type': 'any'}}"));
     let bench = site.run();
     let attrs = "{\"secret\":\"s3cret\", \"c\":null,\n \"b\":{\"n\": 1.50,\t\"list\":[1,2]},\r\n\"a\":\"x\u{2028}\u{85}\\n\u{e9}\"}";
     relay(&bench, attrs).await.unwrap();
@@ -58,7 +54,7 @@ async fn attributes_are_parsed_if_they_need_conversion_masking_or_defaults() {
         ("{'a': {'type': 'string', 'x_enum': ['u', 'v']}}", "{\"a\":\"v\"}", "{\"got\":[[\"a\",\"v\"]]}"),
     ];
     for (declared, attrs, got) in cases {
-        let Some(site) = provider(&declaring(declared)) else { return };
+        let site = provider(&declaring(declared));
         let bench = site.run();
         assert_eq!(relay(&bench, attrs).await.unwrap(), got, "{declared}");
         bench.close().await;
@@ -67,7 +63,7 @@ async fn attributes_are_parsed_if_they_need_conversion_masking_or_defaults() {
 
 #[actix::test]
 async fn invalid_attributes_are_rejected_before_sending() {
-    let Some(site) = provider(&declaring("{'a': {'type': 'string', 'required': True}}")) else { return };
+    let site = provider(&declaring("{'a': {'type': 'string', 'required': True}}"));
     let bench = site.run();
     for (attrs, words) in [
         ("{\"b\":1}", "required"),

@@ -53,7 +53,7 @@ async fn providers_get_only_the_allowed_variables() {
     );
 
     let text = "serve(LOOSE, lambda id, params: ok(id, {'outputs': {'names': sorted(os.environ), 'argv': sys.argv[1:], 'x': [os.environ['X_PROVIDER_PROTOCOL'], os.environ['X_PROVIDER_NAME'], os.environ['X_PROVIDER_RUN']]}}))";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site
         .with(|settings| {
             settings.environment = vec![("AWS_PROFILE".into(), "prod".into())];
@@ -105,7 +105,7 @@ def execute(id, params):
     else: ok(id, {"outputs": {}})
 serve(schema, execute, configured=configured)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.config(r#"{"key":"hunter2-config","db_password":"hunter5-by-name"}"#).run();
     let mut seen = Vec::new();
     for how in ["well", "error", "stray", "crash"] {
@@ -147,7 +147,7 @@ async fn the_call_context_is_sent_if_the_provider_supports_it() {
         ..CallContext::default()
     };
     for (schema, told) in [("declaring(call_context=True)", true), ("LOOSE", false)] {
-        let Some(site) = provider(&format!("serve({schema}, lambda id, params: ok(id))")) else { return };
+        let site = provider(&format!("serve({schema}, lambda id, params: ok(id))"));
         let bench = site.run();
         let action =
             Execute { action: "do".to_owned(), context: Some(context.clone()), ..Execute::default() };
@@ -168,7 +168,7 @@ def other(frame):
 serve(declaring(lookup=True, validate=True), None, other=other)
 "#;
     let lookup = || ProviderCall::new(ProviderRequest::Lookup("r/www".to_owned()));
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let found = limited(bench.handle.call(lookup(), None)).await.unwrap();
     assert!(format!("{found:?}").contains("Done"), "{found:?}");
@@ -181,7 +181,7 @@ serve(declaring(lookup=True, validate=True), None, other=other)
         bench.received()[3],
         r#"{"id":4,"method":"x/validate","params":{"action":"do","attrs":{"x":null},"unknown":[["x"]]}}"#
     );
-    let Some(site) = provider("serve(LOOSE, None)") else { return };
+    let site = provider("serve(LOOSE, None)");
     let bench = site.run();
     let error = limited(bench.handle.call(lookup(), None)).await.unwrap_err();
     assert_eq!(error.code().as_str(), "unknown_method");

@@ -17,7 +17,7 @@ def execute(id, params):
     ok(id)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let (crash, next) = tokio::join!(bench.act("\"crash\""), bench.act("1"));
     let error = crash.unwrap_err();
@@ -32,7 +32,7 @@ serve(LOOSE, execute)
 
 #[actix::test]
 async fn five_crashes_disable_the_provider() {
-    let Some(site) = provider("note('starts'); sys.exit(1)") else { return };
+    let site = provider("note('starts'); sys.exit(1)");
     let bench = site.run();
     for started in 1..=5 {
         let error = bench.act("1").await.unwrap_err();
@@ -58,7 +58,7 @@ note("starts")
 schema = dict(LOOSE, version=str(os.path.getsize(os.path.join(here, "starts"))))
 serve(schema, lambda id, params: os._exit(1))
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     assert_eq!(bench.act("1").await.unwrap_err().outcome, CallOutcome::Unknown);
     let error = bench.act("2").await.unwrap_err();
@@ -76,7 +76,7 @@ def execute(id, params):
     ok(id, {"outputs": {"pid": os.getpid()}})
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.instances = NonZeroUsize::new(3).unwrap()).run();
     let ends = join_all((0..3).map(|number: i32| {
         let bench = &bench;
@@ -106,7 +106,7 @@ def work(id, name):
 def execute(id, params): threading.Thread(target=work, args=(id, params["action"])).start()
 serve(schema, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let alone = |bench: &Bench| {
         let handle = bench.handle.clone();
@@ -142,7 +142,7 @@ def execute(id, params):
     ok(id)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let (first, second) = tokio::join!(bench.act("1"), bench.act("2"));
     assert_eq!(first.unwrap_err().outcome, CallOutcome::Unknown);
@@ -152,7 +152,7 @@ serve(LOOSE, execute)
 
 #[actix::test]
 async fn a_missing_program_is_reported_with_the_install_hint() {
-    let Some(site) = provider("") else { return };
+    let site = provider("");
     let bench = site
         .with(|settings| {
             settings.program = settings.program.with_file_name("missing");
@@ -167,7 +167,7 @@ async fn a_missing_program_is_reported_with_the_install_hint() {
 
 #[actix::test]
 async fn a_crash_during_a_shutdown_restarts_nothing() {
-    let Some(site) = provider("serve(LOOSE, lambda id, params: os._exit(1))") else { return };
+    let site = provider("serve(LOOSE, lambda id, params: os._exit(1))");
     let bench = site.with(|settings| settings.restart.min = Duration::from_secs(20)).run();
     assert!(bench.act("1").await.is_err());
     eventually("a restart is planned", || bench.has_fact("Crashed")).await;
@@ -186,7 +186,7 @@ def wait(id):
 def execute(id, params): threading.Thread(target=wait, args=(id,)).start()
 serve(declaring(max_in_flight=4), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.at_once = NonZeroUsize::new(6)).run();
     let ends = join_all((0..6).map(|number: i32| {
         let bench = &bench;
@@ -207,7 +207,7 @@ def execute(id, params):
     ok(id)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     for host in ["web1", "web2"] {
         let about = Some(host.into());

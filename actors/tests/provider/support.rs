@@ -2,9 +2,8 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::child::Orphans;
@@ -13,21 +12,11 @@ use quartermaster_actors::provider::{
     ProviderReply, ProviderRequest, ProviderSettings, TraceLine, environment,
 };
 use quartermaster_proto::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_testkit::require;
 use tempfile::TempDir;
 
 /// Only limits failing tests.
 pub const LIMIT: Duration = Duration::from_mins(4);
-
-/// The path of the real interpreter; the `python3` in the PATH may be a wrapper script.
-fn python() -> Option<&'static Path> {
-    static PYTHON: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let found = PYTHON.get_or_init(|| {
-        let output =
-            Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output().ok()?;
-        Some(PathBuf::from(String::from_utf8(output.stdout).ok()?.trim()))
-    });
-    found.as_deref()
-}
 
 /// A provider's program in its own directory, and its settings.
 pub struct Site {
@@ -35,14 +24,9 @@ pub struct Site {
     pub settings: ProviderSettings,
 }
 
-/// A provider that runs this Python code. Returns `None`, with a message, without Python; with `QM_REQUIRE_ALL=1` the test fails
-/// instead.
-pub fn provider(text: &str) -> Option<Site> {
-    let Some(python) = python() else {
-        assert!(std::env::var_os("QM_REQUIRE_ALL").is_none_or(|value| value != "1"), "python3 is required");
-        eprintln!("skipped: python3 not found on the PATH");
-        return None;
-    };
+/// A provider that runs this Python code.
+pub fn provider(text: &str) -> Site {
+    let python = require::python();
     let dir = TempDir::new().unwrap();
     fs::write(dir.path().join("kit.py"), include_str!("kit.py")).unwrap();
     let program = dir.path().join("provider");
@@ -55,7 +39,7 @@ pub fn provider(text: &str) -> Option<Site> {
     settings.restart.max = Duration::from_millis(100);
     // An interpreter starts slowly on a busy machine.
     settings.timeouts.describe = Duration::from_secs(30);
-    Some(Site { dir, settings })
+    Site { dir, settings }
 }
 
 pub fn write_program(path: &Path, text: &str) {

@@ -21,7 +21,7 @@ for line in sys.stdin:
     else: ok(frame["id"])
 "#;
 
-fn mirror(attrs: &str) -> Option<Site> {
+fn mirror(attrs: &str) -> Site {
     let schema = format!(
         r#"SCHEMA = {{"name":"m","version":"1","protocol":"1","actions":{{"do":{{"attrs":{attrs},"outputs":{{"type":"any"}}}}}}}}"#
     );
@@ -36,7 +36,7 @@ async fn back(bench: &Bench, attrs: &str) -> Result<String, CallError> {
 
 #[actix::test]
 async fn numbers_keep_every_digit() {
-    let Some(site) = mirror(r#"{"n": {"type": "number"}, "x": {"type": "any"}}"#) else { return };
+    let site = mirror(r#"{"n": {"type": "number"}, "x": {"type": "any"}}"#);
     let bench = site.run();
     for number in
         ["9223372036854775808", "0.1", "123456789012345678901234567890", "-0.000000000000000000000000000001"]
@@ -52,12 +52,10 @@ async fn numbers_keep_every_digit() {
 
 #[actix::test]
 async fn sets_and_maps_are_sorted_and_meaningful_nulls_kept() {
-    let Some(site) = mirror(
+    let site = mirror(
         r#"{"s": {"type": "set(string)"}, "m": {"type": "map(number)"},
         "o": {"type": "object({a=string,b=optional(number)})"}, "l": {"type": "list(string)"}, "d": {"type": "number", "default": 7}}"#,
-    ) else {
-        return;
-    };
+    );
     let bench = site.run();
     for (sent, expected) in [
         (r#"{"s":["b","a","b"]}"#, r#"{"d":7,"s":["a","b"]}"#),
@@ -76,7 +74,7 @@ async fn sets_and_maps_are_sorted_and_meaningful_nulls_kept() {
 
 #[actix::test]
 async fn values_of_type_any_are_plain_or_carry_their_type() {
-    let Some(site) = mirror(r#"{"x": {"type": "any"}, "m": {"type": "map(any)"}}"#) else { return };
+    let site = mirror(r#"{"x": {"type": "any"}, "m": {"type": "map(any)"}}"#);
     let bench = site.run();
     let wrapped = r#"{"m":{"k":{"type":"string","value":"y"}},"x":{"a":[1]}}"#;
     assert_eq!(back(&bench, r#"{"x":{"a":[1]},"m":{"k":"y"}}"#).await.unwrap(), wrapped);
@@ -84,15 +82,15 @@ async fn values_of_type_any_are_plain_or_carry_their_type() {
 }
 
 /// How this `result` of a reply is parsed.
-async fn undo_of(result: &str) -> Option<(Executed, Vec<String>)> {
+async fn undo_of(result: &str) -> (Executed, Vec<String>) {
     let text = format!(
         "serve(LOOSE, lambda id, params: raw('{{\"id\":%d,\"result\":%s}}\\n' % (id, '''{result}''')))"
     );
-    let bench = provider(&text)?.run();
+    let bench = provider(&text).run();
     let answer = limited(bench.handle.call(undoable("do", "{}"), None)).await.unwrap();
     bench.close().await;
     let facts = bench.facts();
-    Some((executed(answer), facts))
+    (executed(answer), facts)
 }
 
 #[actix::test]
@@ -105,14 +103,11 @@ async fn undo_is_one_call_or_none() {
         ("null".to_owned(), false, "{}"),
         ("{}".to_owned(), false, "{}"),
     ] {
-        let Some((done, _)) = undo_of(&result).await else { return };
+        let (done, _) = undo_of(&result).await;
         assert_eq!((done.undo.is_some(), json(&done.outputs).as_str()), (undo, outputs), "{result}");
         assert!(done.undo.iter().all(|undo| undo.action == "do" && json(&undo.attrs) == r#"{"x":1}"#));
     }
-    let Some((done, facts)) = undo_of(r#"{"outputs":{},"undo":{"action":"elsewhere","attrs":{}}}"#).await
-    else {
-        return;
-    };
+    let (done, facts) = undo_of(r#"{"outputs":{},"undo":{"action":"elsewhere","attrs":{}}}"#).await;
     assert_eq!(done.undo.unwrap().action, "elsewhere", "kept");
     assert!(facts.iter().any(|fact| fact.contains("elsewhere")), "and told: {facts:?}");
 }
@@ -122,7 +117,7 @@ async fn invalid_outputs_warn_or_fail_and_keep_their_undo() {
     let text = r#"serve(SCHEMA, lambda id, params: ok(id, {"outputs": {"fqdn": 1, "record_id": {}}, "undo": {"action": "record_delete", "attrs": {}}}))"#;
     let attrs = r#"{"zone":"example.test","name":"www"}"#;
     for strict in [false, true] {
-        let Some(site) = provider(text) else { return };
+        let site = provider(text);
         let bench =
             site.config(r#"{"endpoint":"x"}"#).with(|settings| settings.strict_outputs = strict).run();
         let answer = limited(bench.handle.call(undoable("record_create", attrs), None)).await;
@@ -147,7 +142,7 @@ def execute(id, params):
          x_diagnostics=[{"severity": "error", "path": ["records", 1, "ttl"], "message": "ttl below 30"}])
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let error = bench.act("1").await.unwrap_err();
     assert_eq!(shown(&error), "quota_exhausted Failed: second record refused");
@@ -172,7 +167,7 @@ def execute(id, params):
         for id, x in reversed(held): ok(id, {"outputs": {"y": x}})
 serve(declaring(max_in_flight=8), execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let calls = (0..8).map(|number: i32| {
         let bench = &bench;
@@ -194,7 +189,7 @@ def execute(id, params):
     ok(id)
 serve(LOOSE, execute)
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.run();
     let ends = join_all((0..5).map(|number| {
         let number = number.to_string();
@@ -215,7 +210,7 @@ kit.note = lambda *_: None
 kit.send = lambda frame: (sys.stdout.write(json.dumps(frame) + "\n"), sys.stdout.flush())
 serve(declaring(max_in_flight=64), lambda id, params: ok(id, {"outputs": {"y": params["attrs"]["x"]}}))
 "#;
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.queue = 10_000).run();
     let calls = (0..10_000).map(|number: i32| {
         let bench = &bench;
@@ -232,7 +227,7 @@ serve(declaring(max_in_flight=64), lambda id, params: ok(id, {"outputs": {"y": p
 #[actix::test]
 async fn a_full_queue_rejects_calls() {
     let text = "def execute(id, params):\n    while not os.path.exists(os.path.join(here, 'go')): time.sleep(0.01)\n    ok(id)\nserve(LOOSE, execute)";
-    let Some(site) = provider(text) else { return };
+    let site = provider(text);
     let bench = site.with(|settings| settings.queue = 2).run();
     limited(bench.handle.start()).await.unwrap();
     let calls = (0..4).map(|number: i32| {

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
 /// The mount of the key-value engine.
@@ -34,9 +35,9 @@ pub struct KvLab {
 }
 
 impl KvLab {
-    /// Starts a server. Returns `None`, with a message, unless it was requested.
-    pub fn start(certificate: &[PathBuf]) -> Option<Self> {
-        let program = program()?;
+    /// Starts a server.
+    pub fn start(certificate: &[PathBuf]) -> Self {
+        let program = program();
         let mut process = Command::new(program)
             .args(certificate)
             .stdin(Stdio::piped())
@@ -64,7 +65,7 @@ impl KvLab {
             assert!(Instant::now() < end, "the key-value engine does not come up");
             std::thread::sleep(Duration::from_millis(20));
         }
-        Some(lab)
+        lab
     }
 
     /// Sends a request as administrator. Returns status and body.
@@ -170,12 +171,11 @@ pub fn private(folder: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-fn program() -> Option<&'static Path> {
-    static BUILT: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let built = BUILT.get_or_init(|| {
+fn program() -> &'static Path {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    BUILT.get_or_init(|| {
         if std::env::var("QM_KV_LAB").as_deref() != Ok("1") {
-            eprintln!("SKIPPED: HashiCorp Vault itself is met with QM_KV_LAB=1, which needs Go and some minutes at first");
-            return None;
+            require::skip("needs QM_KV_LAB=1, which builds HashiCorp Vault with Go");
         }
         let here = Path::new(env!("CARGO_MANIFEST_DIR"));
         let source = here.ancestors().map(|folder| folder.join("tests/node/kv-lab")).find(|lab| lab.exists());
@@ -190,7 +190,6 @@ fn program() -> Option<&'static Path> {
         assert!(built.is_ok_and(|status| status.success()), "tests/node/kv-lab does not build");
         let program = folder.join("kv-lab");
         fs::rename(&fresh, &program).unwrap();
-        Some(program)
-    });
-    built.as_deref()
+        program
+    })
 }

@@ -16,13 +16,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nats_server::{nats_server, port_of};
+use nats_server::port_of;
 use nkeys::KeyPair;
 use quartermaster_mesh::{
     client::bus::{Bus, BusSettings},
     mesh::{User, configuration},
 };
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_testkit::require;
 use tempfile::TempDir;
 
 /// A running broker. It is stopped on drop.
@@ -34,8 +35,8 @@ pub struct Broker {
 
 impl Broker {
     /// Starts a broker with these accounts.
-    pub fn start(accounts: &[Account]) -> Option<Self> {
-        let server = nats_server()?;
+    pub fn start(accounts: &[Account]) -> Self {
+        let server = require::nats_server();
         let dir = TempDir::new().unwrap();
         let mut users = Vec::new();
         for account in accounts {
@@ -48,7 +49,7 @@ impl Broker {
         let config = format!("listen: \"127.0.0.1:-1\"\njetstream {{ store_dir: {store:?} }}\n{users}");
         fs::write(dir.path().join("nats.conf"), config).unwrap();
         let (process, port) = run(server, dir.path());
-        Some(Self { process, dir, port })
+        Self { process, dir, port }
     }
 
     /// Connection settings of this account.

@@ -75,8 +75,8 @@ pub struct Site {
 }
 
 impl Site {
-    pub async fn start() -> Option<Self> {
-        let broker = Broker::start(&[Account::Controller, Account::Vault, client_account()])?;
+    pub async fn start() -> Self {
+        let broker = Broker::start(&[Account::Controller, Account::Vault, client_account()]);
         let bus = broker.connect(&Account::Controller).await;
         let controller = jetstream::new(bus.client().clone());
         let bucket = jetstream::kv::Config { bucket: key::ASSIGNMENTS.to_owned(), ..Default::default() };
@@ -93,7 +93,7 @@ impl Site {
         };
         fs::write(site.at("key"), [1; 32]).unwrap();
         fs::set_permissions(site.at("key"), fs::Permissions::from_mode(0o600)).unwrap();
-        Some(site)
+        site
     }
 
     pub async fn make_stream(&self) {

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::csr::{CheckedCsr, CsrError, CsrPolicy, MAX_CSR, check, deny_pattern};
+use quartermaster_testkit::require;
 use rcgen::{
     Attribute, CertificateParams, CustomExtension, DistinguishedName, DnType, DnValue, KeyPair, SanType,
 };
@@ -345,30 +346,24 @@ fn what_is_passed_on_is_the_request_that_was_checked() {
     assert_eq!(long, Err(CsrError::TooLong { bytes: MAX_CSR + 1 }));
 }
 
-/// The subject that `openssl req` finds in this text; `None` if OpenSSL is not installed.
-fn subject_by_openssl(text: &str) -> Option<String> {
+/// The subject that `openssl req` finds in this text.
+fn subject_by_openssl(text: &str) -> String {
+    require::programs(&["openssl"]);
     let mut openssl = Command::new("openssl");
     openssl.args(["req", "-noout", "-subject"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut openssl = match openssl.spawn() {
-        Ok(openssl) => openssl,
-        Err(error) => {
-            assert_ne!(std::env::var("QM_REQUIRE_ALL").as_deref(), Ok("1"), "openssl is required: {error}");
-            eprintln!("skipped: there is no openssl");
-            return None;
-        }
-    };
+    let mut openssl = openssl.spawn().unwrap();
     openssl.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
-    Some(String::from_utf8(openssl.wait_with_output().unwrap().stdout).unwrap())
+    String::from_utf8(openssl.wait_with_output().unwrap().stdout).unwrap()
 }
 
 #[test]
 fn openssl_reads_what_was_checked() {
     let (good, evil) = (web1().pem().replace("\r\n", "\n"), csr("root.privileged.mcollective").pem());
     let hidden = hidden_in_the_first_line(&good, &evil);
-    let Some(found) = subject_by_openssl(&hidden) else { return };
+    let found = subject_by_openssl(&hidden);
     assert!(found.contains("root.privileged.mcollective"), "this is no attack on openssl any more: {found}");
     let checked = check(&good, &identity(NAME), &policy(&[])).unwrap();
-    assert!(subject_by_openssl(&checked.csr).unwrap().contains(NAME));
+    assert!(subject_by_openssl(&checked.csr).contains(NAME));
 }
 
 #[test]

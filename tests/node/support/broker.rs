@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use async_nats::{Client, ConnectOptions};
 use nkeys::KeyPair;
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_testkit::require;
 use rustix::process::Signal;
 
 use super::Program;
-use crate::nats_server::{nats_server, port_of};
+use crate::nats_server::port_of;
 
 /// The end of the list of users in the broker's configuration.
 const END: &str = "  ]\n}\n";
@@ -41,8 +42,8 @@ pub struct Broker {
 
 impl Broker {
     /// Starts a broker with these accounts in this directory, and writes a credentials file for each.
-    pub fn start(dir: &Path, accounts: &[Account]) -> Option<Self> {
-        let server = nats_server()?;
+    pub fn start(dir: &Path, accounts: &[Account]) -> Self {
+        let server = require::nats_server();
         fs::create_dir_all(dir).unwrap();
         let mut broker = Self {
             server,
@@ -56,7 +57,7 @@ impl Broker {
         }
         broker.configure(accounts);
         broker.run(None);
-        Some(broker)
+        broker
     }
 
     /// Creates a new key for an account. The broker accepts it after [`Broker::configure`].

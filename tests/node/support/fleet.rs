@@ -6,11 +6,11 @@ use quartermaster_lab::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app
 use quartermaster_mesh::client::bus::{Bus, BusSettings};
 use quartermaster_mesh::mesh::{OwnBroker, Site};
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::eventually_async;
-use crate::nats_server::nats_server;
 
 /// The size of a test: `long` in `make test-long`.
 pub fn sized<T>(short: T, long: T) -> T {
@@ -23,20 +23,20 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    pub async fn start() -> Option<Self> {
+    pub async fn start() -> Self {
         let _ = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_test_writer().try_init();
         let dir = tempfile::tempdir().unwrap();
-        Some(Self { mesh: FleetMesh::start(nats_server()?, dir.path(), &[]).await.unwrap(), _dir: dir })
+        Self { mesh: FleetMesh::start(require::nats_server(), dir.path(), &[]).await.unwrap(), _dir: dir }
     }
 
     /// Gives `web1` and the following machines the module `app`, whose file contains `first good`.
-    pub async fn with_app(machines: usize, policy: Value) -> Option<Self> {
-        let fleet = Self::start().await?;
+    pub async fn with_app(machines: usize, policy: Value) -> Self {
+        let fleet = Self::start().await;
         fleet.run(&format!("group add web web[1-{machines}]")).await;
         fleet.run("config set @web app title first").await;
         fleet.run("vault set own/app/password < good").await;
         fleet.assign("@web", "${config:title} ${secret:password}", policy).await;
-        Some(fleet)
+        fleet
     }
 
     pub async fn assign(&self, target: &str, template: &str, policy: Value) {

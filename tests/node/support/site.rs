@@ -67,7 +67,7 @@ pub struct Site {
 
 impl Site {
     /// Starts a broker with all buckets, a registry and a vault. No modules are assigned and no machines are started.
-    pub async fn start(options: Options) -> Option<Self> {
+    pub async fn start(options: Options) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut accounts = vec![Account::Vault, Account::Config, Account::Controller];
         for node in &options.nodes {
@@ -80,7 +80,7 @@ impl Site {
             accounts.push(Account::Provider { node: (*node).to_owned(), module: (*module).to_owned() });
         }
         let folder = dir.path().join("broker");
-        let broker = Broker::start(&folder, &accounts)?;
+        let broker = Broker::start(&folder, &accounts);
         let client = broker.connect_tester().await;
         let tap = Tap::start(&client).await;
         let bus = Bus::new(client);
@@ -125,7 +125,7 @@ impl Site {
         for machine in &site.machines {
             site.register_key(&machine.account(), &machine_key(&machine.state()).unwrap());
         }
-        Some(site)
+        site
     }
 
     /// Registers the key that an account signs with.
@@ -135,10 +135,10 @@ impl Site {
     }
 
     /// Starts a site with these machines and all their programs. `pace` is the speed of the clients' timers.
-    pub async fn running(nodes: &[&'static str], pace: u32) -> Option<Self> {
-        let mut site = Self::start(Options { nodes: nodes.to_vec(), pace, ..Options::default() }).await?;
+    pub async fn running(nodes: &[&'static str], pace: u32) -> Self {
+        let mut site = Self::start(Options { nodes: nodes.to_vec(), pace, ..Options::default() }).await;
         site.start_machines().await;
-        Some(site)
+        site
     }
 
     /// Starts the engine and the client of every machine.

@@ -8,7 +8,7 @@ use super::site::{Site, lines, make, step};
 fn steps_run_in_order_and_are_recorded() {
     let b = step("b", "make", r#"name: "b-${steps.a.id}""#, "");
     let after = make("c", "").replace("    - ", "  after:\n    - ");
-    let Some(site) = Site::new(&[make("a", ""), b, after]) else { return };
+    let site = Site::new(&[make("a", ""), b, after]);
     let applied = site.run(&["apply", "steps.yaml"]).ended(0);
     applied.says(&["run a\n", "ok a (", "ok b (", "ok c (", "succeeded\n"]);
     assert_eq!(site.things(), ["id-a", "id-b-id-a", "id-c"]);
@@ -31,7 +31,7 @@ fn steps_run_in_order_and_are_recorded() {
 
 #[test]
 fn json_shows_the_lines_of_the_record_and_the_progress() {
-    let Some(site) = Site::new(&[make("a", ", how: progress")]) else { return };
+    let site = Site::new(&[make("a", ", how: progress")]);
     site.says("more", r#"{"x_extensions":{"progress":true}}"#);
     let applied = site.run(&["apply", "steps.yaml", "--json"]).ended(0);
     let events: Vec<serde_json::Value> =
@@ -51,7 +51,7 @@ fn a_failure_undoes_all_steps_unless_they_are_kept_or_it_is_ignored() {
     let steps = |more: &str| {
         [make("a", ""), step("bad", "make", "name: bad, how: \"fail:denied\"", more), make("c", "")]
     };
-    let Some(site) = Site::new(&steps("")) else { return };
+    let site = Site::new(&steps(""));
     let applied = site.run(&["apply", "steps.yaml"]).ended(1);
     applied.says(&[
         "failed bad: denied: no",
@@ -74,18 +74,16 @@ fn a_failure_undoes_all_steps_unless_they_are_kept_or_it_is_ignored() {
 #[test]
 fn a_step_is_retried_only_if_configured_and_if_it_had_no_effect() {
     let once = |more: &str| [step("a", "make", "name: a, how: once", more)];
-    let Some(site) = Site::new(&once("")) else { return };
+    let site = Site::new(&once(""));
     site.run(&["apply", "steps.yaml"]).ended(1).says(&["unavailable: not now"]);
-    let Some(site) = Site::new(&once(", tries: 2")) else { return };
+    let site = Site::new(&once(", tries: 2"));
     site.run(&["apply", "steps.yaml"]).ended(0).says(&[
         "failed a: unavailable",
         "run a, attempt 2",
         "ok a (",
     ]);
     assert_eq!(site.words(), ["began", "sent", "failed", "sent", "ok", "end"]);
-    let Some(site) = Site::new(&[step("a", "make", "name: a, how: \"fail:busy\"", ", tries: 2")]) else {
-        return;
-    };
+    let site = Site::new(&[step("a", "make", "name: a, how: \"fail:busy\"", ", tries: 2")]);
     site.run(&["apply", "steps.yaml"]).ended(1).says(&["failed a: busy"]);
     assert_eq!(site.asked("execute"), 1, "a code of its own may mean that something was done");
 }
@@ -97,7 +95,7 @@ fn an_undo_is_requested_unless_the_step_excludes_it() {
         step("b", "make", "name: b", ", undo: never"),
         step("c", "make", "name: c", ", undo: always"),
     ];
-    let Some(site) = Site::new(&steps) else { return };
+    let site = Site::new(&steps);
     site.run(&["apply", "steps.yaml"]).ended(0);
     let calls = site.calls();
     let undo_of =
@@ -111,7 +109,7 @@ fn an_undo_is_requested_unless_the_step_excludes_it() {
 #[test]
 fn an_empty_reply_is_a_success() {
     let next = step("b", "make", r#"name: "b${steps.a.id == null}""#, "");
-    let Some(site) = Site::new(&[make("a", ", how: \"null\""), next]) else { return };
+    let site = Site::new(&[make("a", ", how: \"null\""), next]);
     let applied = site.run(&["apply", "steps.yaml"]).ended(0);
     applied.says(&["ok a (", "ok b (", "succeeded"]);
     assert!(!applied.out.contains("failed"), "{applied:?}");
@@ -121,7 +119,7 @@ fn an_empty_reply_is_a_success() {
 #[test]
 fn providers_with_validate_check_all_steps_before_the_first_one_runs() {
     let second = step("b", "make", "name: \"${steps.a.id}\", size: 5", "");
-    let Some(site) = Site::new(&[make("a", ""), second]) else { return };
+    let site = Site::new(&[make("a", ""), second]);
     site.says("more", r#"{"x_extensions":{"validate":true}}"#);
     site.says("diagnostics", r#"[{"severity":"error","path":["size"],"message":"too small"}]"#);
     site.run(&["apply", "steps.yaml"]).ended(1).says(&[

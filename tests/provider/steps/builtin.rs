@@ -19,17 +19,17 @@ steps:
     - {name: list, provider: files, action: line_add, attrs: {path: list, line: page index}}
 "#;
 
-fn site() -> Option<(Site, String)> {
-    let site = Site::new(&[])?;
+fn site() -> (Site, String) {
+    let site = Site::new(&[]);
     fs::create_dir(site.path("root")).unwrap();
     let steps = STEPS.replace("ROOT", site.path("root").to_str().unwrap());
     site.write("steps.yaml", &steps);
-    Some((site, steps))
+    (site, steps)
 }
 
 #[test]
 fn builtin_providers_are_planned_applied_and_undone() {
-    let Some((site, _)) = site() else { return };
+    let (site, _) = site();
     site.run(&["plan", "steps.yaml"]).ended(0).says(&["2. page: files write", "content = \"***\""]);
     let ran = site.run(&["apply", "steps.yaml", "--debug"]).ended(0);
     assert!(ran.err.contains("told"), "what a program says on standard error is logged: {ran:?}");
@@ -46,7 +46,7 @@ fn builtin_providers_are_planned_applied_and_undone() {
 
 #[test]
 fn invalid_attributes_of_a_builtin_are_reported_before_the_first_step() {
-    let Some((site, steps)) = site() else { return };
+    let (site, steps) = site();
     for (from, to, said) in [
         ("content: \"${steps.greeting.stdout}\"", "", &["requires the attribute `content`"][..]),
         ("builtin/exec", "builtin/http", &["unknown builtin provider", "exec, file"]),

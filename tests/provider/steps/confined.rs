@@ -37,8 +37,8 @@ while read -r line; do
 done
 "#;
 
-fn site(confine: &str) -> Option<Site> {
-    let site = Site::new(&[])?;
+fn site(confine: &str) -> Site {
+    let site = Site::new(&[]);
     let python = site.read("bin/things").lines().next().unwrap().to_owned();
     program(&site.path("bin"), "telling", &format!("{python}\n{TELLING}"));
     let steps = format!(
@@ -46,22 +46,22 @@ fn site(confine: &str) -> Option<Site> {
          steps:\n  before:\n    - {{name: it, provider: telling, action: tell}}\n"
     );
     site.write("steps.yaml", &steps);
-    Some(site)
+    site
 }
 
 /// The report of a provider with these restrictions.
 #[track_caller]
-fn told(confine: &str) -> Option<serde_json::Value> {
-    let site = site(confine)?;
+fn told(confine: &str) -> serde_json::Value {
+    let site = site(confine);
     site.run(&["apply", "steps.yaml"]).ended(0);
-    Some(lines(&site.record())[2]["outputs"].clone())
+    lines(&site.record())[2]["outputs"].clone()
 }
 
 #[test]
 fn limits_and_dropped_privileges_apply_before_the_provider_starts() {
-    let Some(free) = told("") else { return };
+    let free = told("");
     assert_eq!(free["rights"], "0", "{free}");
-    let told = told("no_new_privileges: true, open_files: 64, memory: 2G, processes: 512").unwrap();
+    let told = told("no_new_privileges: true, open_files: 64, memory: 2G, processes: 512");
     assert_eq!((&told["rights"], &told["files"]), (&"1".into(), &"64".into()), "{told}");
     assert_eq!((&told["memory"], &told["processes"]), (&"2147483648".into(), &"512".into()), "{told}");
     assert_eq!(told["uid"], free["uid"]);
@@ -72,7 +72,7 @@ fn a_provider_runs_as_the_configured_user_and_group_or_not_at_all() {
     let confine = "uid: 65534, gid: 65533";
     if rustix::process::getuid().is_root() {
         for (confine, ids) in [(confine, "65534 65533 65533"), ("gid: 65533", "0 65533 65533")] {
-            let Some(site) = site(confine) else { return };
+            let site = site(confine);
             program(&site.path("bin"), "telling", TELLING_IDS);
             // The other user needs access to the program.
             let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
@@ -80,8 +80,8 @@ fn a_provider_runs_as_the_configured_user_and_group_or_not_at_all() {
             site.run(&["apply", "steps.yaml"]).ended(0);
             assert_eq!(lines(&site.record())[2]["outputs"]["ids"], ids, "and no other group");
         }
-    } else if let Some(site) = site(confine) {
-        site.run(&["apply", "steps.yaml"]).ended(1).says(&["as the configured user or group"]);
+    } else {
+        site(confine).run(&["apply", "steps.yaml"]).ended(1).says(&["as the configured user or group"]);
     }
 }
 
@@ -93,13 +93,13 @@ fn unavailable_limits_are_reported_by_name() {
         ("memory: lots", "not a valid size"),
         ("uid: -1", "between 0 and"),
     ] {
-        let Some(site) = site(confine) else { return };
+        let site = site(confine);
         site.run(&["plan", "steps.yaml"]).ended(1).says(&["confine", words]);
     }
-    let Some(misspelt) = site("rights: 1") else { return };
+    let misspelt = site("rights: 1");
     misspelt.run(&["plan", "steps.yaml"]).ended(0).says(&["confine.rights", "unknown key"]);
     // Exceeded limits appear as errors of the provider.
-    let Some(site) = site("memory: 8M") else { return };
+    let site = site("memory: 8M");
     let ran = site.run(&["plan", "steps.yaml"]);
     assert_eq!(ran.code, Some(1), "{ran:?}");
 }

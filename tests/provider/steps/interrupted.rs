@@ -5,7 +5,7 @@ use rustix::process::Signal;
 use super::site::{Site, lines, make, step, until};
 
 /// The second step never ends by itself.
-fn slow() -> Option<Site> {
+fn slow() -> Site {
     Site::new(&[make("a", ""), make("b", ", how: stuck"), make("c", "")])
 }
 
@@ -16,7 +16,7 @@ fn begun(site: &Site) {
 #[test]
 fn a_signal_cancels_the_running_step_and_undoes_the_finished_ones() {
     for signal in [Signal::INT, Signal::TERM] {
-        let Some(site) = slow() else { return };
+        let site = slow();
         site.says("more", r#"{"x_extensions":{"cancel":true}}"#);
         let running = site.start(&["apply", "steps.yaml"]);
         begun(&site);
@@ -32,7 +32,7 @@ fn a_signal_cancels_the_running_step_and_undoes_the_finished_ones() {
 
 #[test]
 fn finished_steps_can_be_kept() {
-    let Some(site) = slow() else { return };
+    let site = slow();
     site.says("more", r#"{"x_extensions":{"cancel":true}}"#);
     let running = site.start(&["apply", "steps.yaml", "--keep"]);
     begun(&site);
@@ -45,7 +45,7 @@ fn finished_steps_can_be_kept() {
 
 #[test]
 fn the_step_of_a_provider_that_ignores_cancel_is_unknown() {
-    let Some(site) = slow() else { return };
+    let site = slow();
     let running = site.start(&["apply", "steps.yaml"]);
     begun(&site);
     running.signal(Signal::TERM);
@@ -57,7 +57,7 @@ fn the_step_of_a_provider_that_ignores_cancel_is_unknown() {
 #[test]
 fn a_signal_ends_the_wait_for_the_next_attempt() {
     let later = step("a", "make", "name: a, how: once, wait: 600000", ", tries: 2");
-    let Some(site) = Site::new(&[later]) else { return };
+    let site = Site::new(&[later]);
     let running = site.start(&["apply", "steps.yaml"]);
     until("the first attempt", || site.records().first().is_some_and(|record| lines(record).len() == 3));
     running.signal(Signal::INT);
@@ -67,7 +67,7 @@ fn a_signal_ends_the_wait_for_the_next_attempt() {
 
 #[test]
 fn a_record_in_use_is_left_alone() {
-    let Some(site) = slow() else { return };
+    let site = slow();
     let running = site.start(&["apply", "steps.yaml"]);
     begun(&site);
     site.undo().ended(1).says(&["in use by another `apply` or `undo`"]);

@@ -8,12 +8,12 @@ use super::site::{Running, Site, lines, make, step, until};
 const MORE: &str =
     r#"{"x_extensions":{"lookup":true,"call_context":true},"actions":{"unmake":{"x_idempotent":true}}}"#;
 
-fn site() -> Option<Site> {
+fn site() -> Site {
     let b = step("b", "make", r#"name: "b-${steps.a.id}""#, "");
     let c = step("c", "make", r#"name: "c-${steps.b.id}""#, "");
-    let site = Site::new(&[make("a", ""), b, c])?;
+    let site = Site::new(&[make("a", ""), b, c]);
     site.says("more", MORE);
-    Some(site)
+    site
 }
 
 /// Kills it when the record has this many lines. Returns false if it ended before.
@@ -47,7 +47,7 @@ fn nothing_was_done_twice(site: &Site) {
 #[test]
 fn apply_killed_after_any_line_of_its_record_can_be_undone() {
     for count in 1..=8 {
-        let Some(site) = site() else { return };
+        let site = site();
         let running = site.start(&["apply", "steps.yaml"]);
         kill_at(&site, running, count);
         site.undo().ended(0);
@@ -59,7 +59,7 @@ fn apply_killed_after_any_line_of_its_record_can_be_undone() {
 #[test]
 fn apply_killed_during_any_step_can_be_undone() {
     for name in ["a", "b-id-a", "c-id-b-id-a"] {
-        let Some(site) = site() else { return };
+        let site = site();
         let running = site.start(&["apply", "steps.yaml"]);
         until("the step", || {
             site.calls().iter().any(|call| call["what"] == "execute" && call["attrs"]["name"] == name)
@@ -75,7 +75,7 @@ fn apply_killed_during_any_step_can_be_undone() {
 #[test]
 fn undo_killed_after_any_line_can_be_continued() {
     for count in 1..=7 {
-        let Some(site) = site() else { return };
+        let site = site();
         site.run(&["apply", "steps.yaml"]).ended(0);
         let before = lines(&site.record()).len();
         let running = site.start(&["undo", site.record().to_str().unwrap()]);

@@ -8,7 +8,7 @@ const SERVER: &str = r#"{"identity":"web1.example.net","inventory":"{\"version\"
 fn a_plan_shows_order_and_values_and_only_asks_for_schemas() {
     let first = step("first", "make", r#"name: a, size: "${server.facts.size}", file: data/x"#, "");
     let second = step("second", "make", r#"name: "b-${steps.first.id}", size: "${steps.first.size}""#, "");
-    let Some(site) = Site::new(&[first, second]) else { return };
+    let site = Site::new(&[first, second]);
     site.write("server.json", SERVER);
     let plan = site.run(&["plan", "steps.yaml", "--server", "server.json"]).ended(0);
     plan.says(&[
@@ -29,7 +29,7 @@ fn a_plan_shows_order_and_values_and_only_asks_for_schemas() {
 
 #[test]
 fn the_configuration_of_a_provisioner_can_be_used_as_it_is() {
-    let Some(site) = Site::new(&[make("a", "")]) else { return };
+    let site = Site::new(&[make("a", "")]);
     let steps = site.read("steps.yaml");
     site.write(
         "steps.yaml",
@@ -45,7 +45,7 @@ fn the_configuration_of_a_provisioner_can_be_used_as_it_is() {
 
 #[test]
 fn the_schema_of_a_pinned_program_is_cached() {
-    let Some(site) = Site::new(&[make("a", "")]) else { return };
+    let site = Site::new(&[make("a", "")]);
     let digest = {
         use sha2::Digest as _;
         hex::encode(sha2::Sha256::digest(std::fs::read(site.path("bin/things")).unwrap()))
@@ -63,7 +63,7 @@ fn the_schema_of_a_pinned_program_is_cached() {
 
 #[test]
 fn a_program_without_the_schema_subcommand_can_use_describe() {
-    let Some(site) = Site::new(&[make("a", "")]) else { return };
+    let site = Site::new(&[make("a", "")]);
     site.says("no_schema", "true");
     site.run(&["plan", "steps.yaml"]).ended(1).says(&["no such subcommand"]);
     let described = "\"exec:./bin/things\", compat: {schema_probe: describe}";
@@ -80,7 +80,7 @@ fn every_error_is_reported_with_its_line() {
         step("c", "mak", "", ""),
         step("d", "make", r#"name: "${var.none}""#, ", when: \"${server.facts.os}\""),
     ];
-    let Some(site) = Site::new(&steps) else { return };
+    let site = Site::new(&steps);
     let plan = site.run(&["plan", "steps.yaml"]).ended(1);
     plan.says(&[
         "steps.yaml:5:7: error: `steps.before[0]`: action \"make\" requires the attribute `name`, string",
@@ -113,7 +113,7 @@ fn a_sample_server_decides_conditions_and_is_needed_to_apply() {
         r#", when: "${server.facts.os != \"linux\"}""#,
     );
     let last = step("last", "make", r#"name: "${steps.other.id == null ? helper.msg : steps.other.id}""#, "");
-    let Some(site) = Site::new(&[linux, other, last]) else { return };
+    let site = Site::new(&[linux, other, last]);
     site.write("server.json", SERVER);
     site.run(&["plan", "steps.yaml"]).ended(0).says(&["1. linux: things make, if \"${server.facts.os"]);
     let server = ["--server", "server.json"];

@@ -7,7 +7,7 @@ use crate::support::sample;
 
 #[test]
 fn the_example_is_planned_applied_and_undone() {
-    let Some(site) = Site::new(&[]) else { return };
+    let site = Site::new(&[]);
     let folder = sample("../steps");
     let (records, provider) = (site.path("records"), folder.join("../providers/python/dns.py"));
     let steps = fs::read_to_string(folder.join("records.yaml")).unwrap();

@@ -17,13 +17,13 @@ const WRITTEN: [&str; 5] = [
 ];
 
 /// A site whose steps get a secret from the helper's reply. The last one fails.
-fn site() -> Option<Site> {
+fn site() -> Site {
     let site = Site::new(&[
         step("a", "make", r#"name: a, pin: "${helper.key}", note: "noted ${helper.key}""#, ""),
         step("b", "make", r#"name: b, note: "${helper.key}", how: "fail:denied""#, ""),
-    ])?;
+    ]);
     site.write("reply.json", &format!(r#"{{"key":"{CANARY}"}}"#));
-    Some(site)
+    site
 }
 
 /// All files of the site except those that contain the secret by design.
@@ -55,7 +55,7 @@ fn nowhere(site: &Site, what: &str, said: &[&str]) {
 
 #[test]
 fn secrets_appear_in_no_output_record_or_trace() {
-    let Some(site) = site() else { return };
+    let site = site();
     site.says("chatty", "true");
     let helper = ["--helper", "reply.json"];
     let plan = site.run(&[&["plan", "steps.yaml"], &helper[..]].concat()).ended(0);
@@ -82,7 +82,7 @@ fn secrets_appear_in_no_output_record_or_trace() {
 
 #[test]
 fn without_the_key_an_undo_says_that_it_cannot_be_read() {
-    let Some(site) = site() else { return };
+    let site = site();
     site.run(&["apply", "steps.yaml", "--keep", "--helper", "reply.json"]).ended(1);
     fs::remove_file(site.path(".local/state/quartermaster/record.key")).unwrap();
     site.undo().ended(1).says(&["the record of how to undo things cannot be read", "--decided"]);
@@ -91,7 +91,7 @@ fn without_the_key_an_undo_says_that_it_cannot_be_read() {
 #[test]
 fn sensitive_settings_and_outputs_are_secrets_too() {
     let second = step("b", "make", r#"name: b, how: "fail:denied", note: "${steps.a.id} c4n4ry-token""#, "");
-    let Some(site) = Site::new(&[step("a", "make", "name: c4n4ry", ""), second]) else { return };
+    let site = Site::new(&[step("a", "make", "name: c4n4ry", ""), second]);
     let steps = site.read("steps.yaml").replace("things\"}", "things\", config: {token: c4n4ry-token}}");
     site.write("steps.yaml", &steps);
     let outputs = r#"{"type":"object({id=string,size=number})","x_sensitive":true}"#;

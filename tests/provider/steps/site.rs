@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{have, program, text};
+use crate::support::{program, text};
 
 /// Only limits failing tests.
 pub const LIMIT: Duration = Duration::from_secs(50);
@@ -31,17 +32,15 @@ pub fn make(name: &str, attrs: &str) -> String {
 }
 
 impl Site {
-    /// A site with these steps, as made by [`make`] or [`step`]. Returns `None`, with a message, without Python.
-    pub fn new(steps: &[String]) -> Option<Self> {
-        if !have(&["python3"]) {
-            return None;
-        }
+    /// A site with these steps, as made by [`make`] or [`step`].
+    pub fn new(steps: &[String]) -> Self {
+        require::programs(&["python3"]);
         let dir = TempDir::new().unwrap();
         fs::create_dir(dir.path().join("bin")).unwrap();
         let site = Self { dir };
         site.provider("things");
         site.steps(steps);
-        Some(site)
+        site
     }
 
     /// Adds another copy of the provider.

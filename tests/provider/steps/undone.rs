@@ -2,13 +2,13 @@
 
 use super::site::{Site, lines, make, step};
 
-fn two() -> Option<Site> {
+fn two() -> Site {
     Site::new(&[make("a", ""), step("b", "make", r#"name: "b-${steps.a.id}""#, "")])
 }
 
 #[test]
 fn a_run_is_undone_newest_first_and_only_once() {
-    let Some(site) = two() else { return };
+    let site = two();
     site.run(&["apply", "steps.yaml"]).ended(0);
     let undone = site.undo().ended(0);
     undone.says(&["undoing: requested", "undo b\n", "undone b\n", "undone a\n", "\nundone\n"]);
@@ -28,7 +28,7 @@ fn a_run_is_undone_newest_first_and_only_once() {
 
 #[test]
 fn missing_things_count_as_undone_and_failed_undos_are_retried_next_time() {
-    let Some(site) = two() else { return };
+    let site = two();
     site.run(&["apply", "steps.yaml"]).ended(0);
     site.says("things", r#"{"id-b-id-a":""}"#);
     site.says("undo_fails", "3");
@@ -46,7 +46,7 @@ fn missing_things_count_as_undone_and_failed_undos_are_retried_next_time() {
 
 #[test]
 fn steps_that_cannot_be_undone_are_listed() {
-    let Some(site) = Site::new(&[make("a", ""), step("s", "silent", "", "")]) else { return };
+    let site = Site::new(&[make("a", ""), step("s", "silent", "", "")]);
     site.run(&["apply", "steps.yaml"]).ended(0);
     let told = "cannot be undone: s (the provider `things` returned no undo)";
     site.undo().ended(0).says(&["undone a", told, "undone"]);
@@ -55,7 +55,7 @@ fn steps_that_cannot_be_undone_are_listed() {
 
 #[test]
 fn a_failed_undo_is_retried() {
-    let Some(site) = two() else { return };
+    let site = two();
     site.run(&["apply", "steps.yaml"]).ended(0);
     site.says("undo_fails", "1");
     site.undo().ended(0);
@@ -64,7 +64,7 @@ fn a_failed_undo_is_retried() {
 
 #[test]
 fn a_changed_schema_must_be_accepted() {
-    let Some(site) = two() else { return };
+    let site = two();
     site.run(&["apply", "steps.yaml"]).ended(0);
     site.says("more", r#"{"version":"2.0.0"}"#);
     site.undo().ended(1).says(&["has changed (version 2.0.0, then 1.0.0)"]);
@@ -75,7 +75,7 @@ fn a_changed_schema_must_be_accepted() {
 
 #[test]
 fn a_missing_provider_is_reported_by_name() {
-    let Some(site) = two() else { return };
+    let site = two();
     site.run(&["apply", "steps.yaml"]).ended(0);
     let (record, file) = (site.record(), site.read("steps.yaml"));
     site.write("steps.yaml", &file.replace("things:", "others:"));
@@ -90,7 +90,7 @@ fn a_missing_provider_is_reported_by_name() {
 
 #[test]
 fn a_truncated_record_works_and_other_files_are_refused() {
-    let Some(site) = two() else { return };
+    let site = two();
     site.write("empty.jsonl", "{\"t\":\"ru");
     site.run(&["undo", "empty.jsonl"]).ended(0).says(&["no step has run"]);
     site.write("other.jsonl", "{\"a\":1}\n");
@@ -109,7 +109,7 @@ fn a_truncated_record_works_and_other_files_are_refused() {
 
 #[test]
 fn a_list_of_undo_calls_runs_in_order() {
-    let Some(site) = Site::new(&[make("a", "")]) else { return };
+    let site = Site::new(&[make("a", "")]);
     site.run(&["apply", "steps.yaml"]).ended(0);
     let record = site.record();
     let text = std::fs::read_to_string(&record).unwrap();

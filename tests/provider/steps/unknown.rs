@@ -3,13 +3,13 @@
 use super::site::{Site, make};
 
 /// The provider ends after it has done the step, without an answer.
-fn dies() -> Option<Site> {
+fn dies() -> Site {
     Site::new(&[make("a", ", how: die-after")])
 }
 
 #[test]
 fn an_unknown_outcome_without_lookup_needs_a_decision() {
-    let Some(site) = dies() else { return };
+    let site = dies();
     let applied = site.run(&["apply", "steps.yaml"]).ended(1);
     applied.says(&["failed: step a: ", "left: step a: the outcome of things make is unknown"]);
     assert_eq!((site.asked("execute"), site.things().len()), (1, 1), "it is not repeated by itself");
@@ -23,7 +23,7 @@ fn an_unknown_outcome_without_lookup_needs_a_decision() {
 
 #[test]
 fn an_unknown_outcome_is_looked_up() {
-    let Some(site) = dies() else { return };
+    let site = dies();
     site.says("more", r#"{"x_extensions":{"lookup":true,"call_context":true}}"#);
     site.run(&["apply", "steps.yaml"]).ended(0).says(&["ok a ("]);
     assert_eq!((site.asked("execute"), site.asked("lookup")), (1, 1));
@@ -33,7 +33,7 @@ fn an_unknown_outcome_is_looked_up() {
 
 #[test]
 fn an_idempotent_action_with_an_unknown_outcome_is_repeated() {
-    let Some(site) = dies() else { return };
+    let site = dies();
     site.says("more", r#"{"actions":{"make":{"x_idempotent":true}}}"#);
     site.run(&["apply", "steps.yaml"]).ended(0);
     assert_eq!(site.asked("execute"), 2);

@@ -6,9 +6,10 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use quartermaster_lab::emulate::{PrepareSettings, prepare};
+use quartermaster_testkit::require;
 
-use super::super::support::{BrokerOptions, Daemon, append, eventually, skip};
-use super::shipped::{PROGRAMS, REPOSITORY, debian_tool, has, needs, package, run, text_of, unpacked};
+use super::super::support::{BrokerOptions, Daemon, append, eventually};
+use super::shipped::{PROGRAMS, REPOSITORY, package, run, text_of, unpacked};
 
 fn read(path: impl AsRef<Path>) -> String {
     let path = path.as_ref();
@@ -36,7 +37,7 @@ fn values<'a>(unit: &'a str, key: &str) -> Vec<&'a str> {
 
 #[test]
 fn the_package_holds_program_units_pages_and_completions() {
-    let Some(tree) = unpacked() else { return };
+    let tree = unpacked();
     let modes = [
         ("usr/bin/quartermaster", 0o755),
         ("usr/bin/quartermaster-lab", 0o755),
@@ -87,16 +88,14 @@ fn the_package_holds_program_units_pages_and_completions() {
         BTreeSet::from(edited),
         "an upgrade asks before it replaces what a site has edited"
     );
-    let listed = text_of(&run("dpkg-deb", &["-c", package().unwrap().to_str().unwrap()]));
+    let listed = text_of(&run("dpkg-deb", &["-c", package().to_str().unwrap()]));
     assert!(listed.lines().all(|line| line.split_whitespace().nth(1) == Some("root/root")), "{listed}");
 }
 
 #[test]
 fn the_units_are_ones_that_systemd_understands() {
-    let Some(tree) = unpacked() else { return };
-    if !needs("the unit's check", &["systemd-analyze"]) {
-        return;
-    }
+    let tree = unpacked();
+    require::programs(&["systemd-analyze"]);
     // systemd-analyze looks for the programs that the unit starts, so use the package's files as root.
     fs::create_dir_all(tree.join("bin")).unwrap();
     fs::copy("/bin/true", tree.join("bin/kill")).unwrap();
@@ -113,10 +112,8 @@ fn the_units_are_ones_that_systemd_understands() {
 
 #[test]
 fn the_units_are_hardened_as_far_as_their_work_allows() {
-    let Some(tree) = unpacked() else { return };
-    if !needs("the unit's check", &["systemd-analyze"]) {
-        return;
-    }
+    let tree = unpacked();
+    require::programs(&["systemd-analyze"]);
     // 0 is fully confined, 100 not at all. Remaining points: the network, a normal user account, and memory that helpers with a
     // JIT compiler need. The engine runs as root and writes files of other accounts.
     for (unit, most) in UNITS.into_iter().zip(["20", "26", "17", "17", "17", "45"]) {
@@ -164,10 +161,8 @@ fn the_unit_says_what_the_service_manager_has_to_know() {
 
 #[test]
 fn accounts_and_folders_are_made_as_the_unit_expects_them() {
-    let Some(tree) = unpacked() else { return };
-    if !needs("accounts and folders", &["systemd-sysusers", "systemd-tmpfiles"]) {
-        return;
-    }
+    let tree = unpacked();
+    require::programs(&["systemd-sysusers", "systemd-tmpfiles"]);
     let root = tempfile::tempdir().unwrap();
     fs::create_dir_all(root.path().join("etc")).unwrap();
     let at = format!("--root={}", root.path().display());
@@ -179,9 +174,8 @@ fn accounts_and_folders_are_made_as_the_unit_expects_them() {
     }
     let account = accounts.lines().find(|line| line.starts_with("quartermaster:")).unwrap();
     assert!(account.ends_with(":/var/lib/quartermaster:/usr/sbin/nologin"), "{accounts}");
-    if !rustix::process::geteuid().is_root() {
-        return skip("the folders' owners", "only root can give files away");
-    }
+    // Only root can give files away.
+    require::root();
     text_of(&run("systemd-tmpfiles", &[&at, "--create", &file("tmpfiles.d/quartermaster.conf")]));
     let look = format!(
         "cd '{}' && stat -c '%a %u %g %n' etc/quartermaster var/lib/quartermaster var/log/quartermaster",
@@ -197,10 +191,9 @@ fn accounts_and_folders_are_made_as_the_unit_expects_them() {
 
 #[test]
 fn logrotate_understands_its_rules() {
-    if !rustix::process::geteuid().is_root() {
-        return skip("the rules for logrotate", "only root can rotate another user's logs");
-    }
-    let Some(logrotate) = debian_tool("logrotate", "logrotate", &["libpopt0"]) else { return };
+    // Only root can rotate another user's logs.
+    require::root();
+    let logrotate = require::debian_tool("logrotate", "logrotate", &["libpopt0"]);
     // The account in the rules doesn't exist on this machine.
     let rules = shipped("logrotate")
         .replace("quartermaster-vault quartermaster-vault", "root root")
@@ -215,7 +208,7 @@ fn logrotate_understands_its_rules() {
 
 #[test]
 fn the_shipped_files_have_only_the_gaps_that_a_site_has_to_fill() {
-    let Some(tree) = unpacked() else { return };
+    let tree = unpacked();
     let file = |name: &str| tree.join("etc/quartermaster").join(name).to_str().unwrap().to_owned();
     let checked = std::process::Command::new(super::shipped::BINARY)
         .args([
@@ -248,8 +241,9 @@ fn the_shipped_files_have_only_the_gaps_that_a_site_has_to_fill() {
 }
 
 #[test]
-fn shells_accept_the_completions_and_man_the_pages() {
-    let Some(tree) = unpacked() else { return };
+fn shells_accept_the_completions() {
+    let tree = unpacked();
+    require::programs(&["bash", "fish", "zsh"]);
     let path = format!("PATH={}:{}", tree.join("usr/bin").display(), std::env::var("PATH").unwrap());
     for (shell, script, asks) in [
         (
@@ -266,11 +260,15 @@ fn shells_accept_the_completions_and_man_the_pages() {
         ("zsh", "zsh/vendor-completions/_quartermaster", "echo failed"),
     ] {
         let script = read(tree.join("usr/share").join(script)).replace("compdef _", ": _");
-        if has(shell) {
-            let said = text_of(&run("env", &[&path, shell, "-c", &format!("{script}\n{asks}")]));
-            assert_eq!(said.trim(), "failed", "{shell}");
-        }
+        let said = text_of(&run("env", &[&path, shell, "-c", &format!("{script}\n{asks}")]));
+        assert_eq!(said.trim(), "failed", "{shell}");
     }
+}
+
+#[test]
+fn every_command_has_a_manual_page() {
+    require::programs(&["groff"]);
+    let tree = unpacked();
     let pages = tree.join("usr/share/man/man1");
     for program in PROGRAMS {
         let path = tree.join("usr/bin").join(program);
@@ -285,13 +283,11 @@ fn shells_accept_the_completions_and_man_the_pages() {
             assert!(pages.join(format!("{program}-{command}.1.gz")).exists(), "no page for {command}");
         }
     }
-    if has("groff") {
-        for page in fs::read_dir(&pages).unwrap() {
-            let page = page.unwrap().path();
-            let formatted =
-                run("sh", &["-c", &format!("gzip -dc '{}' | groff -man -Tutf8 -ww -z 2>&1", page.display())]);
-            assert_eq!(text_of(&formatted), "", "{}", page.display());
-        }
+    for page in fs::read_dir(&pages).unwrap() {
+        let page = page.unwrap().path();
+        let formatted =
+            run("sh", &["-c", &format!("gzip -dc '{}' | groff -man -Tutf8 -ww -z 2>&1", page.display())]);
+        assert_eq!(text_of(&formatted), "", "{}", page.display());
     }
 }
 
@@ -304,7 +300,7 @@ fn instruction(word: &str) -> Vec<String> {
 
 #[actix::test]
 async fn the_images_health_check_asks_a_running_instance() {
-    let Some(broker) = BrokerOptions::new().start() else { return };
+    let broker = BrokerOptions::new().start();
     let dir = tempfile::tempdir().unwrap();
     let settings =
         PrepareSettings { broker: format!("127.0.0.1:{}", broker.port()), ..PrepareSettings::default() };

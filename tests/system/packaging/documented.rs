@@ -48,7 +48,7 @@ fn anchor(heading: &str) -> String {
 fn every_link_of_the_documentation_leads_somewhere() {
     let root = Path::new(REPOSITORY);
     assert_links_work(&[root, &root.join("docs"), &root.join("docs/reference")]);
-    let Some(package) = unpacked() else { return };
+    let package = unpacked();
     let installed = package.join("usr/share/doc/quartermaster");
     assert_links_work(&[&installed, &installed.join("reference")]);
 }

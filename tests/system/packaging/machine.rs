@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use tempfile::TempDir;
 
-use super::super::support::skip;
-use super::shipped::{REPOSITORY, needs, run, text_of};
+use super::shipped::{REPOSITORY, run, text_of};
 
 /// A machine booted by `box.sh`. It ends on drop.
 pub struct Machine {
@@ -18,31 +18,26 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Boots a copy of this machine's files; `None` if that isn't possible here.
-    pub fn boot() -> Option<Self> {
+    /// Boots a copy of this machine's files.
+    pub fn boot() -> Self {
         Self::boot_from("/")
     }
 
     /// Like [`Self::boot`], with a copy of this directory.
-    pub fn boot_from(files: &str) -> Option<Self> {
-        if !needs("the service under systemd", &["unshare", "nsenter", "systemctl", "dpkg"]) {
-            return None;
-        }
-        if !rustix::process::geteuid().is_root() {
-            skip("the service under systemd", "only root can make name spaces and mounts");
-            return None;
-        }
+    pub fn boot_from(files: &str) -> Self {
+        require::programs(&["unshare", "nsenter", "systemctl", "dpkg"]);
+        require::root();
         let dir = tempfile::tempdir().unwrap();
         let name = format!(
             "quartermaster-box-{}-{}",
             std::process::id(),
-            dir.path().file_name()?.to_str()?.trim_start_matches('.')
+            dir.path().file_name().unwrap().to_str().unwrap().trim_start_matches('.')
         );
         let script = Path::new(REPOSITORY).join("tests/system/packaging/box.sh");
         let said = std::fs::File::create(dir.path().with_extension("said")).unwrap();
         let outside = Command::new("sh")
             .arg(script)
-            .args(["enter", &name, dir.path().to_str()?, REPOSITORY, files])
+            .args(["enter", &name, dir.path().to_str().unwrap(), REPOSITORY, files])
             .stdin(Stdio::null())
             .stdout(said.try_clone().unwrap())
             .stderr(said)
@@ -53,12 +48,11 @@ impl Machine {
         while !machine.is_up() {
             if machine.outside.try_wait().unwrap().is_some() || Instant::now() > end {
                 let said = std::fs::read_to_string(machine.dir.path().with_extension("said"));
-                skip("the service under systemd", &format!("no box could be booted: {said:?}"));
-                return None;
+                require::skip(&format!("needs systemd in a namespace ({said:?})"));
             }
             std::thread::sleep(Duration::from_millis(50));
         }
-        Some(machine)
+        machine
     }
 
     fn is_up(&mut self) -> bool {

@@ -1,8 +1,7 @@
 //! Tests what is shipped: the Debian package, its units under systemd, notifications to the service manager, and the container's
 //! files.
 //!
-//! Needs Debian's tools and, for the service, root. Without them, tests print a message and pass, unless `QM_REQUIRE_ALL=1` is
-//! set.
+//! Needs Debian's tools and, for the service, root.
 mod content;
 mod documented;
 mod machine;

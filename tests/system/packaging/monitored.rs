@@ -10,11 +10,12 @@ use quartermaster_lab::emulate::{PrepareSettings, prepare};
 use quartermaster_mesh::client::service::NodeMetrics;
 use quartermaster_mesh::engine::service::EngineMetrics;
 use quartermaster_mesh::vault::service::VaultMetrics;
+use quartermaster_testkit::require;
 use regex::Regex;
 use serde_json::Value;
 
 use super::super::support::{BrokerOptions, Daemon, append, eventually};
-use super::shipped::{REPOSITORY, debian_tool, run, text_of};
+use super::shipped::{REPOSITORY, run, text_of};
 
 fn shipped(name: &str) -> String {
     std::fs::read_to_string(Path::new(REPOSITORY).join("monitoring").join(name)).unwrap()
@@ -28,8 +29,8 @@ pub(crate) struct Family {
 }
 
 /// The first scrape of an instance with an election, which has all metrics.
-pub(crate) async fn first_scrape() -> Option<String> {
-    let broker = BrokerOptions::new().jetstream().start()?;
+pub(crate) async fn first_scrape() -> String {
+    let broker = BrokerOptions::new().jetstream().start();
     let dir = tempfile::tempdir().unwrap();
     let settings =
         PrepareSettings { broker: format!("127.0.0.1:{}", broker.port()), ..PrepareSettings::default() };
@@ -44,7 +45,7 @@ pub(crate) async fn first_scrape() -> Option<String> {
         scrape.is_some()
     })
     .await;
-    scrape
+    scrape.unwrap()
 }
 
 static LABEL: LazyLock<Regex> = LazyLock::new(|| Regex::new(r#"([a-z_]+)\s*(?:=~|!~|!=|=)\s*""#).unwrap());
@@ -175,7 +176,7 @@ fn an_expression_that_cannot_work_is_noticed() {
 
 #[actix::test]
 async fn every_series_of_dashboard_and_alerts_is_in_a_first_scrape() {
-    let Some(scrape) = first_scrape().await else { return };
+    let scrape = first_scrape().await;
     let families = families(&scrape);
     let all = [of_dashboard("dashboard.json"), of_alerts()].concat();
     assert!(all.len() > 60, "{}", all.len());
@@ -238,7 +239,7 @@ fn every_alert_leads_to_what_to_do() {
 
 #[test]
 fn promtool_accepts_the_rules_and_they_do_what_they_should() {
-    let Some(promtool) = debian_tool("prometheus", "promtool", &[]) else { return };
+    let promtool = require::debian_tool("prometheus", "promtool", &[]);
     let file = |name: &str| Path::new(REPOSITORY).join("monitoring").join(name).to_str().unwrap().to_owned();
     text_of(&run(&promtool, &["check", "rules", &file("alerts.yaml")]));
     text_of(&run(&promtool, &["test", "rules", &file("alerts_test.yaml")]));
@@ -246,8 +247,8 @@ fn promtool_accepts_the_rules_and_they_do_what_they_should() {
 
 #[actix::test]
 async fn promtool_accepts_a_scrape() {
-    let Some(promtool) = debian_tool("prometheus", "promtool", &[]) else { return };
-    let Some(scrape) = first_scrape().await else { return };
+    let promtool = require::debian_tool("prometheus", "promtool", &[]);
+    let scrape = first_scrape().await;
     let mut child = std::process::Command::new(promtool)
         .args(["check", "metrics"])
         .stdin(std::process::Stdio::piped())

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
+use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -21,9 +22,9 @@ struct Installed {
 
 impl Installed {
     /// Does everything that docs/node.md asks for before the first start.
-    fn new() -> Option<Self> {
-        let package = package()?.to_str()?.to_owned();
-        let machine = Machine::boot()?;
+    fn new() -> Self {
+        let package = package().to_str().unwrap().to_owned();
+        let machine = Machine::boot();
         let dir = tempfile::tempdir().unwrap();
         let mesh = |arguments: &[&str]| {
             let site = dir.path().join("mesh");
@@ -34,7 +35,7 @@ impl Installed {
         let pin: Value = serde_json::from_str(&mesh(&["init", "--json"])).unwrap();
         mesh(&["machine", "add", "web1"]);
         let accounts = std::fs::read_to_string(dir.path().join("mesh/broker.conf")).unwrap();
-        let broker = BrokerOptions::new().jetstream().extra(&accounts).start()?;
+        let broker = BrokerOptions::new().jetstream().extra(&accounts).start();
         // The dependencies are available on this machine, but maybe not as Debian packages.
         machine.must(&format!("dpkg --install --force-depends '{package}'"));
         for (account, file) in [
@@ -54,7 +55,7 @@ impl Installed {
              chown -R quartermaster-vault: /var/lib/quartermaster-vault",
         );
         mesh(&["init", "--server", &broker.url(), "--box-key", box_key.trim()]);
-        Some(Self { machine, broker, dir })
+        Self { machine, broker, dir }
     }
 
     fn mesh(&self, line: &str) -> Output {
@@ -105,7 +106,7 @@ impl Installed {
 
 #[test]
 fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     machine.must("systemd-analyze verify --man=no quartermaster-engine.service quartermaster-node.service quartermaster-vault.service");
     assert!(
@@ -201,8 +202,8 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
 #[test]
 #[ignore = "long: installs the package"]
 fn units_that_nobody_has_configured_say_so_once() {
-    let Some(package) = package() else { return };
-    let Some(machine) = Machine::boot() else { return };
+    let package = package();
+    let machine = Machine::boot();
     machine.must(&format!("dpkg --install --force-depends '{}'", package.display()));
     // The engine first, because the journal begins with its lines.
     for (unit, says, state) in [
@@ -220,8 +221,8 @@ fn units_that_nobody_has_configured_say_so_once() {
 /// Follows docs/mesh.md. The test writes the files that a Choria server gets from its provisioner.
 #[test]
 fn a_machine_joins_by_itself_and_a_unit_that_dies_stops_a_rollout() {
-    let (Some(package), Ok(nats)) = (package(), super::super::support::nats_server()) else { return };
-    let Some(machine) = Machine::boot() else { return };
+    let (package, nats) = (package(), require::nats_server());
+    let machine = Machine::boot();
     let (script, port) = (include_str!("joining.sh"), super::super::support::free_port());
     let done = machine.run(&format!(
         "package='{}' nats='{}' port={port}\n{script}",

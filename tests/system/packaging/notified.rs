@@ -5,11 +5,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quartermaster_lab::emulate::{NetworkFiles, PrepareSettings, prepare};
+use quartermaster_testkit::require;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::super::support::{Broker, BrokerOptions, Daemon, append, eventually, skip};
-use super::shipped::has;
+use super::super::support::{Broker, BrokerOptions, Daemon, append, eventually};
 
 /// Three times the interval of the overseer's watchdog messages.
 const THREE_BEATS: Duration = Duration::from_secs(6);
@@ -25,8 +25,8 @@ struct Managed {
 }
 
 impl Managed {
-    fn start(environment: &[(&str, &str)]) -> Option<Self> {
-        let broker = BrokerOptions::new().start()?;
+    fn start(environment: &[(&str, &str)]) -> Self {
+        let broker = BrokerOptions::new().start();
         let dir = tempfile::tempdir().unwrap();
         let settings =
             PrepareSettings { broker: format!("127.0.0.1:{}", broker.port()), ..PrepareSettings::default() };
@@ -36,7 +36,7 @@ impl Managed {
         socket.set_nonblocking(true).unwrap();
         let all = [&[("NOTIFY_SOCKET", path.to_str().unwrap())], environment].concat();
         let daemon = Daemon::start_with(&files, &["--log-format", "json"], &all);
-        Some(Self { daemon, socket, heard: Vec::new(), _broker: broker, files, dir })
+        Self { daemon, socket, heard: Vec::new(), _broker: broker, files, dir }
     }
 
     /// Reads the messages that have arrived.
@@ -79,7 +79,7 @@ fn is_ping(message: &str) -> bool {
 
 #[actix::test]
 async fn the_service_manager_hears_of_readiness_work_and_the_end() {
-    let Some(mut managed) = Managed::start(&[]) else { return };
+    let mut managed = Managed::start(&[]);
     managed.hears("it is ready", |message| message == "READY=1").await;
     let status =
         managed.hears("what it does", |m| m.starts_with("STATUS=") && m.contains("; connected;")).await;
@@ -101,7 +101,7 @@ async fn the_service_manager_hears_of_readiness_work_and_the_end() {
 
 #[actix::test]
 async fn a_hangup_is_a_reload_and_ends_nothing_even_without_a_log_file() {
-    let Some(mut managed) = Managed::start(&[]) else { return };
+    let mut managed = Managed::start(&[]);
     managed.hears("it is ready", |message| message == "READY=1").await;
     managed.daemon.signal(Signal::HUP);
     managed.hears("it reloads", |message| message == "RELOADING=1").await;
@@ -112,7 +112,7 @@ async fn a_hangup_is_a_reload_and_ends_nothing_even_without_a_log_file() {
 
 #[actix::test]
 async fn a_status_of_many_lines_is_one_line() {
-    let Some(mut managed) = Managed::start(&[]) else { return };
+    let mut managed = Managed::start(&[]);
     drop(std::mem::replace(&mut managed.daemon, {
         append(&managed.files.config, "site: \"x\\nREADY=0\"\n");
         let socket = managed.dir.path().join("notify");
@@ -169,16 +169,10 @@ fn overseer_of(pid: u32) -> u32 {
 
 #[actix::test]
 async fn signs_of_life_are_the_overseers_and_stop_when_it_hangs() {
-    if !has("python3") {
-        return skip("a hanging overseer", "there is no python3 to stop its thread with");
-    }
-    if !rustix::process::geteuid().is_root() {
-        return skip(
-            "a hanging overseer",
-            "only root can stop a thread of a program that protects its memory",
-        );
-    }
-    let Some(mut managed) = Managed::start(&[("WATCHDOG_USEC", "4000000")]) else { return };
+    require::programs(&["python3"]);
+    // Only root can stop a thread of a program that protects its memory.
+    require::root();
+    let mut managed = Managed::start(&[("WATCHDOG_USEC", "4000000")]);
     managed.hears("it is ready", |message| message == "READY=1").await;
     managed.hears("a sign of life", is_ping).await;
     managed.hears("another one", is_ping).await;
@@ -194,7 +188,7 @@ async fn signs_of_life_are_the_overseers_and_stop_when_it_hangs() {
 #[actix::test]
 async fn a_watchdog_meant_for_another_process_is_not_fed() {
     let environment = [("WATCHDOG_USEC", "1000000"), ("WATCHDOG_PID", "1")];
-    let Some(mut managed) = Managed::start(&environment) else { return };
+    let mut managed = Managed::start(&environment);
     managed.hears("it is ready", |message| message == "READY=1").await;
     managed.hears("what it does", |message| message.contains("; connected;")).await;
     assert!(!managed.heard.iter().any(|message| is_ping(message)));

@@ -8,36 +8,38 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc;
 
+use quartermaster_testkit::require;
+
 use super::super::prove_site::{PATIENCE, Site};
 use super::machine::Machine;
 use super::service::{Installed, SERVERS};
-use super::shipped::{BINARY, REPOSITORY, debian_tool, needs, only_file, packages, run, text_of};
+use super::shipped::{BINARY, REPOSITORY, only_file, packages, run, text_of};
 
 /// The directory with all packages.
-fn released() -> Option<PathBuf> {
+fn released() -> PathBuf {
     let profile = std::env::var("PROFILE").unwrap_or_else(|_| "dev".to_owned());
     packages("released", "PROFILE", &profile)
 }
 
 /// The path of the package with this extension.
-fn package(extension: &str) -> Option<String> {
-    only_file(&released()?, extension)?.to_str().map(str::to_owned)
+fn package(extension: &str) -> String {
+    only_file(&released(), extension).display().to_string()
 }
 
 /// A directory with a minimal Debian that includes rpm.
-fn debian() -> Option<String> {
+fn debian() -> String {
     let folder = Path::new(REPOSITORY).join(".cache/debian-12");
     let lock = File::create(folder.with_extension("lock")).unwrap();
     lock.lock().unwrap();
     if !folder.exists() {
-        let tool = debian_tool("mmdebstrap", "mmdebstrap", &[])?;
+        let tool = require::debian_tool("mmdebstrap", "mmdebstrap", &[]);
         let unfinished = folder.with_extension("new");
         let _ = fs::remove_dir_all(&unfinished);
         let arguments = ["--variant=apt", "--dpkgopt=force-unsafe-io", "--include=systemd,rpm", "bookworm"];
-        text_of(&run(tool, &[&arguments[..], &[unfinished.to_str()?]].concat()));
+        text_of(&run(tool, &[&arguments[..], &[unfinished.to_str().unwrap()]].concat()));
         fs::rename(unfinished, &folder).unwrap();
     }
-    folder.to_str().map(str::to_owned)
+    folder.display().to_string()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,10 +57,10 @@ async fn the_rpm_works_on_a_clean_machine() {
 }
 
 async fn works_on_a_clean_machine(extension: &str, install: &str, remove: &str) {
-    let (Some(package), Some(debian)) = (package(extension), debian()) else { return };
-    let Some(machine) = Machine::boot_from(&debian) else { return };
+    let (package, debian) = (package(extension), debian());
+    let machine = Machine::boot_from(&debian);
     let install = format!("{install} '{package}'");
-    let Some(installed) = Installed::on(machine, &install) else { return };
+    let installed = Installed::on(machine, &install);
     let machine = &installed.machine;
     machine.must("systemctl enable --now quartermaster");
     let fleet = installed.servers().await;
@@ -76,7 +78,7 @@ async fn works_on_a_clean_machine(extension: &str, install: &str, remove: &str) 
 #[test]
 #[ignore = "long: builds the packages"]
 fn the_rpm_depends_on_systemd_alone() {
-    let (Some(package), Some(debian)) = (package("rpm"), debian()) else { return };
+    let (package, debian) = (package("rpm"), debian());
     let script = "cat > /tmp/rpm && rpm --query --requires --package /tmp/rpm | grep -v rpmlib";
     let required = run("sh", &["-c", &format!("chroot '{debian}' sh -c '{script}' < '{package}'")]);
     assert_eq!(text_of(&required), "systemd\n");
@@ -85,7 +87,7 @@ fn the_rpm_depends_on_systemd_alone() {
 #[test]
 #[ignore = "long: builds the packages"]
 fn the_tarballs_programs_need_no_libraries_and_find_brokers_by_dns() {
-    let Some(tarball) = package("gz") else { return };
+    let tarball = package("gz");
     let root = tempfile::tempdir().unwrap();
     let unpack = format!("tar -xzf '{tarball}' && mkdir dev && cp --archive /dev/random /dev/urandom dev");
     text_of(&Command::new("sh").args(["-c", &unpack]).current_dir(root.path()).output().unwrap());
@@ -130,10 +132,8 @@ fn answer_names(names: &UdpSocket) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: builds the packages, a clean Debian and the image"]
 async fn the_image_provisions() {
-    if !needs("the container image", &["buildah"]) {
-        return;
-    }
-    let (Some(packages), Some(debian), Some(site)) = (released(), debian(), Site::new()) else { return };
+    require::programs(&["buildah"]);
+    let (packages, debian, site) = (released(), debian(), Site::new());
     let folder = tempfile::tempdir().unwrap();
     let script = Path::new(REPOSITORY).join("tests/system/packaging/image.sh");
     let image = |arguments: &[&str]| {
@@ -181,7 +181,7 @@ fn the_release_workflow_is_valid() {
 #[test]
 #[ignore = "long: builds the packages"]
 fn the_bill_of_materials_lists_what_is_compiled_in() {
-    let Some(packages) = released() else { return };
+    let packages = released();
     let bill = fs::read_to_string(packages.join("quartermaster.cdx.json")).unwrap();
     assert!(!bill.contains(REPOSITORY), "it names a folder of the machine that built it");
     let bill: serde_json::Value = serde_json::from_str(&bill).unwrap();

@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::Fleet;
+use quartermaster_testkit::require;
 
 use super::super::prove_site::{PATIENCE, Site};
 use super::machine::Machine;
-use super::shipped::{REPOSITORY, debian_tool, package};
+use super::shipped::{REPOSITORY, package};
 
 /// Number of concurrent helpers.
 const HELPERS: usize = 10;
@@ -22,19 +23,19 @@ pub struct Installed {
 
 impl Installed {
     /// Installs the package with the site's files, without starting the service.
-    fn new() -> Option<Self> {
-        let package = package()?.display();
+    fn new() -> Self {
+        let package = package().display();
         // The dependencies are available on this machine, but maybe not as Debian packages.
-        Self::on(Machine::boot()?, &format!("dpkg --install --force-depends '{package}'"))
+        Self::on(Machine::boot(), &format!("dpkg --install --force-depends '{package}'"))
     }
 
     /// Like [`Self::new`], with this command on this machine.
-    pub fn on(machine: Machine, install: &str) -> Option<Self> {
-        let site = Site::new()?;
+    pub fn on(machine: Machine, install: &str) -> Self {
+        let site = Site::new();
         machine.must(install);
         let installed = Self { machine, site };
         installed.configure("");
-        Some(installed)
+        installed
     }
 
     /// Copies the site's files to where the unit expects them. `helper_also` are shell lines added to the helper.
@@ -78,7 +79,7 @@ impl Installed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotated() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     machine.must("systemd-analyze verify quartermaster.service && systemctl start quartermaster");
     assert_eq!(machine.property("ActiveState"), "active");
@@ -106,7 +107,7 @@ async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotat
     fleet.wait_until(PATIENCE, |stats| stats.provisioned == SERVERS as u64).await.unwrap();
 
     // Rotate the log with the shipped rules: it is renamed, created again, and the service is notified.
-    let Some(logrotate) = debian_tool("logrotate", "logrotate", &["libpopt0"]) else { return };
+    let logrotate = require::debian_tool("logrotate", "logrotate", &["libpopt0"]);
     machine.must(&format!("'{logrotate}' --force --state /run/rotate.state /etc/logrotate.d/quartermaster"));
     machine.until(
         "it goes on in the new file",
@@ -127,7 +128,7 @@ async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotat
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: installs the package"]
 async fn a_restart_with_ten_helpers_at_work_leaves_no_server_half_done() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     // A helper that receives SIGTERM records it.
     installed.configure(
@@ -174,7 +175,7 @@ async fn a_restart_with_ten_helpers_at_work_leaves_no_server_half_done() {
 #[test]
 #[ignore = "long: installs the package"]
 fn what_may_not_be_written_is_named_and_not_tried_again() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     // This configuration works by hand but fails as a service.
     let yaml = "/etc/quartermaster/provisioner.yaml";
@@ -217,7 +218,7 @@ fn what_may_not_be_written_is_named_and_not_tried_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: installs the package"]
 async fn a_helper_that_may_not_write_names_the_path_in_the_log() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     installed.configure("echo $identity >> /srv/inventory || exit 1");
     machine.must("install -d -o quartermaster /srv && systemctl start quartermaster");
@@ -232,7 +233,7 @@ async fn a_helper_that_may_not_write_names_the_path_in_the_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: installs the package"]
 async fn helpers_run_as_another_user_with_what_the_guide_adds_to_the_unit() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     let guide = std::fs::read_to_string(Path::new(REPOSITORY).join("docs/helpers.md")).unwrap();
     let added = guide.split("```ini helper_user\n").nth(1).unwrap().split("```").next().unwrap();
@@ -262,7 +263,7 @@ async fn helpers_run_as_another_user_with_what_the_guide_adds_to_the_unit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: installs the package"]
 async fn an_overseer_that_hangs_is_ended_and_started_again() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     machine.must(
         "mkdir -p /run/systemd/system/quartermaster.service.d && \
@@ -290,7 +291,7 @@ async fn an_overseer_that_hangs_is_ended_and_started_again() {
 #[test]
 #[ignore = "long: installs the package"]
 fn a_token_made_and_modes_set_as_documented_work_and_are_not_warned_about() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     let read = |page: &str| std::fs::read_to_string(format!("{REPOSITORY}/docs/{page}")).unwrap();
     let page = read("watching.md");
@@ -322,7 +323,7 @@ fn a_token_made_and_modes_set_as_documented_work_and_are_not_warned_about() {
 #[test]
 #[ignore = "long: installs the package"]
 fn a_drained_service_is_started_again_and_a_stopped_one_stays_down() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     machine.must("systemctl start quartermaster");
     let url = installed.site.broker.url();
@@ -340,13 +341,12 @@ fn a_drained_service_is_started_again_and_a_stopped_one_stays_down() {
 #[test]
 #[ignore = "long: installs the package"]
 fn the_package_goes_and_takes_what_a_purge_may_take() {
-    let Some(installed) = Installed::new() else { return };
+    let installed = Installed::new();
     let machine = &installed.machine;
     machine.must("systemctl enable --now quartermaster && systemctl is-enabled quartermaster");
     // An upgrade restarts running services.
     let before = machine.property("MainPID");
-    machine
-        .must(&format!("dpkg --install --force-depends --force-confold '{}'", package().unwrap().display()));
+    machine.must(&format!("dpkg --install --force-depends --force-confold '{}'", package().display()));
     assert_ne!(machine.property("MainPID"), before);
     assert_eq!(machine.property("ActiveState"), "active");
     machine.must("dpkg --remove quartermaster");

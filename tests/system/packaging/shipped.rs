@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
 
-use super::super::support::skip;
+use quartermaster_testkit::require;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quartermaster");
 /// The provisioner is first.
@@ -29,37 +29,10 @@ pub fn run(program: impl AsRef<std::ffi::OsStr>, arguments: &[&str]) -> Output {
     Command::new(program).args(arguments).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Whether the program is installed.
-pub fn has(program: &str) -> bool {
-    run("sh", &["-c", &format!("command -v {program}")]).status.success()
-}
-
-/// Whether all of these programs are installed. If not, the test is skipped.
-pub fn needs(what: &str, programs: &[&str]) -> bool {
-    let missing: Vec<_> = programs.iter().filter(|program| !has(program)).collect();
-    if !missing.is_empty() {
-        skip(what, &format!("there is no {missing:?} here"));
-    }
-    missing.is_empty()
-}
-
-/// The path of a tool from a Debian package, which is downloaded if necessary.
-pub fn debian_tool(package: &str, program: &str, libraries: &[&str]) -> Option<String> {
-    let tool = Path::new(REPOSITORY).join("tools/get-debian-tool");
-    let found = run(tool, &[&[package, program], libraries].concat());
-    if !found.status.success() {
-        skip(program, &String::from_utf8_lossy(&found.stderr));
-        return None;
-    }
-    Some(text_of(&found).trim().to_owned())
-}
-
 /// The directory of the packages that `tools/make-packages` builds with this environment variable. `tree` in it has the contents
 /// of the .deb. Every test runs in its own process: the first one builds the packages, the others wait.
-pub fn packages(name: &str, variable: &str, value: &str) -> Option<PathBuf> {
-    if !needs("the packages", &["dpkg-deb", "git", "strip"]) {
-        return None;
-    }
+pub fn packages(name: &str, variable: &str, value: &str) -> PathBuf {
+    require::programs(&["dpkg-deb", "git", "strip"]);
     let run_id = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
     let all = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
     fs::create_dir_all(&all).unwrap();
@@ -69,34 +42,30 @@ pub fn packages(name: &str, variable: &str, value: &str) -> Option<PathBuf> {
     let built_by = folder.join("run");
     if fs::read_to_string(&built_by).ok().as_deref() != Some(run_id.as_str()) {
         let mut tool = Command::new(Path::new(REPOSITORY).join("tools/make-packages"));
-        let built = tool.env(variable, value).env("OUTPUT", &folder).stdin(Stdio::null()).output().unwrap();
-        if !built.status.success() {
-            skip("the packages", &String::from_utf8_lossy(&built.stderr));
-            return None;
-        }
+        require::fetched("nfpm");
+        text_of(&tool.env(variable, value).env("OUTPUT", &folder).stdin(Stdio::null()).output().unwrap());
         text_of(&run("sh", &["-c", &format!("cd '{}' && dpkg-deb -R *.deb tree", folder.display())]));
         fs::write(built_by, run_id).unwrap();
     }
-    Some(folder)
+    folder
 }
 
 /// The Debian package with the tested programs.
-pub fn package() -> Option<&'static Path> {
-    static BUILT: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let built = BUILT.get_or_init(|| {
+pub fn package() -> &'static Path {
+    static BUILT: OnceLock<PathBuf> = OnceLock::new();
+    BUILT.get_or_init(|| {
         let programs = Path::new(BINARY).parent().unwrap().to_str().unwrap();
-        only_file(&packages("debug", "PROGRAMS", programs)?, "deb")
-    });
-    built.as_deref()
+        only_file(&packages("debug", "PROGRAMS", programs), "deb")
+    })
 }
 
 /// The only file in a directory with this extension.
-pub fn only_file(folder: &Path, extension: &str) -> Option<PathBuf> {
+pub fn only_file(folder: &Path, extension: &str) -> PathBuf {
     let mut files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
-    files.find(|path| path.extension().is_some_and(|end| end == extension))
+    files.find(|path| path.extension().is_some_and(|end| end == extension)).unwrap()
 }
 
 /// The unpacked package, with its maintainer scripts in `DEBIAN`.
-pub fn unpacked() -> Option<PathBuf> {
-    Some(package()?.with_file_name("tree"))
+pub fn unpacked() -> PathBuf {
+    package().with_file_name("tree")
 }

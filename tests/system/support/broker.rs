@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::{Authority, nats_server, skip};
+use super::Authority;
 
 /// Time limit for a nats-server to become ready.
 const READY_LIMIT: Duration = Duration::from_mins(1);
@@ -115,16 +116,9 @@ impl BrokerOptions {
         self
     }
 
-    /// Starts it. Returns `None`, with a message, if there is no nats-server and it can't be downloaded.
-    pub fn start(self) -> Option<Broker> {
-        match nats_server() {
-            Ok(program) => Some(Broker::start(program, self)),
-            Err(why) => {
-                let test = std::thread::current().name().unwrap_or("a test").to_owned();
-                skip(&test, why);
-                None
-            }
-        }
+    /// Starts it.
+    pub fn start(self) -> Broker {
+        Broker::start(require::nats_server(), self)
     }
 
     fn config(&self, dir: &Path, port: i32, monitor: i32) -> String {

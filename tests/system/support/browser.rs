@@ -2,11 +2,12 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -14,8 +15,6 @@ use thirtyfour::{
     By, CapabilitiesHelper as _, ChromiumLikeCapabilities as _, DesiredCapabilities, LoggingPrefsLogLevel,
     WebDriver,
 };
-
-use super::skip;
 
 /// Time limit for a change of the page, much longer than on an idle machine.
 const LIMIT: Duration = Duration::from_mins(1);
@@ -29,28 +28,13 @@ pub struct Browsers {
 }
 
 /// The browsers, found or downloaded once per test run. `None`, with a message, if there are none.
-pub fn browsers(test: &str) -> Option<&'static Browsers> {
-    static FOUND: OnceLock<Result<Browsers, String>> = OnceLock::new();
-    let found = FOUND.get_or_init(|| {
-        let tool = Path::new(env!("CARGO_MANIFEST_DIR")).join("tools/get-chromium");
-        let run = Command::new(&tool).stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
-        let printed = String::from_utf8_lossy(&run.stdout).into_owned();
-        if let [chromium, chromedriver, w3m] =
-            printed.lines().map(PathBuf::from).collect::<Vec<_>>().as_slice()
-        {
-            let [chromium, chromedriver, w3m] = [chromium, chromedriver, w3m].map(Clone::clone);
-            return Ok(Browsers { chromium, chromedriver, w3m });
-        }
-        let why = String::from_utf8_lossy(&run.stderr);
-        Err(format!("no chromium: {}", why.lines().last().unwrap_or("tools/get-chromium failed")))
-    });
-    match found {
-        Ok(browsers) => Some(browsers),
-        Err(why) => {
-            skip(test, why);
-            None
-        }
-    }
+pub fn browsers() -> &'static Browsers {
+    static FOUND: OnceLock<Browsers> = OnceLock::new();
+    FOUND.get_or_init(|| {
+        let paths: Vec<PathBuf> = require::fetched("chromium").lines().map(PathBuf::from).collect();
+        let [chromium, chromedriver, w3m] = paths.try_into().unwrap();
+        Browsers { chromium, chromedriver, w3m }
+    })
 }
 
 /// One browser with one window.

@@ -6,12 +6,11 @@ mod daemon;
 pub mod link;
 mod processes;
 pub mod proxy;
-mod require;
 mod wait;
 
 pub use authority::{Authority, Issued};
 pub use broker::{Broker, BrokerOptions, free_port};
 pub use daemon::{Daemon, append, replace};
 pub use processes::mentions;
-pub use require::{nats_server, sized, skip};
+pub use quartermaster_testkit::sized;
 pub use wait::{eventually, eventually_within};

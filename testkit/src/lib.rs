@@ -1,0 +1,22 @@
+//! What the tests of all packages share. No program depends on it.
+#![expect(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::missing_panics_doc,
+    reason = "a test fails by panicking"
+)]
+
+pub mod require;
+pub mod samples;
+
+use std::path::Path;
+
+/// The root of the repository.
+pub fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+/// The size of a test: `long` in `make test-long`, which sets `QM_LONG`.
+pub fn sized<T>(short: T, long: T) -> T {
+    if std::env::var_os("QM_LONG").is_some() { long } else { short }
+}

@@ -1,0 +1,2 @@
+//! Tests the two promises to users of a release: their programs keep working, and their stored data opens whole.
+#![cfg(test)]
