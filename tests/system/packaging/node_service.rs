@@ -233,3 +233,42 @@ fn a_machine_joins_by_itself_and_a_unit_that_dies_stops_a_rollout() {
     assert!(done.status.success(), "{done:?}\n{}", machine.must("journalctl --no-pager --lines=50"));
     assert!(output.contains("rolled-back; 1 restored\n  web1: app.service has stopped"), "{output}");
 }
+
+/// Sites keep copies of units in /etc/systemd/system, and an upgrade keeps their files in /etc/default.
+#[test]
+fn old_units_and_options_work() {
+    let installed = Installed::new();
+    let machine = &installed.machine;
+    let fills = |value: &str| {
+        installed.set("own/forge/pw", value);
+        installed.until("the file is filled", &format!("grep -qx 'pw = {value}' /etc/forge/app.ini"));
+    };
+    for unit in UNITS {
+        let path = format!("{}/tests/upgrades/units/929d29f/{unit}.service", super::shipped::REPOSITORY);
+        machine.put(&format!("/etc/systemd/system/{unit}.service"), &std::fs::read_to_string(path).unwrap());
+    }
+    machine.must(
+        "printf 'NODE_OPTIONS=--state /var/lib/mesh-provisioner-client\\nENGINE_OPTIONS=--state /var/lib/quartermaster-engine\\n' \
+         >> /etc/default/quartermaster-node && systemctl daemon-reload && systemctl start quartermaster-vault quartermaster-node",
+    );
+    machine.must("quartermaster-mesh vault register provisioner.web1 $(quartermaster-mesh node key)");
+    installed.assign("forge", "/etc/forge/app.ini");
+    fills("first");
+    for unit in UNITS {
+        let program = machine.must(&format!("readlink /proc/{}/exe", installed.of(unit, "MainPID")));
+        assert_eq!(program, "/usr/bin/quartermaster-mesh\n");
+        let journal = installed.journal(unit, "");
+        assert_eq!(journal.matches("is now `quartermaster-mesh ").count(), 1, "{journal}");
+    }
+    machine.must("systemctl stop quartermaster-node quartermaster-engine quartermaster-vault");
+    for unit in UNITS {
+        assert_eq!(installed.of(unit, "ExecMainStatus"), "0", "{}", installed.journal(unit, ""));
+    }
+
+    // The packaged units with the old options.
+    machine.must(
+        "rm /etc/systemd/system/quartermaster-*.service && systemctl daemon-reload && \
+         systemctl start quartermaster-vault quartermaster-node",
+    );
+    fills("second");
+}
