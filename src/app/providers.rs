@@ -113,6 +113,8 @@ pub fn settings(config: &Config, provider: &ProviderConfig) -> ProviderSettings 
     settings.compat = Compat {
         log_stray_stdout: provider.compat.stray_stdout == StrayStdout::Log,
         ping_probe: provider.compat.ping == PingMode::Probe,
+        undo: provider.compat.undo,
+        values: provider.compat.value_rules(),
     };
     settings.max_frame = provider.max_frame_bytes;
     settings.strict_outputs = provider.strict_outputs;

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use quartermaster_actors::builtin::Builtin;
 use quartermaster_actors::child::{WITHHELD_VARIABLES, is_listed};
-use quartermaster_actors::provider::{DEFAULT_MAX_FRAME, Inherit, ProgramDigest, Restart, Timeouts};
-use quartermaster_proto::provider::{Schema, is_name};
+use quartermaster_actors::provider::{
+    DEFAULT_MAX_FRAME, Inherit, ProgramDigest, Restart, Timeouts, UndoForm,
+};
+use quartermaster_proto::provider::{AnyEncoding, Schema, ValueRules, is_name};
 use secrecy::SecretString;
 use serde_json::Value as Json;
 
@@ -127,6 +129,23 @@ section! {
         ping: PingMode = PingMode::Declared;
         /// `describe`: for a program without the subcommand `schema`.
         schema_probe: SchemaProbe = SchemaProbe::Schema;
+        /// How an undo is requested. `auto`: with an object, or with `true` if the provider asks for a boolean. `boolean`: with
+        /// `true`. `never`: not at all.
+        undo: UndoForm = UndoForm::Auto;
+        /// `legacy`: `null` gets the default, only `x_path` marks a path, a default in a string is JSON, `any` is plain JSON,
+        /// and outputs are not converted.
+        values: ValueForm = ValueForm::Standard;
+        /// Which values of type `any` are sent with their type. `nested`: those inside another type. `plain`: none. `cty`: all.
+        /// Default: `nested`, or `plain` with `values: legacy`.
+        any_encoding: Option<AnyEncoding> = None, example "cty";
+    }
+}
+
+impl ProviderCompat {
+    pub fn value_rules(&self) -> ValueRules {
+        let is_legacy = self.values == ValueForm::Legacy;
+        let usual = if is_legacy { AnyEncoding::Plain } else { AnyEncoding::Nested };
+        ValueRules { any_encoding: self.any_encoding.unwrap_or(usual), is_legacy }
     }
 }
 
@@ -158,9 +177,12 @@ choices! {
     pub enum StrayStdout { "fail" => Fail, "log" => Log }
     pub enum PingMode { "declared" => Declared, "probe" => Probe }
     pub enum SchemaProbe { "schema" => Schema, "describe" => Describe }
+    pub enum ValueForm { "standard" => Standard, "legacy" => Legacy }
 }
 choices! {
     Inherit { "clean" => Clean, "inherit" => All }
+    UndoForm { "auto" => Auto, "boolean" => Boolean, "never" => Never }
+    AnyEncoding { "nested" => Nested, "plain" => Plain, "cty" => Cty }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -85,7 +85,7 @@ providers:
     assert_eq!((dns.env.mode, dns.env.set.len()), (Inherit::All, 2));
     assert!(dns.strict_outputs && (dns.pin, dns.start) == (PinMode::Copy, StartMode::Eager));
     assert_eq!(dns.restart.limit, 5);
-    let ProviderCompat { stray_stdout, ping, schema_probe } = dns.compat;
+    let ProviderCompat { stray_stdout, ping, schema_probe, .. } = dns.compat;
     assert_eq!(
         (stray_stdout, ping, schema_probe),
         (StrayStdout::Log, PingMode::Probe, SchemaProbe::Describe)

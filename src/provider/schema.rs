@@ -61,7 +61,7 @@ pub async fn cached_schema(
         .map(|(sha256, folder)| folder.join(format!("schemas/{sha256}.{way}.json")));
     let cached = file.as_ref().and_then(|file| fs::read(file).ok());
     if let Some(read) = cached.and_then(|cached| Schema::from_probe(&cached).ok()) {
-        return Ok((Arc::new(read.value), read.warnings));
+        return Ok((Arc::new(read.value.with_rules(settings.compat.values)), read.warnings));
     }
     let orphans = Orphans::unadopted();
     let probed = if by_describe {
@@ -73,7 +73,8 @@ pub async fn cached_schema(
         // If caching fails, the program is asked again next time.
         let _ = cache(&file, &probed.printed);
     }
-    Ok((probed.schema, probed.warnings))
+    let schema = Arc::unwrap_or_clone(probed.schema).with_rules(settings.compat.values);
+    Ok((Arc::new(schema), probed.warnings))
 }
 
 fn cache(file: &Path, printed: &[u8]) -> std::io::Result<()> {
@@ -111,6 +112,11 @@ pub struct LockFile {
     pub providers: BTreeMap<String, LockedProvider>,
 }
 
+#[derive(Deserialize)]
+struct LockFormat {
+    form: u32,
+}
+
 /// The recorded state of a provider.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockedProvider {
@@ -127,9 +133,9 @@ pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     let mut exit = Exit::Success;
     for program in &args.programs {
         let key = program.to_string_lossy().into_owned();
-        let seen = inspect(program).await?;
+        let (seen, schema) = inspect(program).await?;
         if args.check {
-            match compare(lock.providers.get(&key), &seen) {
+            match compare(lock.providers.get(&key), &seen, &schema) {
                 None => out.text(&format!("{key}: as locked ({} {})\n", seen.name, seen.version)),
                 Some(difference) => {
                     out.text(&format!("{key}: {difference}\n"));
@@ -147,30 +153,29 @@ pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
     Ok(exit)
 }
 
-async fn inspect(program: &Path) -> Result<LockedProvider, String> {
+async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String> {
     let settings = settings(program);
     let sha256 = digest(&settings.program)
         .map_err(|error| format!("{} cannot be read: {}", program.display(), causes(&error)))?;
     let probed = probe(&settings, &Orphans::unadopted()).await.map_err(|error| explained(&error))?;
-    Ok(LockedProvider {
+    let seen = LockedProvider {
         name: probed.schema.name.clone(),
         version: probed.schema.version.clone(),
         sha256: sha256.to_string(),
         schema_sha256: hex::encode(probed.schema.digest()),
-    })
+    };
+    Ok((seen, probed.schema))
 }
 
 /// Describes the difference. Returns `None` if there is none.
-fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider) -> Option<String> {
+fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Schema) -> Option<String> {
     let Some(locked) = locked else { return Some("is not in the file".to_owned()) };
-    if locked.sha256 == seen.sha256 && locked.schema_sha256 == seen.schema_sha256 {
+    let is_same_schema = schema.has_digest(&locked.schema_sha256);
+    if locked.sha256 == seen.sha256 && is_same_schema {
         return None;
     }
-    let what = if locked.schema_sha256 == seen.schema_sha256 {
-        "is a different program with the same schema"
-    } else {
-        "has a different schema"
-    };
+    let what =
+        if is_same_schema { "is a different program with the same schema" } else { "has a different schema" };
     Some(format!("{what}: {} {}, expected {} {}", seen.name, seen.version, locked.name, locked.version))
 }
 
@@ -182,8 +187,15 @@ fn read(file: &Path) -> Result<LockFile, String> {
         }
         Err(error) => return Err(error.to_string()),
     };
-    let lock: LockFile = serde_json::from_str(&text).map_err(|error| format!("not a lock file: {error}"))?;
-    if lock.form == FORM { Ok(lock) } else { Err(format!("its format is {}, expected {FORM}", lock.form)) }
+    let invalid = |error: serde_json::Error| format!("not a lock file: {error}");
+    // The version comes first, because a newer file may have another shape.
+    match serde_json::from_str::<LockFormat>(&text).map_err(invalid)?.form {
+        FORM => serde_json::from_str(&text).map_err(invalid),
+        form if form > FORM => Err(format!(
+            "its format is {form}, but this version only reads format {FORM}; use the newer Quartermaster that wrote it"
+        )),
+        form => Err(format!("its format is {form}, expected {FORM}")),
+    }
 }
 
 fn write(file: &Path, lock: &LockFile) -> io::Result<()> {

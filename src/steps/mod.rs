@@ -420,7 +420,7 @@ async fn validate(
 fn refuse_changes(header: &RunHeader, schemas: &Schemas, accepted: bool) -> Result<(), StepsError> {
     for (name, schema) in schemas {
         if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
-            && *schema_sha256 != hex::encode(schema.digest())
+            && !schema.has_digest(schema_sha256)
             && !accepted
         {
             return Err(StepsError::Input(format!(

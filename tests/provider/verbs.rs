@@ -109,6 +109,7 @@ sleep 600
             "large request",
             "large id",
             "more members",
+            "undo request",
             "text",
             "shutdown",
             "end of input"
@@ -147,16 +148,16 @@ fn what_would_stop_orchard_is_said() {
     require::programs(&["python3"]);
     let folder = TempDir::new().unwrap();
     for (flaw, case, words) in [
-        ("del schema['version']", "schema", "version: "),
-        ("schema['protocol'] = 1", "schema", "protocol 1 (a number)"),
+        ("del schema['version']", "schema", "`version` should be"),
+        ("schema['protocol'] = 1", "schema", "not a number"),
         ("schema['actions'] = {}", "schema", "at least one action"),
         (
             "schema['actions']['do']['outputs']['type'] = 'list(string)'",
             "schema",
-            "must be `object({…})` or `any`",
+            "should be `object({…})` or `any`",
         ),
         ("before = '\\n'", "describe", "a blank line"),
-        ("done['undo'] = [done['undo']]", "try", "`undo` must be an object"),
+        ("done['undo'] = [done['undo']]", "try", "one call, not a list"),
         ("done['undo']['action'] = 'elsewhere'", "try", "which the schema does not declare"),
         ("done['undo']['attrs'] = {'x': 'many'}", "try", "`x`: expected a number"),
         ("done['outputs']['z'] = 1", "try", "`z`: unknown field"),

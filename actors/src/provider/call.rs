@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use quartermaster_proto::provider::{
     Body, Call, CallContext, CallId, Decoded, Diagnostic, EncodedFrame, ErrorCode, Execute, Executed,
-    Extension, HostCode, LookupResult, Members, Path, Progress, ProviderError, Request, Schema, Validate,
+    Extension, HostCode, LookupResult, Members, Path, Progress, ProviderError, Request, Schema, UndoRequest,
+    Validate,
 };
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
+use super::compat::UndoForm;
 use super::session::ProviderSession;
 
 /// A call to a provider.
@@ -135,7 +137,12 @@ impl ProviderCall {
     }
 
     /// Encodes the request. Checks attributes against the schema and registers secrets for masking.
-    pub(super) fn encode(&self, id: CallId, session: &ProviderSession) -> Result<EncodedFrame, CallError> {
+    pub(super) fn encode(
+        &self,
+        id: CallId,
+        undo_form: UndoForm,
+        session: &ProviderSession,
+    ) -> Result<EncodedFrame, CallError> {
         if let Some(extension) = self.extension()
             && !session.has(extension)
         {
@@ -145,7 +152,10 @@ impl ProviderCall {
         }
         let limit = self.limit(session);
         let call = match &self.request {
-            ProviderRequest::Execute(execute) => Call::Execute(session.checked(execute, limit)?),
+            ProviderRequest::Execute(execute) => {
+                let undo = if undo_form == UndoForm::Never { UndoRequest::Never } else { execute.undo };
+                Call::Execute(Execute { undo, ..session.checked(execute, limit)? })
+            }
             ProviderRequest::ExecuteJson(action) => return session.encode_json_action(id, action, limit),
             ProviderRequest::Lookup(key) => Call::Lookup { key: key.clone() },
             ProviderRequest::Validate(Execute { action, attrs, .. }, unknown) => {
@@ -154,7 +164,7 @@ impl ProviderCall {
                 Call::Validate(Validate { action, attrs, unknown })
             }
         };
-        session.encode(&Request { id, call }, self.name())
+        session.encode(&Request { id, call }, undo_form, self.name())
     }
 
     /// Reads the reply, registers secrets in it for masking, and adds tolerated problems to `warnings`. An error with outcome
@@ -173,7 +183,7 @@ impl ProviderCall {
             ProviderRequest::Execute(_) | ProviderRequest::ExecuteJson(_) => match body.execute() {
                 Ok(done) => done.map(ProviderReply::Executed),
                 Err(mut error) => {
-                    warnings.extend(session.read_undo(error.more.undo.as_mut()));
+                    warnings.extend(session.read_undo(&mut error.more.undo));
                     return Err(failed(error));
                 }
             },
@@ -186,13 +196,13 @@ impl ProviderCall {
         let mut answer = decoded.value;
         let undo = match &mut answer {
             ProviderReply::Executed(done) | ProviderReply::Found(LookupResult::Done(done)) => {
-                done.undo.as_mut()
+                Some(&mut done.undo)
             }
-            ProviderReply::Found(LookupResult::Failed(error)) => error.more.undo.as_mut(),
+            ProviderReply::Found(LookupResult::Failed(error)) => Some(&mut error.more.undo),
             ProviderReply::Found(LookupResult::Absent | LookupResult::Running)
             | ProviderReply::Diagnosed(_) => None,
         };
-        warnings.extend(session.read_undo(undo));
+        warnings.extend(undo.into_iter().flat_map(|undo| session.read_undo(undo)));
         if let ProviderReply::Executed(done) = &mut answer {
             session.read_outputs(self.name(), done, warnings)?;
         }

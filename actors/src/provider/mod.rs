@@ -4,6 +4,7 @@
 //! defines the methods. [`probe()`] gets the schema of a program. The frames are defined in [`quartermaster_proto::provider`].
 
 mod call;
+mod compat;
 mod connection;
 mod events;
 mod pool;
@@ -19,6 +20,7 @@ mod tests;
 pub use call::{
     CallError, CallOutcome, JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest,
 };
+pub use compat::UndoForm;
 pub use events::{
     CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
 };

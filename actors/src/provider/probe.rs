@@ -61,8 +61,8 @@ pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -
         probe.check_end(&run)?;
         return Err(probe.failed(ProviderError::new(HostCode::BadFrame, "did not answer"), &run.stderr));
     };
+    let printed = result.get("schema").unwrap_or(&result).to_json().into_bytes();
     let read = Body::Result(result).describe().map_err(|error| probe.failed(error, &run.stderr))?;
-    let printed = read.value.to_value().to_json().into_bytes();
     Ok(Probed { schema: Arc::new(read.value), warnings: read.warnings, printed })
 }
 

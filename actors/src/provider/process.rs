@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::call::{CallError, CallOutcome, ProviderReply};
+use super::compat::{UndoForm, switch_to_boolean};
 use super::connection::{ANY_SIZE, Connection, FrameWritten, OpenCall, PendingReply, Phase};
 use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
@@ -122,7 +123,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     let reply = process.ask(Call::Describe, settings.timeouts.describe).await?;
     let read = reply.describe().map_err(|error| refused("describe", error))?;
     process.warn(&read.warnings);
-    let schema = Arc::new(read.value);
+    let schema = Arc::new(read.value.with_rules(settings.compat.values));
     if let Some(expected) = expected {
         let changes = expected.differences(&schema);
         if !changes.is_empty() {
@@ -260,6 +261,24 @@ pub async fn call(
     queued: &mut QueuedCall,
     pool: &Pool,
 ) -> Option<Result<ProviderReply, CallError>> {
+    let undo_form = process.undo_form.get();
+    let mut result = send(process, queued, undo_form, pool).await?;
+    if undo_form == UndoForm::Auto
+        && let Err(error) = &mut result
+        && switch_to_boolean(process, &queued.call, error)
+    {
+        return send(process, queued, UndoForm::Boolean, pool).await;
+    }
+    Some(result)
+}
+
+/// Sends a call once, and waits for its end.
+async fn send(
+    process: &Rc<Connection>,
+    queued: &mut QueuedCall,
+    undo_form: UndoForm,
+    pool: &Pool,
+) -> Option<Result<ProviderReply, CallError>> {
     let timeouts = process.parts.settings.timeouts;
     let mut input = tokio::select! {
         biased;
@@ -269,7 +288,7 @@ pub async fn call(
     };
     let session = process.session.get()?;
     let id = process.next_id();
-    let frame = match queued.call.encode(id, session) {
+    let frame = match queued.call.encode(id, undo_form, session) {
         Ok(frame) => frame,
         Err(error) => return Some(Err(error)),
     };

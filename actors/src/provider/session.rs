@@ -8,14 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    ActionSchema, AttrSchema, Attrs, Call, CallContext, CallId, Configure, Declared as _, EncodeError,
-    EncodedFrame, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer, Invocation, Mask,
-    Members, Request, Schema, Type, UndoRequest, ValidationError, Value, encode, encode_raw_action, excerpt,
+    ActionSchema, AnyEncoding, AttrSchema, Attrs, Call, CallContext, CallId, Configure, Declared as _,
+    EncodeError, EncodedFrame, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer,
+    Invocation, Mask, Members, Request, Schema, Type, UndoRequest, ValidationError, Value, encode,
+    encode_raw_action, encode_with_boolean_undo, excerpt,
 };
 use quartermaster_proto::time::whole_ms;
 use serde_json::value::RawValue;
 
 use super::call::{CallError, CallOutcome, JsonAction};
+use super::compat::UndoForm;
 use super::settings::ProviderSettings;
 
 /// Configuration attributes whose names contain one of these are treated as secrets even if the schema doesn't mark them as
@@ -69,10 +71,16 @@ impl ProviderSession {
         self.masks.cover_config(declared.sensitive(&config).into_iter().chain(by_name));
         let config = declared.check(&config).map_err(|complaints| self.invalid("config", &complaints))?;
         let configure = Configure { config: declared.write(config), host: self.host.clone() };
-        self.encode(&Request { id, call: Call::Configure(configure) }, "configure")
+        self.encode(&Request { id, call: Call::Configure(configure) }, UndoForm::Auto, "configure")
     }
 
-    pub fn encode(&self, request: &Request, name: &str) -> Result<EncodedFrame, CallError> {
+    pub fn encode(
+        &self,
+        request: &Request,
+        undo_form: UndoForm,
+        name: &str,
+    ) -> Result<EncodedFrame, CallError> {
+        let encode = if undo_form == UndoForm::Boolean { encode_with_boolean_undo } else { encode };
         encode(request, &self.settings.limits()).map_err(|error| self.too_large(error, name))
     }
 
@@ -138,16 +146,24 @@ impl ProviderSession {
         }
         let execute =
             Execute { action: action.clone(), attrs, undo: UndoRequest::Never, context: context.clone() };
-        self.encode(&Request { id, call: Call::Execute(self.checked(&execute, limit)?) }, action)
+        self.encode(
+            &Request { id, call: Call::Execute(self.checked(&execute, limit)?) },
+            UndoForm::Auto,
+            action,
+        )
     }
 
-    /// Checks the undo that a provider returned and registers its secrets for masking. Returns a warning if something is wrong
+    /// Checks the undo that a provider returned and registers its secrets for masking. Returns warnings if something is wrong
     /// with it.
-    pub fn read_undo(&self, undo: Option<&mut Invocation>) -> Option<String> {
-        let undo = undo?;
-        let warning = self.schema.read_undo(undo);
-        self.mask_attrs(&undo.action, &undo.attrs);
-        warning.map(|warning| warning.to_string())
+    pub fn read_undo(&self, undo: &mut Option<Invocation>) -> Vec<String> {
+        let mut calls = undo.take().map(Invocation::into_calls).unwrap_or_default();
+        let mut warnings = Vec::new();
+        for call in &mut calls {
+            warnings.extend(self.schema.read_undo(call).map(|warning| warning.to_string()));
+            self.mask_attrs(&call.action, &call.attrs);
+        }
+        *undo = Invocation::all(calls);
+        warnings
     }
 
     /// Converts the outputs to the types in the schema and registers sensitive ones for masking. If they don't match, leaves them
@@ -227,7 +243,7 @@ fn unchanged<'a>(declared: &'a ActionSchema, texts: &AttrTexts<'a>) -> Option<Ve
 /// Whether the attribute accepts this JSON text without parsing it.
 fn accepts(attr: &AttrSchema, text: &str) -> bool {
     let fits = match attr.ty {
-        Type::Any => true,
+        Type::Any => attr.rules().any_encoding != AnyEncoding::Cty,
         Type::String => text.starts_with('"'),
         _ => false,
     };

@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{HostCode, Limits, Members, Schema};
+use quartermaster_proto::provider::{HostCode, Limits, Members, Schema, ValueRules};
 use tokio::time::Instant;
 
 use super::call::{CallError, CallOutcome};
+use super::compat::UndoForm;
 use super::program::Trust;
 use crate::builtin::Builtin;
 use crate::child::{WITHHELD_VARIABLES, is_listed};
@@ -210,6 +211,8 @@ pub struct Compat {
     pub log_stray_stdout: bool,
     /// Send pings even if the provider doesn't declare support for them: any answer shows that it is alive.
     pub ping_probe: bool,
+    pub undo: UndoForm,
+    pub values: ValueRules,
 }
 
 /// The variables of [`Inherit::Clean`].

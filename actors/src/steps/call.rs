@@ -8,8 +8,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    CallContext, DoneState, ErrorCode, Execute, Executed, HostCode, LookupResult, Members, ProviderError,
-    UndoRequest,
+    CallContext, DoneState, ErrorCode, Execute, Executed, HostCode, Invocation, LookupResult, Members,
+    ProviderError, UndoRequest,
 };
 use quartermaster_proto::text::escape_bounded;
 use quartermaster_proto::time::whole_ms;
@@ -89,7 +89,7 @@ impl PendingCall {
         if let Some(index) = self.undo_index {
             return LedgerRecord::Undone { step, index };
         }
-        let undo = Some(done.undo.into_iter().collect());
+        let undo = Some(done.undo.into_iter().flat_map(Invocation::into_calls).collect());
         LedgerRecord::Ok { step, ms, outputs: Some(done.outputs), undo }
     }
 
@@ -98,7 +98,7 @@ impl PendingCall {
         if let Some(index) = self.undo_index {
             return LedgerRecord::UndoFailed { step, index, error: reason };
         }
-        let undo = Some(error.more.undo.clone().into_iter().collect());
+        let undo = Some(error.more.undo.clone().into_iter().flat_map(Invocation::into_calls).collect());
         LedgerRecord::Failed { step, error: reason, clean, undo }
     }
 
@@ -168,8 +168,11 @@ impl StepContext {
             let was_sent = error.outcome == CallOutcome::Failed;
             let error = error.error;
             let clean = !was_sent || (!is_undo && had_no_effect(&error));
-            let may_retry =
-                if was_sent && !is_undo { clean && error.code.may_retry() } else { !is_refusal(&error.code) };
+            let may_retry = if was_sent && !is_undo {
+                clean && error.code.may_retry()
+            } else {
+                !is_refusal(&error.code.treated_as())
+            };
             if !self.write(pending.failed(&error, clean)).await {
                 return None;
             }

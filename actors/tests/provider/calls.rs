@@ -51,7 +51,7 @@ async fn a_provider_as_in_the_tutorial_gets_the_expected_frames() {
         [
             r#"{"id":1,"method":"describe","params":{}}"#,
             r#"{"id":2,"method":"configure","params":{"config":{"endpoint":"https://dns.example.test","retries":3}}}"#,
-            r#"{"id":3,"method":"execute","params":{"action":"record_create","attrs":{"name":"www","ttl":300,"zone":"example.test"},"undo":{}}}"#,
+            r#"{"id":3,"method":"execute","params":{"action":"record_create","attrs":{"name":"www","ttl":300,"zone":"example.test"},"undo":{"requested":false}}}"#,
             r#"{"id":4,"method":"execute","params":{"action":"record_sign","attrs":{"zone":"example.test"}}}"#,
             r#"{"id":5,"method":"execute","params":{"action":"record_delete","attrs":{"record_id":"r-81","zone":"example.test"}}}"#,
             r#"{"id":6,"method":"shutdown","params":{}}"#,

@@ -17,7 +17,8 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
     let print = "print(json.dumps(LOOSE, indent=4))";
     for (text, expected) in [
         (print, Ok(())),
-        ("print(json.dumps({'schema': LOOSE}))", Err(("host.unsupported_protocol", "none named"))),
+        ("print(json.dumps({'schema': LOOSE}))", Ok(())),
+        ("print(json.dumps({'result': LOOSE}))", Err(("host.unsupported_protocol", "none named"))),
         ("assert sys.stdin.read() == ''\nprint(json.dumps(LOOSE))", Ok(())),
         ("pass", Err(("host.bad_schema", "invalid schema"))),
         ("sys.stderr.write('no licence\\n'); sys.exit(3)", Err(("host.exited", "exit status: 3"))),

@@ -143,15 +143,25 @@ fn found(value: &Value) -> &'static str {
 /// Prepares `value`, which was converted to `ty`, for sending: wraps every part of type `any` together with its actual type. If
 /// `ty` itself is `any`, the value is not wrapped. Neither is null, because it has no type.
 pub fn wrap_any(ty: &Type, value: Value) -> Value {
-    inside(ty, value, &|value| match value {
+    if has_nested_any(ty) { wrap_every_any(ty, &value) } else { value }
+}
+
+/// Reverses [`wrap_any`]. Other values are not changed.
+pub fn unwrap_any(ty: &Type, value: Value) -> Value {
+    if has_nested_any(ty) { unwrap_every_any(ty, &value) } else { value }
+}
+
+/// Like [`wrap_any`], but also if `ty` itself is `any`.
+pub fn wrap_every_any(ty: &Type, value: &Value) -> Value {
+    over_any(ty, value, &|value| match value {
         Value::Null => Value::Null,
         value => Value::object([("value", value.clone()), ("type", type_of(value))]),
     })
 }
 
-/// Reverses [`wrap_any`]. Other values are not changed.
-pub fn unwrap_any(ty: &Type, value: Value) -> Value {
-    inside(ty, value, &|value| match value {
+/// Reverses [`wrap_every_any`]. Other values are not changed.
+pub fn unwrap_every_any(ty: &Type, value: &Value) -> Value {
+    over_any(ty, value, &|value| match value {
         Value::Object(members) if members.len() == 2 && members.get("type").is_some_and(is_type) => {
             members.get("value").unwrap_or(value).clone()
         }
@@ -159,8 +169,8 @@ pub fn unwrap_any(ty: &Type, value: Value) -> Value {
     })
 }
 
-fn inside(ty: &Type, value: Value, change: &dyn Fn(&Value) -> Value) -> Value {
-    if *ty == Type::Any || !has_any(ty) { value } else { over_any(ty, &value, change) }
+fn has_nested_any(ty: &Type) -> bool {
+    *ty != Type::Any && has_any(ty)
 }
 
 fn has_any(ty: &Type) -> bool {

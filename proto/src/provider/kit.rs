@@ -5,6 +5,7 @@
 
 use std::io::{self, BufRead, Write};
 
+use super::compat::schema::unwrapped;
 use super::{
     Attrs, Body, Call, CallId, Declared as _, EncodedFrame, ErrorCode, Execute, Executed, Incoming, Limits,
     Members, ProviderError, Reply, Request, RequestError, Schema, SchemaError, UndoRequest, ValidationError,
@@ -125,6 +126,7 @@ impl Responder {
     pub fn new(schema: &str) -> Result<Self, SchemaError> {
         let described =
             Value::from_json(schema, &LIMITS).map_err(|error| SchemaError::Missing(error.to_string()))?;
+        let described = unwrapped(&described).0.clone();
         let schema = Schema::from_value(&described)?.value;
         Ok(Self { described, schema, is_configured: false })
     }
@@ -195,8 +197,7 @@ impl Responder {
             if let Some(declared) = self.schema.actions.get(action) {
                 done.outputs = declared.write_outputs(done.outputs);
             }
-            done.undo =
-                done.undo.filter(|_| undo != UndoRequest::Never).map(|undo| self.schema.write_undo(undo));
+            done.undo = done.undo.filter(|_| undo.is_wanted()).map(|undo| self.schema.write_undo(undo));
             Body::executed(done)
         });
         reply(id, result)

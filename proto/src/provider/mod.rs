@@ -2,6 +2,7 @@
 //!
 //! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the messages.
 
+mod compat;
 mod convert;
 mod extension;
 mod json;
@@ -15,6 +16,10 @@ mod value;
 mod wire;
 
 pub use crate::json::Limits;
+pub use compat::names::*;
+pub use compat::schema::AttrCompat;
+pub use compat::wire::encode_with_boolean_undo;
+pub use compat::{AnyEncoding, OldForm, ValueRules};
 pub use convert::validate;
 pub use extension::{Extension, Extensions, HostHello, HostOffer, PROTOCOL};
 pub use json::SyntaxError;
@@ -27,7 +32,9 @@ pub use value::{Members, Path, Segment, ValidationError, Value};
 pub use wire::error::{
     Diagnostic, DiagnosticSeverity, DoneState, ErrorCode, ErrorExtensions, HostCode, ProviderError,
 };
-pub use wire::reply::{Body, Executed, Invocation, LookupResult, Progress, Reply, UndoRequest, encode_reply};
+pub use wire::reply::{
+    Body, Executed, Invocation, LookupResult, Progress, Reply, UndoRequest, encode_progress, encode_reply,
+};
 pub use wire::request::{
     Call, CallContext, Cancel, Configure, Execute, Incoming, Request, RequestError, Validate,
     decode_incoming, encode, encode_cancel, encode_raw_action,

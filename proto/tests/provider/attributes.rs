@@ -88,7 +88,7 @@ fn a_default_is_encoded_once_and_converted_like_a_value() {
     }
     becomes(r#"{"a":{"type":"number","default":null}}"#, "{}", "{}");
     // An invalid default is only an error if it is used.
-    let wrong = r#"{"a":{"type":"list(string)","default":"[\"a\"]"}}"#;
+    let wrong = r#"{"a":{"type":"list(string)","default":"a"}}"#;
     becomes(wrong, r#"{"a":["b"]}"#, r#"{"a":["b"]}"#);
     refuses(wrong, "{}", &["`a`: expected list, found string"]);
 }

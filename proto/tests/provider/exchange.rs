@@ -43,7 +43,15 @@ fn the_host_writes_what_orchard_writes_and_a_provider_of_ours_reads_it() {
     for ((call, expected), id) in calls.into_iter().zip(lines("> ")).zip(1..) {
         let request = Request { id: CallId(id), call };
         let line = encode(&request, &Limits::PROVIDER).unwrap();
-        assert_eq!(String::from_utf8(line.to_vec()).unwrap(), format!("{expected}\n"));
+        // Two members that Orchard leaves out are written with the value that they have then.
+        let explicit = expected
+            .replace(r#""configure","params":{}"#, r#""configure","params":{"config":{}}"#)
+            .replace(r#""undo":{}"#, r#""undo":{"requested":false}"#);
+        assert_eq!(String::from_utf8(line.to_vec()).unwrap(), format!("{explicit}\n"));
+        assert_eq!(
+            decode_incoming(expected.as_bytes(), &Limits::PROVIDER),
+            Ok(Incoming::Request(request.clone()))
+        );
         assert_eq!(decode_incoming(&line, &Limits::PROVIDER), Ok(Incoming::Request(request)));
     }
 }

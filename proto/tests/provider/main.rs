@@ -6,6 +6,8 @@ mod support;
 #[cfg(test)]
 mod attributes;
 #[cfg(test)]
+mod compat;
+#[cfg(test)]
 mod conversions;
 #[cfg(test)]
 mod exchange;

@@ -34,7 +34,7 @@ fn params_are_always_there_and_what_is_empty_in_them_is_not() {
     assert_eq!(written(9, Call::Shutdown), "{\"id\":9,\"method\":\"shutdown\",\"params\":{}}\n");
     assert_eq!(
         written(2, Call::Configure(Configure::default())),
-        "{\"id\":2,\"method\":\"configure\",\"params\":{}}\n"
+        "{\"id\":2,\"method\":\"configure\",\"params\":{\"config\":{}}}\n"
     );
     let execute = Execute { action: "a".to_owned(), ..Execute::default() };
     assert_eq!(
@@ -87,7 +87,7 @@ fn extensions_are_written_as_agreed() {
     };
     assert_eq!(
         written(2, Call::Configure(Configure { config: Members::new(), host: Some(host) })),
-        "{\"id\":2,\"method\":\"configure\",\"params\":{\"x_host\":{\"name\":\"host\",\"version\":\"0.1.0\",\"protocol\":\"1\",\"extensions\":[\"cancel\",\"max_in_flight\",\"progress\"],\"max_in_flight\":8,\"max_frame_bytes\":16777216}}}\n"
+        "{\"id\":2,\"method\":\"configure\",\"params\":{\"config\":{},\"x_host\":{\"name\":\"host\",\"version\":\"0.1.0\",\"protocol\":\"1\",\"extensions\":[\"cancel\",\"max_in_flight\",\"progress\"],\"max_in_flight\":8,\"max_frame_bytes\":16777216}}}\n"
     );
     assert_eq!(written(8, Call::Ping), "{\"id\":8,\"method\":\"x/ping\",\"params\":{}}\n");
     let key = "20261101T093000Z_1f2e3d4c/www".to_owned();
@@ -111,7 +111,7 @@ fn extensions_are_written_as_agreed() {
     };
     assert_eq!(
         written(10, Call::Execute(execute.clone())),
-        "{\"id\":10,\"method\":\"execute\",\"params\":{\"action\":\"record_create\",\"attrs\":{\"zone\":\"example.test\"},\"undo\":{},\"x_call\":{\"run\":\"20261101T093000Z_1f2e3d4c\",\"step\":\"www\",\"attempt\":1,\"key\":\"20261101T093000Z_1f2e3d4c/www\",\"deadline_ms\":600000,\"traceparent\":\"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\"}}}\n"
+        "{\"id\":10,\"method\":\"execute\",\"params\":{\"action\":\"record_create\",\"attrs\":{\"zone\":\"example.test\"},\"undo\":{\"requested\":false},\"x_call\":{\"run\":\"20261101T093000Z_1f2e3d4c\",\"step\":\"www\",\"attempt\":1,\"key\":\"20261101T093000Z_1f2e3d4c/www\",\"deadline_ms\":600000,\"traceparent\":\"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\"}}}\n"
     );
     let unlimited = CallContext { deadline_ms: None, traceparent: None, ..execute.context.clone().unwrap() };
     let line = written(10, Call::Execute(Execute { context: Some(unlimited), ..execute }));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    Body, CallId, DiagnosticSeverity, DoneState, ErrorCode, HostCode, Invocation, Limits, LookupResult, Path,
-    ProviderError, Reply, Segment, Value, Warning, encode_reply,
+    Body, CallId, DiagnosticSeverity, DoneState, ErrorCode, HostCode, Invocation, Limits, LookupResult,
+    OldForm, Path, ProviderError, Reply, Segment, Value, Warning, encode_reply,
 };
 
 use super::support::{members, reply};
@@ -43,7 +43,8 @@ fn outputs_stand_in_their_member() {
     executes(r#"{"outputs":{}}"#, "{}", None, &[]);
     executes(r#"{"outputs":{"a":1},"extra":2}"#, r#"{"a":1}"#, None, &[]);
     let outside = Warning::MissingOutputs { name: "n".to_owned() };
-    executes(r#"{"record_id":"r-81","n":[1]}"#, "{}", None, &[outside]);
+    executes(r#"{"record_id":"r-81","n":[1],"undo":null}"#, "{}", None, &[outside]);
+    executes(r#"{"n":[1]}"#, r#"{"n":[1]}"#, None, &[OldForm::BareOutputs.into()]);
 }
 
 #[test]
@@ -72,7 +73,7 @@ fn any_other_result_of_an_action_is_a_bad_frame() {
         (r#"{"outputs":{},"undo":{"attrs":{}}}"#, undo),
         (r#"{"outputs":{},"undo":{"action":1}}"#, undo),
         (r#"{"outputs":{},"undo":{"action":"a","attrs":[]}}"#, undo),
-        (r#"{"outputs":{},"undo":[{"action":"a"}]}"#, undo),
+        (r#"{"outputs":{},"undo":[{"action":"a"},{}]}"#, undo),
     ] {
         bad_frame(body(result).execute(), message);
     }

@@ -7,8 +7,8 @@ use quartermaster_actors::child::{Launch, Orphans};
 use quartermaster_actors::provider::Probed;
 use quartermaster_proto::provider::{
     Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, Invocation, LookupResult,
-    Members, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value, encode,
-    encode_cancel,
+    Members, OldForm, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value, Warning,
+    encode, encode_cancel, encode_with_boolean_undo,
 };
 use tokio::time::Instant;
 
@@ -31,10 +31,10 @@ pub async fn describe(
     let read = body.describe().map_err(|error| refused(&error, error.to_string()))?;
     process.check_lines()?;
     let differences = probed.map(|probed| probed.schema.differences(&read.value)).unwrap_or_default();
-    let mut odd: Vec<String> = read.warnings.iter().map(ToString::to_string).collect();
-    odd.extend(differences.iter().map(|what| format!("differs from the output of `schema`: {what}")));
+    let mut odd: Vec<String> =
+        differences.iter().map(|what| format!("differs from the output of `schema`: {what}")).collect();
     odd.extend_from_slice(process.remarks());
-    Ok((Arc::new(read.value), odd_or_good(&odd)))
+    Ok((Arc::new(read.value), tolerated(&read.warnings, odd)))
 }
 
 /// The verdict on an unusable schema. Errors that only concern our protocol extensions (`x_…`) don't affect Orchard.
@@ -47,14 +47,28 @@ pub fn refused(error: &ProviderError, why: String) -> Verdict {
     if only_ours { Verdict::Bad(why) } else { Verdict::StopsOrchard(why) }
 }
 
-pub fn odd_or_good(odd: &[String]) -> Verdict {
-    if odd.is_empty() { Verdict::Good } else { Verdict::Odd(odd.join("; ")) }
+/// The verdict on what this host tolerates: warnings and other remarks.
+pub fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
+    let mut all: Vec<String> = Vec::new();
+    for text in warnings.iter().map(ToString::to_string).chain(remarks) {
+        if !all.contains(&text) {
+            all.push(text);
+        }
+    }
+    if warnings.iter().any(|warning| matches!(warning, Warning::OldForm(form) if form.fails_check())) {
+        Verdict::StopsOrchard(all.join("; "))
+    } else if all.is_empty() {
+        Verdict::Good
+    } else {
+        Verdict::Odd(all.join("; "))
+    }
 }
 
 pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
-    let ready = setup.ready().await.map(|_| Verdict::Good).map_err(Verdict::StopsOrchard);
+    let ready = setup.ready().await.map(drop).map_err(Verdict::StopsOrchard);
     let is_ready = ready.is_ok();
-    report.add("configure", "accepts its configuration", ready);
+    let verdict = if let Err(verdict) = ready { Err(verdict) } else { without_config(setup).await };
+    report.add("configure", "accepts its configuration", verdict);
     if !is_ready {
         return;
     }
@@ -68,6 +82,7 @@ pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     report.add("large request", "reads a request of 1 MiB", text(setup, &"a".repeat(1024 * 1024)).await);
     report.add("large id", "returns the id of the request unchanged", large_id(setup).await);
     report.add("more members", "ignores unknown members", more_members(setup).await);
+    report.add("undo request", "accepts a request for an undo", undo_request(setup).await);
     let separators = "a\u{2028}b\u{2029}c\u{85}d\u{c}e\u{1f600}\"\\\n";
     report.add("text", "accepts Unicode line separators in strings", text(setup, separators).await);
     for (action, attrs) in &setup.tries {
@@ -116,6 +131,19 @@ fn code(body: Body, expected: &ErrorCode) -> CaseResult {
 fn raw_request(process: &mut TestedProcess, method: &str, params: &str) -> (CallId, Vec<u8>) {
     let id = process.next_id();
     (id, format!("{{\"id\":{id},\"method\":\"{method}\",\"params\":{params}}}\n").into_bytes())
+}
+
+/// Orchard leaves out an empty `config`.
+async fn without_config(setup: &CheckSetup) -> CaseResult {
+    if !setup.config.is_empty() || setup.hello.is_some() {
+        return Ok(Verdict::Good);
+    }
+    let mut process = setup.described().await?;
+    let (id, frame) = raw_request(&mut process, "configure", "{}");
+    let body = process.exchange(&[&frame], id, setup.limit).await;
+    let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
+    result.map_err(|error| Verdict::StopsOrchard(format!("without the empty member `config`: {error}")))?;
+    Ok(Verdict::Good)
 }
 
 async fn unknown_method(setup: &CheckSetup) -> CaseResult {
@@ -194,6 +222,41 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
     }
 }
 
+/// Sends an action like the host does: again with `"undo":true` if the provider asks for a boolean.
+async fn ask_with_undo(
+    setup: &CheckSetup,
+    process: &mut TestedProcess,
+    call: Execute,
+    warnings: &mut Vec<Warning>,
+) -> Result<Body, String> {
+    let call = Call::Execute(call);
+    let body = process.ask(call.clone(), setup.limit).await?;
+    if !matches!(&body, Body::Error(error) if error.wants_boolean_undo()) {
+        return Ok(body);
+    }
+    warnings.push(OldForm::BooleanUndo.into());
+    let id = process.next_id();
+    let frame =
+        encode_with_boolean_undo(&Request { id, call }, &LIMITS).map_err(|error| error.to_string())?;
+    process.exchange(&[&frame], id, setup.limit).await
+}
+
+async fn undo_request(setup: &CheckSetup) -> CaseResult {
+    const HINT: &str = "it needs `compat.undo: boolean` or `compat.undo: never`";
+    let is_refusal =
+        |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::InvalidRequest);
+    let mut process = setup.ready().await?;
+    let is_always_refused = is_refusal(&process.ask(harmless_call(), setup.limit).await?);
+    let call = Execute { action: NO_SUCH_ACTION.to_owned(), undo: UndoRequest::Auto, ..Execute::default() };
+    let mut warnings = Vec::new();
+    let body = ask_with_undo(setup, &mut process, call, &mut warnings).await;
+    let body = body.map_err(|error| Verdict::StopsOrchard(format!("{error}; {HINT}")))?;
+    if is_refusal(&body) && !is_always_refused {
+        return Err(Verdict::StopsOrchard(format!("it refuses the member `undo`; {HINT}")));
+    }
+    still_answers(setup, &mut process, tolerated(&warnings, Vec::new())).await
+}
+
 /// Executes an action and its undo, once for each way to request an undo.
 async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
     let declared = setup.schema.actions.get(action).ok_or_else(|| format!("`{action}` is not declared"))?;
@@ -202,43 +265,44 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
     })?;
     let attrs = declared.attrs.write(attrs);
     let mut process = setup.ready().await?;
-    let mut odd = Vec::new();
+    let (mut warnings, mut odd) = (Vec::new(), Vec::new());
     for undo in [UndoRequest::Always, UndoRequest::Auto] {
         let call = Execute { action: action.to_owned(), attrs: attrs.clone(), undo, context: None };
-        let body = process.ask(Call::Execute(call), setup.limit).await.map_err(Verdict::StopsOrchard)?;
+        let body =
+            ask_with_undo(setup, &mut process, call, &mut warnings).await.map_err(Verdict::StopsOrchard)?;
         let done = body.execute().map_err(|error| {
             let why = format!("`{action}`: {error}");
             if error.host_code().is_some() { Verdict::StopsOrchard(why) } else { Verdict::Bad(why) }
         })?;
         process.check_lines()?;
-        odd.extend(done.warnings.iter().map(ToString::to_string));
+        warnings.extend(done.warnings);
         declared.read_outputs(&done.value.outputs).map_err(|complaints| {
             Verdict::StopsOrchard(format!(
                 "the outputs do not match the schema: {}",
                 ValidationError::join(&complaints)
             ))
         })?;
-        let Some(mut undo) = done.value.undo else {
+        let Some(undo) = done.value.undo else {
             if declared.returns_undo == Some(true) {
                 odd.push("it declares that it returns an undo, but returned none".to_owned());
             }
             // Don't execute it again, because it couldn't be undone.
             break;
         };
-        if let Some(warning) = setup.schema.read_undo(&mut undo) {
-            return Err(Verdict::StopsOrchard(warning.to_string()));
-        }
-        let Invocation { action: back, attrs } = setup.schema.write_undo(undo);
-        let answer = process.ask(execute(&back, attrs), setup.limit).await?;
-        if let Err(error) = answer.execute()
-            && !error.code.is_undone()
-        {
-            return Err(Verdict::Bad(format!("the undo `{back}`: {error}")));
+        for mut undo in undo.into_calls() {
+            if let Some(warning) = setup.schema.read_undo(&mut undo) {
+                return Err(Verdict::StopsOrchard(warning.to_string()));
+            }
+            let Invocation { action: back, attrs } = setup.schema.write_undo(undo);
+            let answer = process.ask(execute(&back, attrs), setup.limit).await?;
+            if let Err(error) = answer.execute()
+                && !error.code.is_undone()
+            {
+                return Err(Verdict::Bad(format!("the undo `{back}`: {error}")));
+            }
         }
     }
-    odd.sort();
-    odd.dedup();
-    Ok(odd_or_good(&odd))
+    Ok(tolerated(&warnings, odd))
 }
 
 async fn shutdown(setup: &CheckSetup) -> CaseResult {

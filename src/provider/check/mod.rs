@@ -130,9 +130,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit:
 
     let probed = probe(&settings, &orphans).await;
     let printed = match &probed {
-        Ok(probed) => {
-            Ok(cases::odd_or_good(&probed.warnings.iter().map(ToString::to_string).collect::<Vec<_>>()))
-        }
+        Ok(probed) => Ok(cases::tolerated(&probed.warnings, Vec::new())),
         Err(error) => Err(cases::refused(&error.error, explained(error))),
     };
     report.add("schema", "prints its schema with the argument `schema`, and exits", printed);

@@ -100,7 +100,11 @@ fn an_undo_is_requested_unless_the_step_excludes_it() {
     let calls = site.calls();
     let undo_of =
         |name: &str| calls.iter().find(|call| call["attrs"]["name"] == name).unwrap()["undo"].clone();
-    let asked = [serde_json::json!({}), serde_json::Value::Null, serde_json::json!({"requested": true})];
+    let asked = [
+        serde_json::json!({"requested": false}),
+        serde_json::Value::Null,
+        serde_json::json!({"requested": true}),
+    ];
     assert_eq!(["a", "b", "c"].map(undo_of), asked);
     site.undo().ended(0).says(&["cannot be undone: b"]);
     assert_eq!(site.things(), ["id-b"]);

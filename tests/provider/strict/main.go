@@ -119,6 +119,9 @@ func provide() {
 		}
 		decode(envelope.Params, params)
 		again, err := json.Marshal(request{id, envelope.Method, params})
+		// Orchard leaves out these two members; its decoder reads them as the same zero values.
+		line = bytes.Replace(line, []byte(`"undo":{"requested":false}`), []byte(`"undo":{}`), 1)
+		line = bytes.Replace(line, []byte(`"params":{"config":{}}`), []byte(`"params":{}`), 1)
 		if err != nil || !bytes.Equal(append(again, '\n'), line) {
 			fail("expected %s\nread     %s", again, line)
 		}

@@ -8,9 +8,11 @@ pub use read::{SchemaError, SchemaFault};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::convert::{unwrap_any, validate_at, wrap_any};
+use super::convert::{validate_at, wrap_any};
 use super::wire::shown;
-use super::{Extensions, Invocation, Members, Path, Type, ValidationError, Value, Warning};
+use super::{
+    AnyEncoding, AttrCompat, Extensions, Invocation, Members, Path, Type, ValidationError, Value, Warning,
+};
 use crate::text::escape_bounded;
 
 pub type Attrs = BTreeMap<String, AttrSchema>;
@@ -63,6 +65,7 @@ pub struct AttrSchema {
     pub deprecated: Option<String>,
     /// Allowed values, converted to the type. Empty if all values are allowed.
     pub choices: Vec<Value>,
+    pub compat: AttrCompat,
 }
 
 impl AttrSchema {
@@ -78,14 +81,19 @@ impl ActionSchema {
     /// # Errors
     /// All differences from the declaration. The action was executed nevertheless.
     pub fn read_outputs(&self, outputs: &Members) -> Result<Members, Vec<ValidationError>> {
-        let Some(AttrSchema { ty: ty @ Type::Object(fields), .. }) = &self.outputs else {
-            return Ok(outputs.clone());
-        };
+        let Some(declared @ AttrSchema { ty, .. }) = &self.outputs else { return Ok(outputs.clone()) };
+        let rules = declared.rules();
         let mut outputs = outputs.clone();
-        for name in fields.keys() {
-            outputs.entry(name.clone()).or_default();
+        if let Type::Object(fields) = ty
+            && !rules.is_legacy
+        {
+            for name in fields.keys() {
+                outputs.entry(name.clone()).or_default();
+            }
         }
-        match validate_at(Path::default(), ty, &unwrap_any(ty, Value::Object(outputs)))? {
+        let outputs = rules.any_encoding.read(ty, Value::Object(outputs));
+        let converted = validate_at(Path::default(), ty, &outputs)?;
+        match if rules.is_legacy { outputs } else { converted } {
             Value::Object(outputs) => Ok(outputs),
             _ => Ok(Members::new()),
         }
@@ -117,10 +125,11 @@ impl Schema {
 
     /// Prepares an undo for sending. For providers.
     pub fn write_undo(&self, undo: Invocation) -> Invocation {
-        match self.actions.get(&undo.action) {
-            Some(declared) => Invocation { attrs: declared.attrs.write(undo.attrs), ..undo },
-            None => undo,
-        }
+        let write = |call: Invocation| match self.actions.get(&call.action) {
+            Some(declared) => Invocation { attrs: declared.attrs.write(call.attrs), ..call },
+            None => call,
+        };
+        Invocation::all(undo.clone().into_calls().into_iter().map(write)).unwrap_or(undo)
     }
 }
 
@@ -161,11 +170,11 @@ impl Declared for Attrs {
     }
 
     fn write(&self, checked: Members) -> Members {
-        map_values(self, checked, wrap_any)
+        map_values(self, checked, AnyEncoding::write)
     }
 
     fn read(&self, written: Members) -> Members {
-        map_values(self, written, unwrap_any)
+        map_values(self, written, AnyEncoding::read)
     }
 
     fn sensitive<'a>(&'a self, given: &'a Members) -> Vec<&'a Value> {
@@ -178,6 +187,7 @@ impl AttrSchema {
     /// Validates one attribute. Returns `None` if it is omitted.
     fn value(&self, name: &str, given: Option<&Value>) -> Result<Option<Value>, Vec<ValidationError>> {
         let complain = |message: String| Err(vec![ValidationError { path: Path::of(name), message }]);
+        let given = given.filter(|given| !(given.is_null() && self.rules().is_legacy));
         match given.or(self.default.as_ref()) {
             None | Some(Value::Null) if self.required => {
                 complain(format!("required, expected {}", escape_bounded(&self.ty.to_string(), 80)))
@@ -198,9 +208,9 @@ impl AttrSchema {
 }
 
 /// Applies `change` to all declared values.
-fn map_values(attrs: &Attrs, values: Members, change: fn(&Type, Value) -> Value) -> Members {
+fn map_values(attrs: &Attrs, values: Members, change: fn(AnyEncoding, &Type, Value) -> Value) -> Members {
     let each = values.into_iter().map(|(name, value)| match attrs.get(&name) {
-        Some(attr) => (name, change(&attr.ty, value)),
+        Some(attr) => (name, change(attr.rules().any_encoding, &attr.ty, value)),
         None => (name, value),
     });
     each.collect()

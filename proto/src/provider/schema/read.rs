@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use crate::provider::compat::schema::{default_in_string, unwrapped};
 use crate::provider::convert::validate_at;
 use crate::provider::extension::strings;
 use crate::provider::json::parse;
 use crate::provider::wire::shown;
 use crate::provider::{
-    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members, PROTOCOL,
-    Path, ProviderError, Schema, Type, Value, Warning, is_name,
+    ActionSchema, AttrSchema, Attrs, Decoded, Extension, Extensions, HostCode, Limits, Members, OldForm,
+    PROTOCOL, Path, ProviderError, Schema, Type, Value, Warning, is_name,
 };
 use crate::text::escape_bounded;
 
@@ -72,10 +73,14 @@ impl Schema {
             Ok(text) => text,
             Err(error) => return missing(format!("the output is not UTF-8 at byte {}", error.valid_up_to())),
         };
-        match parse(text, &Limits::PROVIDER_SCHEMA) {
+        let unmarked = text.strip_prefix('\u{feff}');
+        match parse(unmarked.unwrap_or(text), &Limits::PROVIDER_SCHEMA) {
             Err(error) => missing(format!("the output is not a single JSON document: {error}")),
             Ok(parsed) => {
-                let mut read = Self::from_value(&parsed.value)?;
+                let (document, wrapped) = unwrapped(&parsed.value);
+                let mut read = Self::from_value(document)?;
+                read.warnings.extend(wrapped);
+                read.warnings.extend(unmarked.map(|_| OldForm::ByteOrderMark.into()));
                 read.warnings.extend(parsed.repeated.map(|name| Warning::Repeated { name }));
                 Ok(read)
             }
@@ -91,7 +96,12 @@ impl Schema {
             .as_object()
             .ok_or_else(|| SchemaError::Missing(format!("expected an object, found {}", document.kind())))?;
         let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new() };
-        protocol(members.get("protocol"))?;
+        match members.get("protocol") {
+            Some(Value::Number(number)) if number.as_str() == PROTOCOL => {
+                reader.tolerate(OldForm::ProtocolNumber);
+            }
+            found => protocol(found)?,
+        }
         let schema = reader.schema(members);
         if reader.faults.is_empty() {
             Ok(Decoded { value: schema, warnings: reader.warnings })
@@ -147,18 +157,21 @@ impl SchemaReader {
         }
     }
 
+    fn tolerate(&mut self, form: OldForm) {
+        if !self.warnings.contains(&form.into()) {
+            self.warnings.push(form.into());
+        }
+    }
+
     fn schema(&mut self, members: &Members) -> Schema {
         let at = SchemaObject { place: String::new(), members };
-        let mut needed = |name: &str| {
-            let text = self.text(&at, name);
-            if text.is_empty() {
-                self.fault(name.to_owned(), "expected a non-empty string");
-            }
-            text
-        };
+        let name = self.text(&at, "name");
+        if name.is_empty() {
+            self.fault("name".to_owned(), "expected a non-empty string");
+        }
         let mut schema = Schema {
-            name: needed("name"),
-            version: needed("version"),
+            name,
+            version: self.text(&at, "version"),
             config: self.attrs(&at, "config"),
             protocols: self.list_of_text(&at, "x_protocols"),
             ..Schema::default()
@@ -167,8 +180,11 @@ impl SchemaReader {
             let action = self.action(&action);
             schema.actions.insert(name, action);
         }
-        if at.get("actions").is_none_or(|actions| actions.as_object().is_some_and(Members::is_empty)) {
-            self.fault("actions".to_owned(), "at least one action is required");
+        if schema.version.is_empty() {
+            self.tolerate(OldForm::NoVersion);
+        }
+        if schema.actions.is_empty() {
+            self.tolerate(OldForm::NoActions);
         }
         schema.extensions = self.extensions(&at);
         schema
@@ -223,12 +239,10 @@ impl SchemaReader {
         for (name, at) in self.each(at, member) {
             let Some(mut attr) = self.attr(&at, &name) else { continue };
             // In Orchard, configuration attributes have the member `path`, but an action's attribute is only a path if its name
-            // is `file`. `x_path` is our extension for actions.
-            attr.is_path = if member == "config" {
-                self.flag(&at, "path").unwrap_or_default()
-            } else {
-                self.flag(&at, "x_path").unwrap_or_default() || name == FILE
-            };
+            // is `file`. `x_path` is our extension.
+            attr.compat.has_path = member == "config" && self.flag(&at, "path").unwrap_or_default();
+            attr.is_path =
+                attr.compat.has_path || attr.compat.has_x_path || (member != "config" && name == FILE);
             attrs.insert(name, attr);
         }
         attrs
@@ -238,7 +252,7 @@ impl SchemaReader {
         let outputs = self.object(at, "outputs");
         let outputs = outputs.and_then(|outputs| self.attr(&outputs, "outputs"));
         if outputs.as_ref().is_some_and(|outputs| !matches!(outputs.ty, Type::Any | Type::Object(_))) {
-            self.fault(at.inside("outputs"), "the type must be `object({…})` or `any`");
+            self.tolerate(OldForm::OutputsType);
         }
         ActionSchema {
             description: self.text(at, "description"),
@@ -261,7 +275,9 @@ impl SchemaReader {
         attr.description = self.text(at, "description");
         attr.sensitive = self.flag(at, "x_sensitive").unwrap_or_default();
         attr.deprecated = Some(self.text(at, "x_deprecated")).filter(|text| !text.is_empty());
-        attr.default = at.get("default").cloned();
+        attr.compat.has_x_path = self.flag(at, "x_path").unwrap_or_default();
+        attr.compat.default = at.get("default").cloned();
+        attr.default = at.get("default").and_then(|default| self.default(&attr.ty, default));
         let default = attr.default.as_ref().map(|default| validate_at(Path::of(name), &attr.ty, default));
         if let Some(Err(complaints)) = &default {
             // Only a warning: an invalid default matters only if the attribute is omitted, and causes an error then.
@@ -274,6 +290,16 @@ impl SchemaReader {
         }
         self.choices(at, name, default.and_then(Result::ok).as_ref(), &mut attr);
         Some(attr)
+    }
+
+    /// A string is only decoded if it isn't a valid default as it is.
+    fn default(&mut self, ty: &Type, default: &Value) -> Option<Value> {
+        let is_invalid = |_: &Value| validate_at(Path::default(), ty, default).is_err();
+        let Some(decoded) = default_in_string(ty, default).filter(is_invalid) else {
+            return Some(default.clone());
+        };
+        self.tolerate(OldForm::DefaultInString);
+        Some(decoded).filter(|decoded| !decoded.is_null())
     }
 
     fn choices(&mut self, at: &SchemaObject<'_>, name: &str, default: Option<&Value>, attr: &mut AttrSchema) {

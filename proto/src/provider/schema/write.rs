@@ -10,12 +10,17 @@ impl Schema {
     /// Encodes the schema as a document without its envelope. Default values are omitted, and types are written in canonical
     /// form.
     pub fn to_value(&self) -> Value {
+        self.to_value_with("path")
+    }
+
+    /// `is_path` is the name of the member that marks paths in the configuration.
+    pub(in crate::provider) fn to_value_with(&self, is_path: &str) -> Value {
         let actions = self.actions.iter().map(|(name, action)| (name.as_str(), action.to_value()));
         object([
             ("name", Some(self.name.as_str().into())),
             ("version", Some(self.version.as_str().into())),
             ("protocol", Some(PROTOCOL.into())),
-            ("config", Some(attrs(&self.config, "path"))),
+            ("config", Some(attrs(&self.config, is_path))),
             ("actions", Some(actions.collect())),
             ("x_protocols", texts(&self.protocols)),
             ("x_extensions", self.extensions.as_ref().map(Extensions::to_value)),

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::named_enum;
+use crate::provider::compat::wire::undo_calls;
 use crate::provider::json::Part;
 use crate::provider::{Invocation, Members, Path, Value, Warning};
 use crate::text::escape_bounded;
@@ -74,6 +75,12 @@ impl ProviderError {
     }
 
     #[must_use]
+    pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
+        self.detail = Some(detail.into());
+        self
+    }
+
+    #[must_use]
     pub fn with_state(mut self, state: DoneState) -> Self {
         self.more.state = Some(state);
         self
@@ -102,7 +109,9 @@ impl ProviderError {
             extension_member(members, "x_retry_after_ms", warnings, Value::as_u64).map(Duration::from_millis);
         found.more.state =
             extension_member(members, "x_state", warnings, |value| DoneState::from_name(value.as_str()?));
-        found.more.undo = extension_member(members, "x_undo", warnings, Invocation::from_wire);
+        found.more.undo =
+            extension_member(members, "x_undo", warnings, |undo| undo_calls(undo, &mut Vec::new()))
+                .and_then(Invocation::all);
         found.more.diagnostics =
             extension_member(members, "x_diagnostics", warnings, Diagnostic::list_from_wire)
                 .unwrap_or_default();
@@ -249,6 +258,11 @@ const CODES: [(ErrorCode, &str); 13] = [
 ];
 
 impl ErrorCode {
+    /// The codes that providers should use.
+    pub fn advised() -> impl Iterator<Item = Self> {
+        CODES.into_iter().map(|(code, _)| code)
+    }
+
     /// Parses a code from a message.
     pub fn from_wire(text: &str) -> Self {
         let known = CODES.into_iter().find(|(_, name)| *name == text);
@@ -280,10 +294,10 @@ impl ErrorCode {
     }
 
     /// Whether the code guarantees that nothing was changed.
-    pub const fn nothing_done(&self) -> bool {
+    pub fn nothing_done(&self) -> bool {
         !matches!(
-            self,
-            Self::ExecuteFailed | Self::InternalError | Self::Cancelled | Self::Other(_) | Self::Host(_)
+            self.treated_as(),
+            Self::ExecuteFailed | Self::InternalError | Self::Cancelled | Self::Host(_)
         )
     }
 }
@@ -304,13 +318,9 @@ impl fmt::Display for ErrorCode {
 mod tests {
     use super::*;
 
-    fn standard_codes() -> impl Iterator<Item = ErrorCode> {
-        CODES.into_iter().map(|(code, _)| code)
-    }
-
     #[test]
     fn every_code_comes_back_from_its_text() {
-        for code in standard_codes() {
+        for code in ErrorCode::advised() {
             assert_eq!(ErrorCode::from_wire(code.as_str()), code);
         }
     }
@@ -331,11 +341,11 @@ mod tests {
 
     #[test]
     fn a_policy_may_repeat_only_what_did_nothing_and_may_work_later() {
-        let may: Vec<_> = standard_codes().filter(ErrorCode::may_retry).collect();
+        let may: Vec<_> = ErrorCode::advised().filter(ErrorCode::may_retry).collect();
         assert_eq!(may, [ErrorCode::Unavailable, ErrorCode::RateLimited]);
-        let undone: Vec<_> = standard_codes().filter(ErrorCode::is_undone).collect();
+        let undone: Vec<_> = ErrorCode::advised().filter(ErrorCode::is_undone).collect();
         assert_eq!(undone, [ErrorCode::NotFound]);
-        let unsure: Vec<_> = standard_codes().filter(|code| !code.nothing_done()).collect();
+        let unsure: Vec<_> = ErrorCode::advised().filter(|code| !code.nothing_done()).collect();
         assert_eq!(unsure, [ErrorCode::ExecuteFailed, ErrorCode::InternalError, ErrorCode::Cancelled]);
     }
 

@@ -11,7 +11,9 @@ use std::fmt;
 use zeroize::Zeroizing;
 
 use super::json::{JsonStyle, Parsed, Part, measure, parse, write};
-use super::{Body, DoneState, HostCode, Limits, Members, Progress, ProviderError, Reply, SyntaxError, Value};
+use super::{
+    Body, DoneState, HostCode, Limits, Members, OldForm, Progress, ProviderError, Reply, SyntaxError, Value,
+};
 use crate::json::JsonError;
 use crate::text::escape_bounded;
 
@@ -277,6 +279,9 @@ pub enum Warning {
         action: String,
         what: String,
     },
+    /// A form that Orchard doesn't have.
+    #[error(transparent)]
+    OldForm(#[from] OldForm),
 }
 
 /// A decoded value, and deviations that were tolerated.

@@ -1,6 +1,8 @@
 //! What a provider sends: replies, their interpretation for each method, and progress reports.
 
 use super::{encode_frame, shown};
+use crate::provider::compat::schema::described;
+use crate::provider::compat::wire::{undo_calls, upgrade_result};
 use crate::provider::json::Part;
 use crate::provider::{
     CallId, Decoded, Diagnostic, EncodeError, EncodedFrame, ErrorCode, FrameError, Limits, Members, Number,
@@ -40,7 +42,10 @@ impl Body {
     pub fn describe(self) -> Result<Decoded<Schema>, ProviderError> {
         let result = self.result()?;
         let missing = || SchemaError::Missing("the response has no `schema`".to_owned());
-        Ok(Schema::from_value(result.get("schema").ok_or_else(missing)?)?)
+        let (document, bare) = described(&result).ok_or_else(missing)?;
+        let mut read = Schema::from_value(document)?;
+        read.warnings.extend(bare);
+        Ok(read)
     }
 
     /// Accepts any result.
@@ -126,7 +131,7 @@ impl Body {
 
     /// Creates the reply to `execute`. For providers.
     pub fn executed(done: Executed) -> Self {
-        let undo = done.undo.map(|undo| ("undo", undo.into()));
+        let undo = done.undo.map(|undo| ("undo", undo.several().cloned().unwrap_or_else(|| undo.into())));
         Self::Result([("outputs", done.outputs.into())].into_iter().chain(undo).collect())
     }
 
@@ -152,7 +157,7 @@ pub enum UndoRequest {
     /// No undo. The member `undo` is omitted.
     #[default]
     Never,
-    /// Only if the action has one: `"undo":{}`.
+    /// Only if the action has one: `"undo":{"requested":false}`. Orchard sends the equivalent `{}`, which is false in Python.
     Auto,
     /// Also if the action normally keeps its changes: `"undo":{"requested":true}`.
     Always,
@@ -170,11 +175,16 @@ pub struct Invocation {
 pub struct Executed {
     /// Not converted to their declared types yet.
     pub outputs: Members,
-    /// The call that reverts the action, if it can be undone.
+    /// The call that reverts the action, if it can be undone. Hosts read it with [`Invocation::into_calls`].
     pub undo: Option<Invocation>,
 }
 
 impl UndoRequest {
+    /// Whether the host asks for an undo.
+    pub fn is_wanted(self) -> bool {
+        self != Self::Never
+    }
+
     /// Decodes the member `undo` of a request. Returns `None` if it is invalid.
     pub(super) fn from_wire(value: Option<&Value>) -> Option<Self> {
         let Some(value) = value.filter(|value| !value.is_null()) else { return Some(Self::Never) };
@@ -188,7 +198,7 @@ impl UndoRequest {
     pub(super) fn to_part(self) -> Option<Part<'static>> {
         match self {
             Self::Never => None,
-            Self::Auto => Some(Part::Fields(Vec::new())),
+            Self::Auto => Some(Part::Fields(vec![("requested", Part::Json("false"))])),
             Self::Always => Some(Part::Fields(vec![("requested", Part::Json("true"))])),
         }
     }
@@ -196,7 +206,7 @@ impl UndoRequest {
 
 impl Invocation {
     /// Returns `None` if the call is invalid.
-    pub(super) fn from_wire(value: &Value) -> Option<Self> {
+    pub(in crate::provider) fn from_wire(value: &Value) -> Option<Self> {
         let members = value.as_object()?;
         let action = members.get("action")?.as_str()?.to_owned();
         let attrs = match members.get("attrs") {
@@ -207,22 +217,29 @@ impl Invocation {
     }
 
     pub(super) fn to_part(&self) -> Part<'_> {
-        Part::Fields(vec![("action", Part::Text(&self.action)), ("attrs", Part::Members(&self.attrs))])
+        match self.several() {
+            Some(calls) => Part::Value(calls),
+            None => Part::Fields(vec![
+                ("action", Part::Text(&self.action)),
+                ("attrs", Part::Members(&self.attrs)),
+            ]),
+        }
     }
 }
 
 impl Executed {
     /// Decodes the result of an action. The error describes the problem.
     pub(super) fn from_wire(result: Value) -> Result<Decoded<Self>, String> {
+        let mut warnings = Vec::new();
         let mut members = match result {
             Value::Null => Members::new(),
-            Value::Object(members) => members,
+            Value::Object(members) => upgrade_result(members, &mut warnings),
             other => return Err(format!("the result must be an object but is {}", other.kind())),
         };
         let invalid = "`undo` must be an object with `action` and `attrs`, or null";
         let undo = members.remove("undo").filter(|undo| !undo.is_null());
-        let undo = undo.map(|undo| Invocation::from_wire(&undo).ok_or(invalid)).transpose()?;
-        let mut warnings = Vec::new();
+        let undo = undo.map(|undo| undo_calls(&undo, &mut warnings).ok_or(invalid)).transpose()?;
+        let undo = undo.and_then(Invocation::all);
         let outputs = match members.remove("outputs") {
             Some(Value::Object(outputs)) => outputs,
             Some(Value::Null) => Members::new(),
@@ -262,4 +279,13 @@ impl Progress {
         let number = |name| params.get(name).and_then(Value::as_number).cloned();
         Some(Self { id, done: number("done"), total: number("total"), message: params.text("message") })
     }
+}
+
+/// Encodes a progress report as a line. For providers.
+pub fn encode_progress(progress: &Progress, limits: &Limits) -> Result<EncodedFrame, EncodeError> {
+    let mut params = vec![("id", Part::Int(progress.id.0))];
+    params.extend(progress.done.as_ref().map(|done| ("done", Part::Json(done.as_str()))));
+    params.extend(progress.total.as_ref().map(|total| ("total", Part::Json(total.as_str()))));
+    params.extend(progress.message.as_ref().map(|message| ("message", Part::Text(message))));
+    encode_frame(vec![("method", Part::Text("x/progress")), ("params", Part::Fields(params))], limits)
 }

@@ -96,7 +96,7 @@ pub fn encode(request: &Request, limits: &Limits) -> Result<EncodedFrame, Encode
     encode_call(request.id, request.call.method(), request.call.to_params(), limits)
 }
 
-fn encode_call(
+pub(in crate::provider) fn encode_call(
     id: CallId,
     method: &str,
     params: Vec<(&str, Part<'_>)>,
@@ -120,14 +120,11 @@ impl Call {
         }
     }
 
-    fn to_params(&self) -> Vec<(&'static str, Part<'_>)> {
+    pub(in crate::provider) fn to_params(&self) -> Vec<(&'static str, Part<'_>)> {
         match self {
             Self::Describe | Self::Shutdown | Self::Ping => Vec::new(),
             Self::Configure(configure) => {
-                let mut params = Vec::new();
-                if !configure.config.is_empty() {
-                    params.push(("config", Part::Members(&configure.config)));
-                }
+                let mut params = vec![("config", Part::Members(&configure.config))];
                 params.extend(configure.host.as_ref().map(|host| ("x_host", host.to_part())));
                 params
             }
