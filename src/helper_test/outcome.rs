@@ -1,14 +1,12 @@
 //! Determines what the daemon would do with a helper's reply, and whether the certificate in it fits the server. Has no side effects.
 
-use std::borrow::Cow;
-use std::cmp::Ordering;
-
-use quartermaster_actors::host::Features;
-use quartermaster_proto::choria::agents::{ConfigureInput, RestartInput, ShutdownInput, UpdateInput};
+use quartermaster_actors::host::{
+    Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
+};
+use quartermaster_proto::choria::agents::{ConfigureInput, ShutdownInput};
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::pem::encrypt_private_key;
-use quartermaster_proto::choria::version;
 use quartermaster_proto::helper::HelperReply;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
@@ -125,7 +123,8 @@ pub struct ReplyContext<'a> {
 /// Determines what would happen after `reply`.
 pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) -> HelperOutcome {
     let mut outcome = HelperOutcome { decision: HelperDecision::Configure, ..HelperOutcome::default() };
-    if reply.defer {
+    let wish = HelperWish::of(reply);
+    if wish == Ok(HelperWish::Defer) {
         outcome.decision = HelperDecision::Defer;
         if reply.shutdown {
             outcome.warnings.push("`defer` and `shutdown` are both true: only `defer` is used".to_owned());
@@ -135,12 +134,17 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
         }
         return outcome;
     }
-    if reply.shutdown {
+    if wish == Ok(HelperWish::Shutdown) {
         outcome.decision = HelperDecision::Shutdown;
         outcome.request("shutdown", &ShutdownInput { token: site.token.into() });
         return outcome;
     }
-    outcome.check_configuration(reply, server, site);
+    match wish {
+        Ok(_) => outcome.check_configuration(reply, server, site),
+        Err(_) => {
+            outcome.errors.push("`configuration` is empty: the server would not be configured".to_owned())
+        }
+    }
     outcome.check_certificate(reply, server, site);
     outcome.check_token(reply, server, site);
     if outcome.upgrade(reply, server, site) {
@@ -201,10 +205,6 @@ impl HelperOutcome {
 
     fn check_configuration(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
         let configuration = &reply.configuration;
-        if configuration.is_empty() {
-            self.errors.push("`configuration` is empty: the server would not be configured".to_owned());
-            return;
-        }
         match configuration.get(PROVISION) {
             Some(_) if reply.disables(PROVISION) => {}
             Some(_) => self.warnings.push(format!(
@@ -311,22 +311,15 @@ impl HelperOutcome {
             return false;
         }
         let inventory: Inventory = serde_json::from_str(&server.inventory).unwrap_or_default();
-        let problem = if site.upgrades_repository.is_empty() {
-            "upgrades_repository is not configured"
-        } else if inventory.version.is_empty() {
-            "the server's inventory has no version"
-        } else if version::compare(&reply.upgrade, &inventory.version) == Ordering::Equal {
-            return false;
-        } else if !inventory.upgradable {
-            "the server does not support upgrades"
-        } else {
-            let input = UpdateInput {
-                repository: site.upgrades_repository.into(),
-                token: site.token.into(),
-                version: reply.upgrade.as_str().into(),
-            };
-            self.request("release_update", &input);
-            return true;
+        let software = ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable };
+        let repository = Some(site.upgrades_repository).filter(|repository| !repository.is_empty());
+        let problem = match update_request(reply, software, repository, site.token) {
+            None => return false,
+            Some(Ok(input)) => {
+                self.request("release_update", &input);
+                return true;
+            }
+            Some(Err(problem)) => problem,
         };
         let text = format!("upgrade to {}: {problem}", reply.upgrade);
         if site.upgrades_optional {
@@ -340,22 +333,16 @@ impl HelperOutcome {
 
     fn configure(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
         let config = ConfigureInput::config_text(&reply.configuration);
-        let ssldir = server.csr.as_ref().map_or(reply.ssldir.as_str(), |csr| csr.ssldir.as_str());
+        let csr_directory = server.csr.as_ref().map(|csr| csr.ssldir.as_str());
         let made = |there: bool, text: &'static str| if there { text } else { "" };
-        let input = ConfigureInput {
-            action_policies: Cow::Borrowed(&reply.action_policies),
-            ca: reply.ca.as_str().into(),
-            certificate: reply.certificate.as_str().into(),
-            config: config.as_str().into(),
-            ecdh_public: made(reply.key.is_some(), "(the provisioner's public key for this server)").into(),
-            key: made(reply.key.is_some(), "(the private key, encrypted for this server)").into(),
-            opa_policies: Cow::Borrowed(&reply.opa_policies),
-            server_jwt: made(self.server_token.is_some(), "(the server's token, signed)").into(),
-            ssldir: ssldir.into(),
-            token: site.token.into(),
+        let own = OwnParts {
+            server_token: made(self.server_token.is_some(), "(the server's token, signed)"),
+            encrypted_key: made(reply.key.is_some(), "(the private key, encrypted for this server)"),
+            ecdh_public: made(reply.key.is_some(), "(the provisioner's public key for this server)"),
+            token: site.token,
         };
-        self.request("configure", &input);
-        self.request("restart", &RestartInput { splay: 1, token: site.token.into() });
+        self.request("configure", &configure_request(reply, &config, csr_directory, own));
+        self.request("restart", &restart_request(site.token));
     }
 }
 

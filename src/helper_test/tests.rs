@@ -197,6 +197,15 @@ fn an_impossible_upgrade_fails_unless_it_is_optional() {
 }
 
 #[test]
+fn current_version_needs_no_repository() {
+    let outcome = decide(&with("upgrade", &json!("0.29.4")), UPGRADES, "");
+    assert_eq!(
+        (outcome.decision, outcome.errors, outcome.warnings),
+        (HelperDecision::Configure, vec![], vec![])
+    );
+}
+
+#[test]
 fn slips_in_keys_are_named() {
     let found = unknown_keys(&json!({"configuraton": {}, "note": 1, "defer": false}));
     assert_eq!(

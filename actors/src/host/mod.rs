@@ -4,6 +4,7 @@
 //! a cycle can end.
 
 mod cycle;
+mod decision;
 mod outcome;
 mod ports;
 mod progress;
@@ -12,6 +13,9 @@ mod provision;
 #[cfg(test)]
 mod tests;
 
+pub use decision::{
+    HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
+};
 pub use outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
 pub use ports::{
     Boxed, ClaimEnd, ClaimPort, ClaimedHost, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,

@@ -1,19 +1,17 @@
 //! The sequence of steps that takes a server from provisioning mode to service. [`Cycle::provision`] shows the whole
 //! sequence; each step is a function below it.
 
-use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::choria::agents::{
     ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
-    MessageReply, RestartInput, ShutdownInput, UpdateInput,
+    MessageReply, ShutdownInput,
 };
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::csr::{self, CheckedCsr};
+use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_proto::choria::{sign, version};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::text::escape_bounded;
 use quartermaster_proto::{json, named_enum};
@@ -22,6 +20,9 @@ use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
 use super::cycle::{Cycle, CycleStop, RemoteAction};
+use super::decision::{
+    HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
+};
 use super::outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
 use super::{Material, Resume};
@@ -63,8 +64,6 @@ named_enum! {
     }
 }
 
-/// Restart splay in seconds. With this value, the server always waits exactly two seconds.
-const RESTART_SPLAY: u32 = 1;
 /// Maximum length of the helper's message, in characters.
 const MAX_MESSAGE: usize = 300;
 /// Maximum length of the helper's `revision`, in characters.
@@ -127,7 +126,7 @@ impl Cycle {
         }
         let digest = self.context.rollout.as_ref().map(|rollout| rollout.digest()).unwrap_or_default();
         let decision = self.ask_helper().await?;
-        if decision.shutdown {
+        if HelperWish::of(&decision)? == HelperWish::Shutdown {
             return self.shutdown(&decision).await;
         }
         let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
@@ -136,7 +135,7 @@ impl Cycle {
             None => None,
         };
         self.take_slot(digest, &decision, server_token.as_ref()).await?;
-        if features.upgrades && self.wants_update(&decision) && self.update(&decision).await? {
+        if features.upgrades && self.update(&decision).await? {
             return Ok(CycleOutcome::Updating);
         }
         self.run_steps(Step::Before).await?;
@@ -234,11 +233,8 @@ impl Cycle {
                 return Err(CycleError::Helper { reason, retry }.into());
             }
         };
-        if decision.defer {
+        if HelperWish::of(&decision)? == HelperWish::Defer {
             return Err(CycleOutcome::Deferred { message: escape_bounded(&decision.msg, MAX_MESSAGE) }.into());
-        }
-        if !decision.shutdown && decision.configuration.is_empty() {
-            return Err(CycleError::EmptyConfiguration.into());
         }
         self.decision = Some(Arc::clone(&decision));
         Ok(decision)
@@ -334,18 +330,19 @@ impl Cycle {
         if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
     }
 
-    /// Whether the helper requests a different version. Versions are compared by RPM's rules.
-    fn wants_update(&self, decision: &HelperReply) -> bool {
-        let current = self.server.inventory.as_ref().map_or("", |inventory| inventory.version.as_str());
-        let is_other = current.is_empty() || version::compare(&decision.upgrade, current) != Ordering::Equal;
-        !decision.upgrade.is_empty() && is_other
-    }
-
-    /// Updates the server's software. Returns false if the update failed and updates are optional.
+    /// Updates the server's software. Returns false if the helper wants no other version, or if the update failed and
+    /// updates are optional.
     async fn update(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
+        let software = self.server.inventory.as_ref().map_or_else(ServerSoftware::default, |inventory| {
+            ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable }
+        });
+        let repository = self.context.settings.upgrades_repository.as_deref();
+        let Some(request) = update_request(decision, software, repository, self.token()) else {
+            return Ok(false);
+        };
+        let request = request.map(|input| input.to_json());
         self.enter(Step::Update)?;
-        let version = decision.upgrade.as_str();
-        let reason = match self.update_input(version) {
+        let reason = match request {
             Err(reason) => reason.to_owned(),
             Ok(input) => match self.call::<MessageReply>(UPDATE, &input, None).await {
                 Ok(_) => return Ok(true),
@@ -353,27 +350,12 @@ impl Cycle {
                 Err(stop) => return Err(stop),
             },
         };
-        let error = CycleError::Update { version: version.to_owned(), reason };
+        let error = CycleError::Update { version: decision.upgrade.clone(), reason };
         if self.context.settings.upgrades_optional {
             tracing::warn!(host = %self.identity, "{error}; continuing, because upgrades are optional");
             return Ok(false);
         }
         Err(error.into())
-    }
-
-    fn update_input(&self, version: &str) -> Result<Zeroizing<String>, &'static str> {
-        let repository = self.context.settings.upgrades_repository.as_deref();
-        let repository = repository.ok_or("upgrades_repository is not configured")?;
-        let inventory = self.server.inventory.as_ref().filter(|inventory| !inventory.version.is_empty());
-        if !inventory.ok_or("its inventory has no version")?.upgradable {
-            return Err("it does not support upgrades");
-        }
-        let input = UpdateInput {
-            token: self.token().into(),
-            repository: repository.into(),
-            version: version.into(),
-        };
-        Ok(input.to_json())
     }
 
     /// Builds the input of `configure`, without the site's token. It is built only once, so that all attempts send the
@@ -384,21 +366,15 @@ impl Cycle {
         server_token: Option<&SecretString>,
         key: Option<&SealedKey>,
     ) -> Material {
-        let ssldir = self.server.csr.as_ref().map_or(decision.ssldir.as_str(), |csr| csr.ssldir.as_str());
+        let csr_directory = self.server.csr.as_ref().map(|csr| csr.ssldir.as_str());
         let config = ConfigureInput::config_text(&decision.configuration);
-        let input = ConfigureInput {
-            action_policies: Cow::Borrowed(&decision.action_policies),
-            ca: decision.ca.as_str().into(),
-            certificate: decision.certificate.as_str().into(),
-            config: config.as_str().into(),
-            ecdh_public: key.map_or("", |key| key.ecdh_public.as_str()).into(),
-            key: key.map_or("", |key| key.pem.as_str()).into(),
-            opa_policies: Cow::Borrowed(&decision.opa_policies),
-            server_jwt: server_token.map_or("", |token| token.expose_secret()).into(),
-            ssldir: ssldir.into(),
-            token: "".into(),
+        let own = OwnParts {
+            server_token: server_token.map_or("", |token| token.expose_secret()),
+            encrypted_key: key.map_or("", |key| key.pem.as_str()),
+            ecdh_public: key.map_or("", |key| key.ecdh_public.as_str()),
+            token: "",
         };
-        Material::new(input.to_json())
+        Material::new(configure_request(decision, &config, csr_directory, own).to_json())
     }
 
     /// Sends the configuration to the server.
@@ -421,7 +397,7 @@ impl Cycle {
     /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier cycle may have sent the
     /// restart already.
     async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
-        let input = RestartInput { token: self.token().into(), splay: RESTART_SPLAY }.to_json();
+        let input = restart_request(self.token()).to_json();
         // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and won't reply.
         // If it still is, discovery finds it again.
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };

@@ -1,0 +1,101 @@
+//! What follows from a helper's reply. It has no side effects, so that `helper test` shows exactly what a cycle does.
+
+use std::borrow::Cow;
+use std::cmp::Ordering;
+
+use quartermaster_proto::choria::agents::{ConfigureInput, RestartInput, UpdateInput};
+use quartermaster_proto::choria::version;
+use quartermaster_proto::helper::HelperReply;
+
+use super::outcome::CycleError;
+
+/// Restart splay in seconds. With this value, the server always waits exactly two seconds.
+const RESTART_SPLAY: u32 = 1;
+
+/// What the helper wants for a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HelperWish {
+    Defer,
+    Shutdown,
+    Configure,
+}
+
+impl HelperWish {
+    pub fn of(reply: &HelperReply) -> Result<Self, CycleError> {
+        if reply.defer {
+            Ok(Self::Defer)
+        } else if reply.shutdown {
+            Ok(Self::Shutdown)
+        } else if reply.configuration.is_empty() {
+            Err(CycleError::EmptyConfiguration)
+        } else {
+            Ok(Self::Configure)
+        }
+    }
+}
+
+/// The server's software, from its inventory.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ServerSoftware<'a> {
+    /// Empty if it is unknown.
+    pub version: &'a str,
+    pub is_upgradable: bool,
+}
+
+/// The `release_update` request for this reply, or why the update is impossible. `None` if the reply names no other
+/// version; versions are compared by RPM's rules.
+pub fn update_request<'a>(
+    reply: &'a HelperReply,
+    server: ServerSoftware<'_>,
+    repository: Option<&'a str>,
+    token: &'a str,
+) -> Option<Result<UpdateInput<'a>, &'static str>> {
+    let wanted = reply.upgrade.as_str();
+    let is_known = !server.version.is_empty();
+    if wanted.is_empty() || (is_known && version::compare(wanted, server.version) == Ordering::Equal) {
+        return None;
+    }
+    Some(match repository {
+        None => Err("upgrades_repository is not configured"),
+        Some(_) if !is_known => Err("its inventory has no version"),
+        Some(_) if !server.is_upgradable => Err("it does not support upgrades"),
+        Some(repository) => {
+            Ok(UpdateInput { token: token.into(), repository: repository.into(), version: wanted.into() })
+        }
+    })
+}
+
+/// The parts of a `configure` request that don't come from the helper. Each is empty if the server doesn't get it.
+#[derive(Clone, Copy)]
+pub struct OwnParts<'a> {
+    pub server_token: &'a str,
+    pub encrypted_key: &'a str,
+    pub ecdh_public: &'a str,
+    /// The site's provisioning token.
+    pub token: &'a str,
+}
+
+/// The `configure` request for this reply. `csr_directory` is set if the server sent a certificate request.
+pub fn configure_request<'a>(
+    reply: &'a HelperReply,
+    config: &'a str,
+    csr_directory: Option<&'a str>,
+    own: OwnParts<'a>,
+) -> ConfigureInput<'a> {
+    ConfigureInput {
+        action_policies: Cow::Borrowed(&reply.action_policies),
+        ca: reply.ca.as_str().into(),
+        certificate: reply.certificate.as_str().into(),
+        config: config.into(),
+        ecdh_public: own.ecdh_public.into(),
+        key: own.encrypted_key.into(),
+        opa_policies: Cow::Borrowed(&reply.opa_policies),
+        server_jwt: own.server_token.into(),
+        ssldir: csr_directory.unwrap_or(&reply.ssldir).into(),
+        token: own.token.into(),
+    }
+}
+
+pub fn restart_request(token: &str) -> RestartInput<'_> {
+    RestartInput { token: token.into(), splay: RESTART_SPLAY }
+}
