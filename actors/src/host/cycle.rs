@@ -308,7 +308,7 @@ impl Cycle {
         let RemoteAction { step, tries, .. } = action;
         self.reply_lost = step == Step::Restart;
         let mut last_error: Option<String> = None;
-        let mut number = 0;
+        let (mut number, mut was_sent) = (0, false);
         loop {
             number += 1;
             self.enter_try(step, number, last_error.as_deref())?;
@@ -327,12 +327,14 @@ impl Cycle {
                 };
             // An earlier attempt may have reached the server, even if a later one was not sent.
             self.reply_lost |= may_have_arrived && action.changes_server;
+            // A reply that is an error or invalid also shows that the request was sent.
+            was_sent |= may_have_arrived || kind != CallFailure::Disconnected;
             if kind == CallFailure::NoReply && action.may_be_gone {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             let is_last = number >= tries;
             if kind == CallFailure::Disconnected && is_last {
-                return Err(CycleError::Connection { step, reason }.into());
+                return Err(CycleError::Connection { step, reason, may_have_arrived: was_sent }.into());
             }
             if is_last || !can_retry {
                 return Err(CycleError::Call { step, tries: number, reason, kind }.into());

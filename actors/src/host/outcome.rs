@@ -139,8 +139,13 @@ pub enum CycleError {
         kind: CallFailure,
     },
     /// There was no connection to the broker.
-    #[error("{} was not requested: {reason}", step.name())]
-    Connection { step: Step, reason: String },
+    #[error("{} {}: {reason}", step.name(), if *.may_have_arrived { "may have reached the server, but the connection was lost" } else { "was not requested" })]
+    Connection {
+        step: Step,
+        reason: String,
+        /// One of the attempts was sent.
+        may_have_arrived: bool,
+    },
     /// The reply can't be used.
     #[error("{} returned an invalid reply: {reason}", step.name())]
     InvalidReply { step: Step, reason: String },

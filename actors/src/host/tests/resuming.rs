@@ -1,6 +1,6 @@
 //! Tests of a cycle that continues an interrupted one.
 
-use super::world::{Says, Story, World, all, cause, world};
+use super::world::{Says, Story, World, all, cause, error, world};
 use crate::host::{CycleOutcome, Resume, Step};
 
 const CONFIGURE: &str = "choria_provision#configure";
@@ -72,8 +72,10 @@ fn a_try_that_never_left_takes_nothing_back_of_one_that_may_have_arrived() {
     let tries = [Says::Nothing, Says::Unsent, Says::Unsent, Says::Unsent, Says::Unsent];
     let story = world(all()).on(Step::Configure, tries).play();
     assert_eq!((cause(&story), story.reply_lost), ("connection", true));
+    assert!(error(&story).starts_with("configure may have reached the server, but"), "{}", error(&story));
     let never = world(all()).on(Step::Configure, vec![Says::Unsent; 5]).play();
     assert_eq!((cause(&never), never.reply_lost), ("connection", false));
+    assert!(error(&never).starts_with("configure was not requested"), "{}", error(&never));
 }
 
 #[test]
