@@ -93,8 +93,10 @@ async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
         while fleet.stats().provisioned < fleet.stats().servers {
             let stream = good(&client, "$JS.API.STREAM.INFO.GOVERNOR_quartermaster", json!({})).await;
             most_slots = most_slots.max(stream["state"]["messages"].as_u64().unwrap_or(0));
-            // The broker enforces the stream's limit. Only the servers can tell whether one was restarted without a slot.
-            most_unconfirmed = most_unconfirmed.max(fleet.stats().restarting);
+            // The broker enforces the stream's limit. Only the servers can tell whether one was configured without a slot.
+            let stats = fleet.stats();
+            most_unconfirmed =
+                most_unconfirmed.max(stats.configures - stats.repeated_configures - stats.provisioned);
             sleep(Duration::from_millis(50)).await;
         }
     };
