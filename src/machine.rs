@@ -1,11 +1,12 @@
 //! What the configuration depends on besides its files: environment variables, working directory, host names (from DNS and facter),
 //! CPUs and user. Tests replace these to simulate a machine.
 
+use quartermaster_actors::child::system_tool;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 pub fn system_context() -> SystemContext<'static> {
@@ -81,7 +82,7 @@ fn ptr_name(address: IpAddr) -> Option<String> {
 
 /// One fact from facter. `None` if it isn't installed, fails or takes longer than [`FACTER_DEADLINE`].
 fn facter(fact: &str) -> Option<String> {
-    let mut child = Command::new("facter")
+    let mut child = system_tool("facter")
         .arg(fact)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 
+use quartermaster_actors::child::system_tool;
 use rustix::thread::CapabilitySet;
 
 use crate::account::{AccountError, UnixAccount};
@@ -122,7 +122,7 @@ pub(super) fn open_for_service(folder: &Path) -> String {
 fn properties() -> BTreeMap<String, String> {
     let wanted = "LoadState,User,Group,SupplementaryGroups,AmbientCapabilities,Environment,EnvironmentFiles,StateDirectory,\
                   LogsDirectory,RuntimeDirectory,CacheDirectory,ReadWritePaths,ProtectSystem,ProtectHome";
-    let output = Command::new("systemctl").args(["show", "--property", wanted, UNIT]).output();
+    let output = system_tool("systemctl").args(["show", "--property", wanted, UNIT]).output();
     let text =
         output.ok().filter(|output| output.status.success()).map(|output| output.stdout).unwrap_or_default();
     parse_properties(&String::from_utf8_lossy(&text))

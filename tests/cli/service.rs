@@ -204,3 +204,27 @@ fn a_network_without_security_is_told_which_key_it_needs() {
         "{said}"
     );
 }
+
+#[test]
+fn system_tools_get_no_credentials() {
+    require::root();
+    // Without an identity, the name is looked up; with SRV records, the domain.
+    let site =
+        Site::new(YAML, &format!("{}plugin.choria.use_srv = true\n", CFG.split_once(":1\n").unwrap().1));
+    for tool in ["facter", "systemctl"] {
+        site.write(tool, "#!/bin/sh\nenv >> \"$0.env\"\n", 0o755);
+    }
+    let mut check =
+        site.command(Path::new(BINARY), &["check", "--config", "p.yaml", "--choria-config", "choria.cfg"]);
+    check.env("PATH", format!("{}:/usr/bin:/bin", site.folder.path().display()));
+    let output =
+        check.env("MCOLLECTIVE_NATS_PASSWORD", "hunter2").env("FACTERLIB", "facts").output().unwrap();
+    for tool in ["facter", "systemctl"] {
+        let seen = fs::read_to_string(site.path(&format!("{tool}.env"))).unwrap_or_default();
+        assert!(
+            seen.contains("FACTERLIB=facts") && !seen.contains("hunter2"),
+            "{tool}: {seen}\n{}",
+            stdout(&output)
+        );
+    }
+}

@@ -143,6 +143,17 @@ pub fn outside_world_has_keepers(tree: &Tree) -> Vec<Offence> {
     offences
 }
 
+pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
+    let rule = "start a process through `child`, which withholds our credentials";
+    // These become, or wait for, another of our own programs; the engine's commands get an empty environment.
+    let exceptions =
+        ["src/init.rs", "src/provider/confined.rs", "src/compat/commands.rs", "mesh/src/engine/program.rs"];
+    let starts = |file: &str, path: &str| {
+        any(path, &["std::process::Command", "tokio::process::Command"]) && !exceptions.contains(&file)
+    };
+    ["src/", "mesh/src/"].into_iter().flat_map(|prefix| names(tree, prefix, rule, starts)).collect()
+}
+
 pub fn fakes_stay_in_tests(tree: &Tree) -> Vec<Offence> {
     let rule = "actors/src/testing may use anything, and shipped code never uses it";
     names(tree, "", rule, |file, path| {
@@ -153,7 +164,7 @@ pub fn fakes_stay_in_tests(tree: &Tree) -> Vec<Offence> {
 }
 
 pub fn mesh_stands_apart(tree: &Tree) -> Vec<Offence> {
-    let rule = "mesh uses proto, async-nats and the file system; of actors only supervise, link and text. Its command line \
+    let rule = "mesh uses proto, async-nats and the file system; of actors only supervise, child and text. Its command line \
                 uses what all programs share";
     names(tree, "mesh/src/", rule, |file, path| {
         let is_program = file.starts_with("mesh/src/command/") || file == "mesh/src/main.rs";
@@ -163,7 +174,7 @@ pub fn mesh_stands_apart(tree: &Tree) -> Vec<Offence> {
                     path,
                     &[
                         "quartermaster_actors::supervise",
-                        "quartermaster_actors::link",
+                        "quartermaster_actors::child",
                         "quartermaster_actors::text",
                     ],
                 )

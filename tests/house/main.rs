@@ -40,6 +40,11 @@ fn each_part_of_the_outside_world_has_one_keeper() {
 }
 
 #[test]
+fn programs_start_processes_through_child() {
+    check(dependencies::programs_start_processes_through_child);
+}
+
+#[test]
 fn shipped_code_never_uses_the_fakes() {
     check(dependencies::fakes_stay_in_tests);
 }

@@ -84,6 +84,13 @@ pub fn allowed_environment(
     variables.into_iter().filter(|(name, _)| passes(name)).collect()
 }
 
+/// A command for one of the system's own tools, such as `systemctl`. It gets our environment without [`WITHHELD_VARIABLES`].
+pub fn system_tool(name: &str) -> std::process::Command {
+    let mut command = std::process::Command::new(name);
+    command.env_clear().envs(allowed_environment(std::env::vars_os(), &["*"]));
+    command
+}
+
 /// Maximum number of bytes that the kernel reads of the first line.
 const LONGEST_LINE: u64 = 256;
 

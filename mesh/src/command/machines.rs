@@ -10,6 +10,7 @@ use quartermaster::cli::out::{Out, say};
 use quartermaster::cli::{LogArgs, list, log_to_stderr, table};
 use quartermaster::config::parse_cfg_duration;
 use quartermaster::exit::Exit;
+use quartermaster_actors::child::system_tool;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::join::{Invitation, NamePattern, purpose};
 use quartermaster_proto::mesh::message::{decode, encode};
@@ -313,7 +314,7 @@ pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> Comma
             .map_or_else(|error| failed(&*error), |()| Exit::Success));
     }
     let systemctl = |verb| {
-        let status = std::process::Command::new("systemctl")
+        let status = system_tool("systemctl")
             .args([verb, "--quiet", "quartermaster-engine", "quartermaster-node"])
             .status();
         status.is_ok_and(|status| status.success())

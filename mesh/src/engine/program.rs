@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use quartermaster_actors::child::system_tool;
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::rollout::ProgramHealth;
 use quartermaster_proto::text::escape_bounded;
@@ -111,11 +112,9 @@ impl SystemRunner {
 
     /// Runs `systemctl` for this unit and returns its output.
     async fn systemctl(&self, unit: &str, arguments: &[&str]) -> Result<String, ActionError> {
-        let mut command = Command::new("systemctl");
+        let mut command = Command::from(system_tool("systemctl"));
         command.args(self.is_user.then_some("--user")).arg("--no-ask-password");
         command.args(arguments).args(["--", unit]).stdin(Stdio::null()).kill_on_drop(true);
-        // Otherwise, it would report its own exit to the service manager.
-        command.env_remove("NOTIFY_SOCKET");
         Err(ActionError::Failed(match timeout(UNIT_LIMIT, command.output()).await {
             Ok(Ok(output)) if output.status.success() => {
                 return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
