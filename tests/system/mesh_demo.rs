@@ -40,8 +40,9 @@ fn every_file_is_filled_rotated_and_put_back() {
         .unwrap()
         .iter()
         .map(|file| (file["path"].as_str().unwrap(), file["action"].as_str().unwrap()))
-        // A client sends only its latest report, which may already call a new file unchanged.
-        .map(|(path, action)| (path, if action == "unchanged" { "written" } else { action }))
+        // A client sends only its latest report. That of the database's first write may be replaced by the one about its new
+        // consumer. For every other file, the demo waits for the report of its last change.
+        .map(|file| if file == ("etc/db/db.conf", "unchanged") { (file.0, "written") } else { file })
         .collect();
     assert_eq!(
         files,
