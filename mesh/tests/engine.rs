@@ -12,7 +12,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use crate::support::engine::{Engine, config, run_if_asked, until};
+use crate::support::engine::{Engine, config, until};
 use quartermaster_mesh::engine::service::{EngineStatus, run};
 use quartermaster_proto::mesh::{
     fill::{Body, FileCode, Reply, RequestCode, Written},
@@ -24,18 +24,12 @@ use rustix::{
     process::Signal,
 };
 
-const ENGINE: &str = "engine::is_an_engine_where_it_is_started_as_one";
 const OWNED: &str = r#""owner-at-runtime":"owned""#;
-
-#[test]
-fn is_an_engine_where_it_is_started_as_one() {
-    run_if_asked();
-}
 
 #[test]
 fn the_socket_is_for_the_client_and_says_whose_engine_it_is() {
     let mut engine = Engine::new();
-    engine.start(ENGINE);
+    engine.start();
     let socket = engine.at("fill.sock");
     assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o660);
     let mut stream = UnixStream::connect(socket).unwrap();
@@ -49,7 +43,7 @@ fn the_socket_is_for_the_client_and_says_whose_engine_it_is() {
 #[test]
 fn a_late_declaration_is_waited_for_and_what_it_drops_is_removed_also_after_a_restart() {
     let mut engine = Engine::new();
-    engine.start(ENGINE);
+    engine.start();
     let plan = engine.declare("forge", &[engine.file("b", OWNED), engine.file("deep/a", OWNED)].join(","));
     engine.write("forge", plan, vec![engine.filled("b", b"1"), engine.filled("deep/a", b"1")]);
     let files = ["b", "deep/a"].map(|name| engine.path(name));
@@ -64,7 +58,7 @@ fn a_late_declaration_is_waited_for_and_what_it_drops_is_removed_also_after_a_re
     assert!(engine.at("root/b").exists());
     engine.end(Signal::KILL);
     fs::remove_file(engine.at("declared/forge.json")).unwrap();
-    engine.start(ENGINE);
+    engine.start();
     until("the last file is removed", || !engine.at("root/b").exists());
     until("the status lists the removal", || {
         status(&engine, &|status| status.removed.iter().any(|(path, ..)| *path == files[0]))
@@ -107,7 +101,7 @@ fn t46_only_what_the_declaration_names_is_written() {
     let mut engine = Engine::new();
     let plan = engine.declare("forge", &engine.file("a", OWNED));
     let other = engine.declare("other", &engine.file("b", OWNED));
-    engine.start(ENGINE);
+    engine.start();
     let code = |file| refusal(&engine.write("forge", plan, vec![file])).0;
     assert_eq!(code(engine.filled("c", b"x")), FileCode::NotDeclared);
     assert_eq!(code(engine.filled("b", b"x")), FileCode::NotDeclared, "it is another module's");
@@ -128,7 +122,7 @@ fn t46_only_what_the_declaration_names_is_written() {
 #[test]
 fn t46_a_line_that_is_too_long_and_one_that_is_none_are_answered() {
     let mut engine = Engine::new();
-    engine.start(ENGINE);
+    engine.start();
     let answer = |stream: UnixStream| {
         let (mut reader, mut line) = (BufReader::new(stream), String::new());
         reader.read_line(&mut line).unwrap();
@@ -159,7 +153,7 @@ fn t46_another_account_is_closed_without_being_read() {
     let mut engine = Engine::new();
     engine.client = Some(rustix::process::geteuid().as_raw() + 1);
     let plan = engine.declare("forge", &engine.file("a", OWNED));
-    engine.start(ENGINE);
+    engine.start();
     // The engine may close the connection before or after everything is sent.
     let said = engine.try_send("forge", plan, vec![engine.filled("a", b"x")]).and_then(|stream| {
         let mut line = String::new();
@@ -183,7 +177,7 @@ fn t47_links_and_what_is_no_file_are_refused_and_a_hard_link_loses_its_name() {
     fs::create_dir(engine.path("folder")).unwrap();
     mknodat(CWD, engine.path("fifo"), FileType::Fifo, 0o600.into(), 0).unwrap();
     fs::hard_link(outside.join("theirs"), engine.path("hard")).unwrap();
-    engine.start(ENGINE);
+    engine.start();
     for (name, says) in [
         ("link", "link is a symbolic link"),
         ("dir/in-link", "dir is a symbolic link"),
@@ -210,7 +204,7 @@ fn t47_a_folder_that_is_swapped_for_a_link_again_and_again_leads_nowhere_else() 
     fs::create_dir(&outside).unwrap();
     symlink(&outside, &aside).unwrap();
     let plan = engine.declare("forge", &engine.file("f/a", OWNED));
-    engine.start(ENGINE);
+    engine.start();
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {

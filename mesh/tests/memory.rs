@@ -10,7 +10,8 @@ use std::{
 };
 
 use crate::support::{
-    engine::{Engine, count_in_memory, run_if_asked},
+    child,
+    engine::{Engine, count_in_memory},
     vault_site::{NAME, Site},
 };
 use quartermaster::clock::now;
@@ -21,25 +22,18 @@ use quartermaster_mesh::vault::{
 use quartermaster_testkit::require;
 use rustix::process::Signal;
 
-const ENGINE: &str = "memory::is_an_engine_where_it_is_started_as_one";
-
-const VAULT: &str = "memory::is_a_vault_where_it_is_started_as_one";
 /// Set in the child process that runs a vault: its directory and the broker's port.
 const SITE: &str = "QM_TEST_VAULT";
 
-#[test]
-fn is_an_engine_where_it_is_started_as_one() {
-    run_if_asked();
-}
-
-#[test]
-fn is_a_vault_where_it_is_started_as_one() {
+/// Runs a vault if this is its process, and then doesn't return.
+async fn run_vault_if_asked() {
     let Ok(site) = env::var(SITE) else { return };
     let (folder, rest) = site.split_once('\n').unwrap();
     let (servers, credentials) = rest.split_once('\n').unwrap();
     let settings = Site::settings_in(folder.as_ref(), servers.to_owned(), credentials.into());
     let clock = Arc::new(now);
-    actix::System::new().block_on(run(settings, clock, |_| (), std::future::pending())).unwrap();
+    run(settings, clock, |_| (), std::future::pending()).await.unwrap();
+    panic!("the vault has ended");
 }
 
 /// A child process that is killed on drop.
@@ -53,7 +47,8 @@ impl Drop for Killed {
 }
 
 #[actix::test]
-async fn nothing_of_a_secret_is_left_in_the_vaults_memory_when_it_was_stored_and_handed_out() {
+async fn vault_wipes_secrets() {
+    run_vault_if_asked().await;
     let site = Site::start().await;
     site.make_stream().await;
     let bus = site.settings().bus;
@@ -63,8 +58,7 @@ async fn nothing_of_a_secret_is_left_in_the_vaults_memory_when_it_was_stored_and
         bus.credentials.unwrap().display().to_string(),
     ];
     let vault = Killed(
-        Command::new(env::current_exe().unwrap())
-            .args(["--exact", VAULT, "--nocapture"])
+        child::this_test()
             .env(SITE, about.join("\n"))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -137,7 +131,7 @@ fn nothing_of_a_secret_is_left_in_the_engines_memory_when_its_file_is_written() 
     for (name, _, before, _) in formats().iter().filter(|(_, _, before, _)| !before.is_empty()) {
         fs::write(engine.path(name), before).unwrap();
     }
-    engine.start(ENGINE);
+    engine.start();
     // Check that the search works with a text that must be found.
     let socket = engine.at("fill.sock").to_str().unwrap().to_owned();
     match count_in_memory(engine.pid(), &[socket]).map(|counts| counts[0]) {

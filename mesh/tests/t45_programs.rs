@@ -8,21 +8,16 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::support::engine::{Engine, run_if_asked, until};
+use crate::support::child;
+use crate::support::engine::{Engine, until};
 use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::report::{Action, ProgramResult};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
 
-const ENGINE: &str = "t45_programs::is_an_engine_where_it_is_started_as_one";
 /// Set in the process that runs next to its own systemd: the directory of the units.
 const UNITS: &str = "QM_TEST_UNITS";
-
-#[test]
-fn is_an_engine_where_it_is_started_as_one() {
-    run_if_asked();
-}
 
 fn script(path: &Path, body: &str) {
     fs::write(path, format!("#!/bin/sh\n{body}\n")).unwrap();
@@ -41,7 +36,7 @@ fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_eng
     let members =
         format!(r#""owner-at-runtime":"owned","on-change":{{"command":["{}"]}}"#, command.display());
     let plan = engine.declare("forge", &engine.file("a", &members));
-    engine.start(ENGINE);
+    engine.start();
     let stream = engine.send("forge", plan, vec![engine.filled("a", b"new")]);
     let told = || fs::read_to_string(&log).unwrap_or_default().lines().count();
     until("the program is told", || told() == 1);
@@ -50,7 +45,7 @@ fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_eng
     engine.end(Signal::KILL);
     drop(stream);
     fs::write(&go, "").unwrap();
-    engine.start(ENGINE);
+    engine.start();
     until("the program is told by the next life", || told() == 2);
     // It isn't notified again, because nothing has changed since.
     let written = engine.write("forge", plan, vec![engine.filled("a", b"new")]);
@@ -67,7 +62,7 @@ fn t45_two_files_of_one_program_tell_it_once_and_a_failure_is_tried_again() {
         format!(r#""owner-at-runtime":"owned","on-change":{{"command":["{}"]}}"#, command.display());
     let files = [engine.file("a", &members), engine.file("b", &members)];
     let plan = engine.declare("forge", &files.join(","));
-    engine.start(ENGINE);
+    engine.start();
     let both = || vec![engine.filled("a", b"1"), engine.filled("b", b"2")];
     let told = || fs::read_to_string(&log).unwrap_or_default().lines().count();
     let written = engine.write("forge", plan, both());
@@ -152,6 +147,9 @@ impl Drop for Groups {
 
 #[test]
 fn t45_units_of_a_real_service_manager_are_told() {
+    if let Some(dir) = env::var_os(UNITS) {
+        return tell_units(dir.as_ref());
+    }
     let skip = |why: &str| require::skip(&format!("needs a service manager ({why})"));
     let Some(groups) = Groups::new() else { require::skip("needs control groups") };
     let dir = tempfile::tempdir().unwrap();
@@ -179,7 +177,7 @@ fn t45_units_of_a_real_service_manager_are_told() {
         .args(["--mount", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", "sh", "-c", &script, "sh"])
         .arg(dir.path())
         .arg(env::current_exe().unwrap())
-        .arg("t45_programs::units_are_told_beside_a_service_manager")
+        .arg(child::test_name())
         .env(UNITS, dir.path())
         .stdin(Stdio::null())
         .output();
@@ -196,9 +194,8 @@ fn t45_units_of_a_real_service_manager_are_told() {
 }
 
 /// Runs next to the systemd started by the test above.
-#[tokio::test]
-async fn units_are_told_beside_a_service_manager() {
-    let Some(dir) = env::var_os(UNITS).map(PathBuf::from) else { return };
+#[tokio::main(flavor = "current_thread")]
+async fn tell_units(dir: &Path) {
     let machine = SystemRunner { commands: None, is_user: true };
     let restart = |unit: &str, start| OnChange::Restart { unit: format!("{unit}.service"), start };
     let reload = |unit: &str, start| OnChange::Reload { unit: format!("{unit}.service"), start };

@@ -1,4 +1,4 @@
-//! Runs an engine in its own process: this test program, started again with special environment variables.
+//! Runs an engine in its own process: the test that uses it, started again with special environment variables.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
 use std::{
@@ -6,7 +6,7 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Child, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
@@ -16,6 +16,8 @@ use quartermaster_proto::mesh::{
     plan::Digest,
 };
 use zeroize::Zeroizing;
+
+use super::child;
 
 /// Size of a memory page in bytes.
 const PAGE: usize = 4096;
@@ -44,11 +46,12 @@ pub fn config(folder: &Path) -> EngineConfig {
     }
 }
 
-/// Runs the engine if this is its process. Every test program that starts engines has a test that calls this.
-pub fn run_if_asked() {
+/// Runs the engine if this is its process, and then doesn't return.
+fn run_if_asked() {
     let Some(folder) = env::var_os(FOLDER) else { return };
     let running = run(config(folder.as_ref()), |_| (), std::future::pending());
     actix::System::new().block_on(running).unwrap();
+    panic!("the engine has ended");
 }
 
 /// An engine's directory and process.
@@ -61,8 +64,10 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Creates a directory for an engine without starting it.
+    /// Creates a directory for an engine without starting it. Call it first in a test: the engine's process runs the same test,
+    /// and stays in this function.
     pub fn new() -> Self {
+        run_if_asked();
         let dir = tempfile::tempdir().unwrap();
         let folder = fs::canonicalize(dir.path()).unwrap();
         for name in ["root", "declared", "commands"] {
@@ -71,11 +76,10 @@ impl Engine {
         Self { folder, client: None, process: None, _dir: dir }
     }
 
-    /// Starts the process. `test` is the name of the test that calls [`run_if_asked`].
-    pub fn start(&mut self, test: &str) {
+    /// Starts the process.
+    pub fn start(&mut self) {
         let _ = fs::remove_file(self.folder.join("fill.sock"));
-        let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", test, "--nocapture"]);
+        let mut command = child::this_test();
         if let Some(client) = self.client {
             command.env(CLIENT, client.to_string());
         }

@@ -2,6 +2,7 @@
 //! exactly the same.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
+pub mod child;
 pub mod engine;
 pub mod kv;
 pub mod kv_lab;
