@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use quartermaster_proto::mesh::plan::{Assignment, read_assignment};
-use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError};
 use quartermaster_proto::mesh::{esc, key};
 
 use crate::client::bucket::{BucketEvent, BucketWatcher};
 use crate::client::bus::{Bus, StreamEntry};
-use crate::client::seen::Seen;
+use crate::client::seen::{EntryError, Seen};
 
 /// A change in the assignments bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,8 +21,12 @@ pub enum Assigned {
         value: Bytes,
         revision: u64,
     },
-    /// An invalid entry was ignored; the previous assignment stays in use. Holds the key.
-    Refused(String),
+    /// An invalid entry was ignored; the previous assignment stays in use.
+    Refused {
+        key: String,
+        /// Set if the signature has the version of another release. Assigning the module again is then not the remedy.
+        version: Option<SignatureError>,
+    },
     /// An assignment was removed. If keys are pinned, only a signed removal counts.
     Gone(String),
     /// All existing assignments have been sent.
@@ -69,12 +73,17 @@ impl AssignmentWatcher {
     fn read(&self, event: BucketEvent) -> Option<Assigned> {
         let is_pinned = !self.pins.is_empty();
         match event {
+            BucketEvent::Put { key, entry: Ok(entry), .. }
+                if is_pinned && self.removes_nothing(&key, &entry) =>
+            {
+                None
+            }
             BucketEvent::Put { key, revision, entry } => {
-                let entry = entry.map_err(str::to_owned);
+                let entry = entry.map_err(|why| (why.to_owned(), None));
                 let change = entry.and_then(|entry| self.read_entry(&key, revision, &entry));
-                Some(change.unwrap_or_else(|why| {
+                Some(change.unwrap_or_else(|(why, version)| {
                     tracing::warn!(key, why, "ignoring an invalid assignment; the earlier one stays in use");
-                    Assigned::Refused(key)
+                    Assigned::Refused { key, version }
                 }))
             }
             BucketEvent::Deleted(key) if is_pinned => {
@@ -99,12 +108,28 @@ impl AssignmentWatcher {
         }
     }
 
-    fn read_entry(&self, key: &str, revision: u64, entry: &StreamEntry) -> Result<Assigned, String> {
+    /// True for an unsigned removal of an assignment that was never accepted here.
+    fn removes_nothing(&self, key: &str, entry: &StreamEntry) -> bool {
+        entry.body.is_none() && entry.headers.get(HEADER).is_none() && !self.seen.has_serial(key)
+    }
+
+    /// The error has the reason, and the `version` for [`Assigned::Refused`].
+    fn read_entry(
+        &self,
+        key: &str,
+        revision: u64,
+        entry: &StreamEntry,
+    ) -> Result<Assigned, (String, Option<SignatureError>)> {
         let value = entry.body.clone().filter(|body| !body.is_empty());
         let read = value.as_deref().map(|value| read_assignment(key, value)).transpose();
-        let read = read.map_err(|fault| fault.to_string())?;
+        let read = read.map_err(|fault| (fault.to_string(), None))?;
         if !self.pins.is_empty() {
-            self.seen.verify_entry(&self.pins, key, entry)?;
+            self.seen.verify_entry(&self.pins, key, entry).map_err(|error| match error {
+                EntryError::Signature(version @ (SignatureError::Outdated | SignatureError::Newer(_))) => {
+                    (error.to_string(), Some(version))
+                }
+                _ => (error.to_string(), None),
+            })?;
         }
         let (Some(value), Some((assignment, unknown))) = (value, read) else {
             return Ok(Assigned::Gone(key.to_owned()));

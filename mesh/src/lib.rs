@@ -13,6 +13,7 @@ pub mod check;
 pub mod client;
 pub mod command;
 pub mod engine;
+pub mod format;
 pub mod join;
 pub mod mesh;
 pub mod near;

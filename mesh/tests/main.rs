@@ -9,4 +9,5 @@ mod mesh;
 mod support;
 mod t16_https;
 mod t45_programs;
+mod upgrades;
 mod vault;

@@ -112,7 +112,9 @@ fn update_consumers(node: &Node, loading: &mut Option<Consumers>, change: &Assig
 
 /// Updates the assignments of this node. Until all were received, `loading` collects the modules that have an entry in the bucket.
 fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned: bool, change: Assigned) {
-    if let (Some(loading), Assigned::Put { key, .. } | Assigned::Refused(key)) = (&mut *loading, &change) {
+    if let (Some(loading), Assigned::Put { key, .. } | Assigned::Refused { key, .. }) =
+        (&mut *loading, &change)
+    {
         loading.extend(own_module(node, key));
     }
     match change {
@@ -122,7 +124,11 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
                 OwnAssignment { revision, digest: Digest::of(&value), planned: assignment.planned };
             node.assign(&module, Some(assigned));
         }
-        Assigned::Refused(_) => {}
+        Assigned::Refused { key, version: Some(error) } if node.seen.has_serial(&key) => {
+            let Some(module) = own_module(node, &key) else { return };
+            fail_if_unassigned(node, &module, &format!("its assignment is refused, because {error}"));
+        }
+        Assigned::Refused { .. } => {}
         Assigned::Gone(key) => {
             let Some(module) = own_module(node, &key) else { return };
             node.assign(&module, None);
@@ -153,13 +159,17 @@ fn own_module(node: &Node, key: &str) -> Option<String> {
 fn report_missing(node: &Node) {
     let prefix = format!("{}.", esc(&node.name));
     for module in node.seen.signed_keys(&prefix).iter().filter_map(|key| own_module(node, key)) {
-        if node.assigned(&module).is_none() {
-            let what = "its assignment disappeared from the bucket, which was restored from a backup or \
-                            changed by another client: assign the module again, or unassign it";
-            let planned = Planned::Unreadable(FieldError::new("", what));
-            let missing = OwnAssignment { revision: 0, digest: Digest::of(b""), planned };
-            node.assign(&module, Some(missing));
-        }
+        let what = "its assignment disappeared from the bucket, which was restored from a backup or \
+                    changed by another client: assign the module again, or unassign it";
+        fail_if_unassigned(node, &module, what);
+    }
+}
+
+/// Reports a module as failed, unless an earlier assignment is in use.
+fn fail_if_unassigned(node: &Node, module: &str, reason: &str) {
+    if node.assigned(module).is_none() {
+        let planned = Planned::Unreadable(FieldError::new("", reason));
+        node.assign(module, Some(OwnAssignment { revision: 0, digest: Digest::of(b""), planned }));
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
 use super::seen::Seen;
+use crate::format;
 
 /// Capacity of the channel for the stream's events.
 const QUEUE: usize = 64;
@@ -170,7 +171,8 @@ impl Entries {
         let mut hasher = DefaultHasher::new();
         entry.body.hash(&mut hasher);
         let version = (revision, hasher.finish());
-        let is_deleted = entry.body.is_none() && !self.is_signed;
+        let is_newer = format::of_entry(&entry.headers) > Some(format::CURRENT);
+        let is_deleted = entry.body.is_none() && !self.is_signed && !is_newer;
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.left = snapshot.left.saturating_sub(1);
             snapshot.highest = snapshot.highest.max(revision);
@@ -195,8 +197,14 @@ impl Entries {
         if is_outdated {
             return Some(BucketEvent::Outdated(key));
         }
-        let why = "it is a broker response that was written into the bucket";
-        Some(BucketEvent::Put { key, revision, entry: if is_misdirected { Err(why) } else { Ok(entry) } })
+        let entry = if is_misdirected {
+            Err("it is a broker response that was written into the bucket")
+        } else if is_newer {
+            Err("its format needs a newer version of quartermaster-mesh")
+        } else {
+            Ok(entry)
+        };
+        Some(BucketEvent::Put { key, revision, entry })
     }
 
     fn finish_snapshot(&mut self, now: Duration, snapshot: Snapshot, changes: &mut Vec<BucketEvent>) {

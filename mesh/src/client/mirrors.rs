@@ -296,7 +296,7 @@ fn registered(
 ) -> Result<Option<RegistryEntry>, String> {
     let entry = entry?;
     if !pins.is_empty() {
-        seen.verify_entry(pins, key, &entry)?;
+        seen.verify_entry(pins, key, &entry).map_err(|error| error.to_string())?;
     }
     let value = entry.body.filter(|body| !body.is_empty());
     value.map(|value| RegistryEntry::read(key, &value).map_err(|fault| fault.to_string())).transpose()

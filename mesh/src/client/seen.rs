@@ -1,17 +1,31 @@
 //! Remembers what earlier runs saw, to detect outdated data: assignments that are replayed, and buckets or a vault that were
 //! restored from a backup.
 
+mod migrate;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, verify};
+use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError, verify};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::bus::StreamEntry;
+use crate::format::{self, NewerFormat};
 use crate::{files, lock};
+
+/// Why a signed entry is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EntryError {
+    #[error(transparent)]
+    Signature(#[from] SignatureError),
+    #[error(
+        "its serial {serial} is older than {last}: the bucket was restored from a backup, or somebody replayed an old entry"
+    )]
+    Replayed { serial: u64, last: u64 },
+}
 
 /// The remembered state, stored in one file. Clones share it.
 #[derive(Debug, Clone)]
@@ -42,6 +56,10 @@ impl SeenState {
     /// Parses the content of the file. Also returns the number of invalid entries.
     fn read(text: &[u8]) -> serde_json::Result<(Self, usize)> {
         let mut members: SeenMembers = serde_json::from_slice(text)?;
+        let has_version = members.remove(format::MEMBER).is_some();
+        if !has_version {
+            migrate::upgrade(&mut members);
+        }
         let mut unreadable = 0;
         let removed = members.remove("removed").map_or_else(|| Ok(BTreeSet::new()), serde_json::from_value);
         let state = Self {
@@ -53,7 +71,7 @@ impl SeenState {
                 BTreeSet::new()
             }),
             other: members,
-            is_changed: false,
+            is_changed: !has_version,
         };
         Ok((state, unreadable))
     }
@@ -86,11 +104,28 @@ struct SeenBucket {
     entries: BTreeMap<String, (u64, u64)>,
 }
 
+/// The content of the file.
+#[derive(Serialize)]
+struct SeenFile<'a> {
+    format: u64,
+    #[serde(flatten)]
+    state: &'a SeenState,
+}
+
 impl Seen {
+    /// Refuses a file that a newer version wrote. Services call this when they start, before [`Self::open`].
+    pub fn check_format(file: &Path) -> Result<(), NewerFormat> {
+        format::check_file(file, format::MEMBER)
+    }
+
     /// Reads the state from a file; it is empty if there is none. If the file is partly or completely unreadable, it is kept
     /// under another name.
     pub fn open(file: PathBuf) -> Self {
-        let text = fs::read(&file);
+        let predecessor = migrate::RevisionFile::find(&file);
+        let text = match (fs::read(&file), &predecessor) {
+            (Err(error), Some(old)) if error.kind() == io::ErrorKind::NotFound => Ok(old.text()),
+            (text, _) => text,
+        };
         let (state, unreadable) = match &text {
             Ok(text) => SeenState::read(text).unwrap_or_else(|_| (SeenState::default(), 1)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (SeenState::default(), 0),
@@ -107,7 +142,14 @@ impl Seen {
                 "some entries about the last seen versions cannot be read: older assignments and values might be accepted as new"
             );
         }
-        Self { file, state: Arc::new(Mutex::new(state)) }
+        let seen = Self { file, state: Arc::new(Mutex::new(state)) };
+        if unreadable == 0 {
+            seen.save();
+            if let Some(old) = predecessor.filter(|_| !lock(&seen.state).is_changed) {
+                old.remove();
+            }
+        }
+        seen
     }
 
     /// Saves the state if it has changed.
@@ -117,7 +159,7 @@ impl Seen {
             if !std::mem::take(&mut state.is_changed) {
                 return;
             }
-            serde_json::to_vec(&*state).unwrap_or_default()
+            serde_json::to_vec(&SeenFile { format: format::CURRENT, state: &state }).unwrap_or_default()
         };
         if let Err(error) = files::replace(&self.file, &text) {
             lock(&self.state).is_changed = true;
@@ -155,22 +197,35 @@ impl Seen {
 
     /// Verifies a signed entry, including deletions: its signature must be valid, and it must not be older than the last one of
     /// its key.
-    pub fn verify_entry(&self, pins: &[PublicNkey], key: &str, entry: &StreamEntry) -> Result<(), String> {
+    pub fn verify_entry(
+        &self,
+        pins: &[PublicNkey],
+        key: &str,
+        entry: &StreamEntry,
+    ) -> Result<(), EntryError> {
         let header = entry.headers.get(HEADER).map(|value| value.as_str().to_owned());
         let body = entry.body.as_deref().unwrap_or_default();
-        let serial =
-            verify(header.as_deref(), pins, &entry.subject, body).map_err(|error| error.to_string())?;
+        let serial = verify(header.as_deref(), pins, &entry.subject, body)?;
         let mut state = lock(&self.state);
         let last = state.serials.get(key).copied().unwrap_or_default();
         if serial < last {
-            return Err(format!(
-                "its serial {serial} is older than {last}: the bucket was restored from a backup, or somebody replayed an old entry"
-            ));
+            return Err(EntryError::Replayed { serial, last });
         }
         state.is_changed |= state.serials.insert(key.to_owned(), serial) != Some(serial);
         state.is_changed |=
             if body.is_empty() { state.removed.insert(key.to_owned()) } else { state.removed.remove(key) };
         Ok(())
+    }
+
+    /// True if a signed entry of this key was accepted.
+    pub fn has_serial(&self, key: &str) -> bool {
+        lock(&self.state).serials.contains_key(key)
+    }
+
+    /// Records the serial number of an entry that was verified elsewhere.
+    pub fn note_serial(&self, key: &str, serial: u64) {
+        let mut state = lock(&self.state);
+        state.is_changed |= state.serials.insert(key.to_owned(), serial) != Some(serial);
     }
 
     /// Returns the keys with this prefix whose last signed entry was not a deletion.
@@ -286,7 +341,7 @@ mod tests {
         assert!(seen.signed_keys("web1.").is_empty());
         seen.save();
         for seen in [seen, Seen::open(file)] {
-            let refused = verify_entry(&seen, &signed(5, "{}")).unwrap_err();
+            let refused = verify_entry(&seen, &signed(5, "{}")).unwrap_err().to_string();
             assert!(refused.contains("older than 7"), "{refused}");
         }
     }

@@ -6,10 +6,11 @@ use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use serde_json::{Value, json};
 
-use super::site::{CommandResult, SiteArgs, print};
+use super::site::{CommandResult, SiteArgs, counted, escaped, print};
 use crate::join::JoinTrust;
 use crate::mesh::{
-    BrokerSettings, MeshError, PreparedStore, Site, User, configuration, prepare, prepare_service, register,
+    BrokerSettings, MeshError, PreparedStore, SignedAgain, Site, User, configuration, prepare,
+    prepare_service, register, sign_again,
 };
 
 #[derive(Debug, Clone, clap::Args)]
@@ -91,6 +92,15 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         }
     })?;
     let stores = prepare(&bus, args.replicas.into()).await?;
+    let upgrade = sign_again(&bus, &signer).await?;
+    for (key, why) in &upgrade.refused {
+        let (key, why) = (escaped(key), escaped(why));
+        say(&format!(
+            "warning: the assignment {key} was not signed again, because {why}. Machines with a pin refuse it: \
+             assign the module again, or unassign it\n"
+        ));
+    }
+    let refused: Value = upgrade.refused.iter().map(|(key, why)| json!({"key": key, "why": why})).collect();
     let kinds = register(&bus, &signer, settings.box_key.as_deref(), args.anew).await?;
     let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     let made: Vec<Value> = stores
@@ -99,12 +109,46 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         .collect();
     let value = json!({
         "site": site_args.site, "pin": pin, "broker": broker, "made": made, "registered": kinds,
+        "signed": {"assignments": upgrade.assignments, "registry": upgrade.registry}, "not_signed": refused,
+        "needs_vault_register": upgrade.vault_users,
     });
     let registry =
         if kinds.is_empty() { "up to date".to_owned() } else { format!("wrote {}", kinds.join(" ")) };
     let stores: String = stores.iter().map(store_line).collect();
-    print(out, args.json, &value, &format!("{keys}{stores}registry: {registry}\n"));
+    print(
+        out,
+        args.json,
+        &value,
+        &format!("{keys}{stores}registry: {registry}\n{}", upgrade_lines(&upgrade)),
+    );
     Ok(Exit::Success)
+}
+
+/// What was signed again, and the steps that are left to the operator.
+fn upgrade_lines(signed: &SignedAgain) -> String {
+    if signed.assignments.is_empty() && signed.registry.is_empty() {
+        return String::new();
+    }
+    let mut lines = vec![
+        format!(
+            "signed again: {} and {} of the registry",
+            counted(signed.assignments.len(), "assignment"),
+            counted(signed.registry.len(), "kind")
+        ),
+        "next: reload the broker, because its configuration has changed".to_owned(),
+    ];
+    if !signed.vault_users.is_empty() {
+        lines.push(
+            "next: register the key of each machine that gets secrets. `quartermaster-mesh node key` prints it on \
+             the machine. Then run on the vault's machine:"
+                .to_owned(),
+        );
+    }
+    for node in &signed.vault_users {
+        let account = Account::Provisioner { node: node.clone() }.name();
+        lines.push(format!("  quartermaster-mesh vault register {account} KEY"));
+    }
+    lines.join("\n") + "\n"
 }
 
 fn store_line(store: &PreparedStore) -> String {

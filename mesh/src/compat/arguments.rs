@@ -1,7 +1,7 @@
 //! Translates a command line of the first release.
 
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt as _;
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use clap::error::ErrorKind;
 
@@ -56,7 +56,7 @@ impl Item {
     fn rename(&mut self, name: &str) {
         if let Some(word) = self.words.first_mut() {
             let value = word.as_bytes().get(self.name.len()..).unwrap_or_default();
-            *word = OsStr::from_bytes(&[name.as_bytes(), value].concat()).to_owned();
+            *word = OsString::from_vec([name.as_bytes(), value].concat());
         }
         name.clone_into(&mut self.name);
     }

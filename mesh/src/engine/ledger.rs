@@ -1,17 +1,20 @@
 //! A database of what the engine did: the files it wrote, the folders it created, and the programs it still has to notify.
 
+mod migrate;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use quartermaster_proto::mesh::plan::{OnChange, WriteMode};
+use quartermaster_proto::mesh::plan::{Format, OnChange, WriteMode};
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::engine::managed::Keys;
+use crate::format::NewerFormat;
 
 /// A file that the engine wrote, or that already had the requested content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,18 @@ pub struct FileRecord {
     pub attributes: FileAttributes,
     /// The engine created the file. False if it already existed.
     pub created: bool,
+}
+
+impl FileRecord {
+    /// True if the file was written in this way. Only blocks have markers.
+    pub fn is_written_as(&self, write: &WriteMode) -> bool {
+        match (&self.write, write) {
+            (WriteMode::Managed(was), WriteMode::Managed(is)) if was.format != Format::Block => {
+                was.format == is.format
+            }
+            (was, is) => was == is,
+        }
+    }
 }
 
 /// A program that still has to be notified of a change.
@@ -63,8 +78,22 @@ pub enum LedgerChange {
 pub struct UnreadableRow {
     pub table: &'static str,
     pub key: String,
+    /// The module that the row belongs to, if that much can be read.
+    pub module: Option<String>,
     pub text: String,
     pub why: String,
+}
+
+impl UnreadableRow {
+    /// The path, if the row is the record of a file.
+    pub fn file(&self) -> Option<&str> {
+        (self.table == "files").then_some(&self.key)
+    }
+
+    /// True if the row is a pending action.
+    pub fn is_pending(&self) -> bool {
+        self.table == "owed"
+    }
 }
 
 impl fmt::Display for UnreadableRow {
@@ -87,6 +116,7 @@ impl EngineLedger {
     fn apply(&mut self, change: LedgerChange) {
         match change {
             LedgerChange::File { path, record: Some(record) } => {
+                self.unreadable.retain(|row| row.file() != Some(path.as_str()));
                 self.files.insert(path, *record);
             }
             LedgerChange::File { path, record: None } => {
@@ -124,9 +154,11 @@ impl EngineLedger {
         self.folders.iter().rev()
     }
 
-    /// True if a recorded file is in this folder or below it.
+    /// True if a recorded file is in this folder or below it, even if its record can't be read.
     pub fn is_used(&self, folder: &FilePath) -> bool {
+        let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
         self.files.keys().any(|path| path.is_below(folder.as_str()))
+            || unreadable.any(|path| path.is_below(folder.as_str()))
     }
 
     pub fn pending_of(&self, module: &str) -> Vec<PendingAction> {
@@ -153,12 +185,12 @@ impl EngineLedger {
 /// Page cache size. Small, because the ledger is also held in memory.
 const CACHE_BYTES: usize = 4 << 20;
 
+const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
 const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
 /// Pending actions: the number by module and action.
 const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
-/// Copies of rows that this version can't read, by table and key. A newer version may have written them. They are kept even if
-/// the original row is overwritten.
+/// Copies of rows that this version can't read, by table and key. They are kept even if the original row is overwritten.
 const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
 
 #[derive(Debug, thiserror::Error)]
@@ -172,6 +204,8 @@ pub enum LedgerError {
     },
     #[error("could not create the engine's state file at {path}")]
     File { path: String, source: std::io::Error },
+    #[error(transparent)]
+    Newer(#[from] NewerFormat),
 }
 
 impl<E: Into<redb::Error>> From<E> for LedgerError {
@@ -182,7 +216,9 @@ impl<E: Into<redb::Error>> From<E> for LedgerError {
 
 /// The open database and the ledger in memory.
 pub struct LedgerStore {
-    database: Database,
+    path: PathBuf,
+    /// `None` after a failed write. The database refuses all further writes until it is opened again.
+    database: Option<Database>,
     ledger: EngineLedger,
 }
 
@@ -194,7 +230,7 @@ impl LedgerStore {
         let opened = std::panic::catch_unwind(|| {
             let mut builder = Builder::new();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-            Self::with(builder.create(path)?)
+            Self::with(builder.create(path)?, path)
         });
         // The database library may panic if the file is damaged.
         let damaged =
@@ -202,7 +238,8 @@ impl LedgerStore {
         opened.unwrap_or_else(|_| Err(damaged()))
     }
 
-    fn with(database: Database) -> Result<Self, LedgerError> {
+    fn with(database: Database, path: &Path) -> Result<Self, LedgerError> {
+        migrate::upgrade(&database, path)?;
         let transaction = database.begin_write()?;
         transaction.open_table(FILES)?;
         transaction.open_table(FOLDERS)?;
@@ -210,20 +247,17 @@ impl LedgerStore {
         transaction.open_table(UNREADABLE)?;
         transaction.commit()?;
         let ledger = read(&database)?;
-        let store = Self { database, ledger };
-        store.keep_unreadable()?;
-        Ok(store)
+        Self::keep_unreadable(&database, &ledger.unreadable)?;
+        Ok(Self { path: path.to_owned(), database: Some(database), ledger })
     }
 
-    fn keep_unreadable(&self) -> Result<(), LedgerError> {
-        let rows = &self.ledger.unreadable;
+    fn keep_unreadable(database: &Database, rows: &[UnreadableRow]) -> Result<(), LedgerError> {
         let Some(first) = rows.first() else { return Ok(()) };
         tracing::warn!(
             rows = rows.len(), %first,
-            "some rows of the engine's state cannot be read, probably because a newer version wrote them; \
-             their files and programs stay unchanged until a plan lists them"
+            "some rows of the engine's state cannot be read; their files and programs stay unchanged until a plan lists them"
         );
-        let transaction = self.database.begin_write()?;
+        let transaction = database.begin_write()?;
         {
             let mut table = transaction.open_table(UNREADABLE)?;
             for row in rows {
@@ -246,12 +280,26 @@ impl LedgerStore {
         if changes.is_empty() {
             return Ok(());
         }
-        let transaction = self.database.begin_write()?;
+        if self.database.is_none() {
+            *self = Self::open(&self.path)?;
+        }
+        if let Some(database) = self.database.take() {
+            Self::commit(&database, &changes)?;
+            self.database = Some(database);
+        }
+        for change in changes {
+            self.ledger.apply(change);
+        }
+        Ok(())
+    }
+
+    fn commit(database: &Database, changes: &[LedgerChange]) -> Result<(), LedgerError> {
+        let transaction = database.begin_write()?;
         {
             let mut files = transaction.open_table(FILES)?;
             let mut folders = transaction.open_table(FOLDERS)?;
             let mut pending = transaction.open_table(OWED)?;
-            for change in &changes {
+            for change in changes {
                 match change {
                     LedgerChange::File { path, record: Some(record) } => {
                         files.insert(path.as_str(), json(record)?.as_str())?;
@@ -279,11 +327,7 @@ impl LedgerStore {
                 }
             }
         }
-        transaction.commit()?;
-        for change in changes {
-            self.ledger.apply(change);
-        }
-        Ok(())
+        Ok(transaction.commit()?)
     }
 }
 
@@ -294,10 +338,11 @@ fn json(value: &impl serde::Serialize) -> Result<String, LedgerError> {
 fn read(database: &Database) -> Result<EngineLedger, LedgerError> {
     let mut ledger = EngineLedger::default();
     let transaction = database.begin_read()?;
-    let mut enter = |table, key: String, text: String, change: Result<LedgerChange, String>| match change {
-        Ok(change) => ledger.apply(change),
-        Err(why) => ledger.unreadable.push(UnreadableRow { table, key, text, why }),
-    };
+    let mut enter =
+        |table, key: String, module, text: String, change: Result<LedgerChange, String>| match change {
+            Ok(change) => ledger.apply(change),
+            Err(why) => ledger.unreadable.push(UnreadableRow { table, key, module, text, why }),
+        };
     for row in transaction.open_table(FILES)?.iter()? {
         let (path, text) = row?;
         let (path, text) = (path.value(), text.value());
@@ -305,12 +350,13 @@ fn read(database: &Database) -> Result<EngineLedger, LedgerError> {
             let record = serde_json::from_str(text).map_err(|error| error.to_string())?;
             Ok(LedgerChange::File { path, record: Some(record) })
         });
-        enter("files", path.to_owned(), text.to_owned(), change);
+        let module = change.is_err().then(|| module_in(text)).flatten();
+        enter("files", path.to_owned(), module, text.to_owned(), change);
     }
     for row in transaction.open_table(FOLDERS)?.iter()? {
         let (path, _) = row?;
         let change = file_path(path.value()).map(|path| LedgerChange::Folder { path, is_ours: true });
-        enter("folders", path.value().to_owned(), String::new(), change);
+        enter("folders", path.value().to_owned(), None, String::new(), change);
     }
     for row in transaction.open_table(OWED)?.iter()? {
         let (key, number) = row?;
@@ -318,9 +364,14 @@ fn read(database: &Database) -> Result<EngineLedger, LedgerError> {
         let change = serde_json::from_str::<OnChange>(action)
             .map(|action| LedgerChange::Pending(PendingAction { module: module.to_owned(), action, number }))
             .map_err(|error| error.to_string());
-        enter("owed", format!("{module} {action}"), number.to_string(), change);
+        enter("owed", format!("{module} {action}"), Some(module.to_owned()), number.to_string(), change);
     }
     Ok(ledger)
+}
+
+fn module_in(record: &str) -> Option<String> {
+    let record: serde_json::Value = serde_json::from_str(record).ok()?;
+    record.get("module")?.as_str().map(str::to_owned)
 }
 
 fn file_path(text: &str) -> Result<FilePath, String> {

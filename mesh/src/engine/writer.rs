@@ -137,7 +137,7 @@ impl FileWriter {
         };
         let previous = self.ledger().file(&file.path);
         // The record of a file that was written in a different way doesn't count.
-        let known = previous.filter(|record| record.write == file.write);
+        let known = previous.filter(|record| record.is_written_as(&file.write));
         let had = existing.as_ref().map(|existing| existing.attributes);
         let own = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let attributes = declared.resolve(had, known.map(|record| record.attributes), own);

@@ -4,7 +4,7 @@ use async_nats::HeaderMap;
 use async_nats::jetstream::{self, context::PublishErrorKind, response::Response};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quartermaster_proto::mesh::accounts::kv_stream;
+use quartermaster_proto::mesh::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::records::Bound;
 use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError, next_serial, verify};
@@ -20,6 +20,7 @@ use super::MeshError;
 use super::assign::check_names;
 use super::signer::SigningNkey;
 use crate::client::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::format;
 
 /// Timeout of a request.
 const REPLY_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
@@ -34,6 +35,8 @@ pub struct BucketEntry {
     pub revision: u64,
     /// `None` for the marker of a deleted key.
     pub value: Option<Bytes>,
+    /// When the broker stored the entry, in nanoseconds since 1970.
+    pub(super) time: u64,
     subject: String,
     signature: Option<String>,
 }
@@ -47,22 +50,33 @@ impl BucketEntry {
 }
 
 /// Returns all entries whose keys match a NATS subject filter, including the markers of deleted keys.
+///
+/// An entry of a newer version is an error. In the buckets that machines write it is skipped, so that no machine can block a command.
 pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<BucketEntry>, MeshError> {
     let target = StreamFilter::bucket(bucket, keys);
     let found = read_all(bus, &target, DeliverPolicy::LastPerSubject, u64::MAX, MAX_READ).await;
-    let found = found.map_err(|error| match error {
+    let mut found = found.map_err(|error| match error {
         ConsumerError::NoStream => MeshError::NoStream(format!("bucket {bucket}")),
         ConsumerError::Unreadable => MeshError::NoAnswer(format!("reading {bucket}")),
         error @ (ConsumerError::Taken | ConsumerError::Refused { .. }) => {
             MeshError::Broker { what: format!("reading {bucket}"), why: error.to_string() }
         }
     })?;
+    let check =
+        |entry: &StreamEntry| format::check(entry.subject.escape_debug(), format::of_entry(&entry.headers));
+    if WRITTEN_BY_CLIENTS.contains(&bucket) {
+        found.retain(|entry| {
+            check(entry).inspect_err(|error| tracing::warn!(%error, "skipping an entry")).is_ok()
+        });
+    } else {
+        found.iter().try_for_each(check)?;
+    }
     let prefix = key::kv_subject(bucket, "");
     let row = |entry: StreamEntry| {
         let key = entry.subject.strip_prefix(&prefix)?.to_owned();
         let signature = entry.headers.get(HEADER).map(|value| value.as_str().to_owned());
-        let StreamEntry { revision, body: value, subject, .. } = entry;
-        Some(BucketEntry { key, revision, value, subject, signature })
+        let StreamEntry { revision, body: value, subject, time, .. } = entry;
+        Some(BucketEntry { key, revision, value, time, subject, signature })
     };
     Ok(found.into_iter().filter_map(row).collect())
 }
@@ -107,8 +121,11 @@ pub(crate) async fn api(bus: &Bus, what: String, body: Value) -> Result<Option<V
 pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), MeshError> {
     let asked = json!({"last_by_subj": key::kv_subject(bucket, key)});
     let reply = api(bus, format!("STREAM.MSG.GET.{}", kv_stream(bucket)), asked).await?.unwrap_or_default();
-    let value = reply.pointer("/message/data").and_then(|data| STANDARD.decode(data.as_str()?).ok());
-    Ok((value, reply.pointer("/message/seq").and_then(Value::as_u64).unwrap_or_default()))
+    let part = |pointer| reply.pointer(pointer).and_then(|data| STANDARD.decode(data.as_str()?).ok());
+    let headers = String::from_utf8(part("/message/hdrs").unwrap_or_default()).unwrap_or_default();
+    let version = headers.lines().find_map(|line| line.strip_prefix(format::HEADER)?.strip_prefix(':'));
+    format::check(key::kv_subject(bucket, key), version.and_then(|version| version.trim().parse().ok()))?;
+    Ok((part("/message/data"), reply.pointer("/message/seq").and_then(Value::as_u64).unwrap_or_default()))
 }
 
 /// Like [`get`], for a record in JSON.
@@ -192,6 +209,7 @@ async fn write(
     last: Option<u64>,
 ) -> Result<u64, MeshError> {
     let mut headers = HeaderMap::new();
+    headers.insert(format::HEADER, format::CURRENT.to_string());
     if value.is_none() {
         headers.insert("KV-Operation", "DEL");
     }

@@ -11,6 +11,7 @@ mod broker;
 mod declared;
 mod entries;
 mod members;
+mod migrate;
 mod setup;
 mod signer;
 mod site;
@@ -30,6 +31,8 @@ pub use entries::{BucketEntry, bind, read_entries, set_config, unbind, unset_con
 pub(crate) use entries::{EntryWrite, api, get, load, load_all, now, publish, request, save};
 pub use members::{accept, members, remove_member};
 pub(crate) use members::{member_key, pending_key};
+pub(crate) use migrate::serial_in_assignment;
+pub use migrate::{SignedAgain, sign_again};
 pub(crate) use setup::prepare_service;
 pub use setup::{BUCKETS, PreparedStore, prepare, prepare_bound, register};
 pub use signer::SigningNkey;
@@ -43,6 +46,7 @@ use quartermaster_proto::mesh::FieldError;
 use quartermaster_proto::mesh::accounts::Account;
 
 use crate::client::templates::FetchError;
+use crate::format::NewerFormat;
 use crate::offline::OfflineError;
 
 #[derive(Debug, thiserror::Error)]
@@ -95,6 +99,8 @@ pub enum MeshError {
     NoTemplates(PathBuf),
     #[error(transparent)]
     Offline(#[from] OfflineError),
+    #[error(transparent)]
+    Newer(#[from] NewerFormat),
     #[error("{0} was changed by somebody else at the same time: check it and try again")]
     Changed(String),
     #[error("refused: {}", .0.join("; "))]

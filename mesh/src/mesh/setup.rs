@@ -9,6 +9,7 @@ use async_nats::jetstream::{
 use futures::TryStreamExt as _;
 use quartermaster_proto::mesh::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use quartermaster_proto::mesh::registry::{RegistryEntry, ValueSource};
+use quartermaster_proto::mesh::signature::SignatureError;
 use quartermaster_proto::mesh::{Kind, key};
 use serde_json::{Value, json};
 
@@ -227,6 +228,12 @@ pub async fn register(
 ) -> Result<Vec<Kind>, MeshError> {
     let public = signer.public();
     let rows = read_entries(bus, key::REGISTRY, ">").await?;
+    for row in rows.iter().filter(|_| !reset) {
+        if let Err(newer @ SignatureError::Newer(_)) = row.serial(&public) {
+            let key = row.key.escape_debug();
+            return Err(MeshError::refused(format!("the registry's entry {key} is not replaced: {newer}")));
+        }
+    }
     let mut written = Vec::new();
     for default in RegistryEntry::defaults(box_key) {
         let kind = default.kind;

@@ -17,6 +17,7 @@ use super::MeshError;
 use super::broker::{BrokerSettings, OwnBroker};
 use super::signer::SigningNkey;
 use crate::client::bus::{BusSettings, Credentials};
+use crate::format;
 
 const CONTROLLER: &str = "controller.nk";
 const ACCOUNTS: &str = "accounts";
@@ -47,10 +48,18 @@ pub struct SiteSettings {
     pub broker: Option<BrokerSettings>,
 }
 
+#[derive(Serialize)]
+struct SettingsFile<'a> {
+    format: u64,
+    #[serde(flatten)]
+    settings: &'a SiteSettings,
+}
+
 impl Site {
     /// Creates the folder, or adds what is missing in it.
     pub fn create(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
+        site.check_format()?;
         let accounts = site.dir.join(ACCOUNTS);
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&accounts);
         created.map_err(MeshError::write(&accounts))?;
@@ -66,7 +75,13 @@ impl Site {
 
     pub fn open(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
+        site.check_format()?;
         if site.dir.join(CONTROLLER).exists() { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
+    }
+
+    /// The version in the settings is that of the whole folder. Earlier releases wrote none, and their folders need no conversion.
+    fn check_format(&self) -> Result<(), MeshError> {
+        Ok(format::check_file(&self.dir.join(SETTINGS), format::MEMBER)?)
     }
 
     pub fn signer(&self) -> Result<SigningNkey, MeshError> {
@@ -84,7 +99,8 @@ impl Site {
     }
 
     pub fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
-        let text = serde_json::to_string_pretty(settings).unwrap_or_default() + "\n";
+        let file = SettingsFile { format: format::CURRENT, settings };
+        let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
     }
 

@@ -53,10 +53,24 @@ impl Broker {
         Self { process, dir, port }
     }
 
+    /// Starts a broker on an existing store. `users` is the part of its configuration that defines them.
+    pub fn with_store(store: &Path, users: &str) -> Self {
+        let dir = TempDir::new().unwrap();
+        let store = store.display();
+        let config = format!("listen: \"127.0.0.1:-1\"\njetstream {{ store_dir: \"{store}\" }}\n{users}");
+        fs::write(dir.path().join("nats.conf"), config).unwrap();
+        let (process, port) = run(require::nats_server(), dir.path());
+        Self { process, dir, port }
+    }
+
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
     /// Connection settings of this account.
     pub fn settings(&self, account: &Account) -> BusSettings {
         BusSettings {
-            servers: format!("127.0.0.1:{}", self.port),
+            servers: self.address(),
             account: account.clone(),
             credentials: Some(self.dir.path().join(account.name())),
         }

@@ -222,6 +222,8 @@ named_enum! {
         /// The request's assignment is older than the engine's.
         Stale = "stale",
         TooLarge = "too-large",
+        /// The engine itself failed, for example because it can't write its ledger.
+        Internal = "internal",
         /// A code that this version doesn't know.
         #[serde(other)]
         Other = "other",

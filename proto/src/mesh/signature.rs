@@ -5,6 +5,8 @@
 //! every message on a subject. A reader that remembers the last serial number can therefore refuse replayed messages. Deletions
 //! are signed like other entries, with an empty body.
 
+mod migrate;
+
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -24,7 +26,8 @@ pub const BROKER_HEADERS: [&str; 2] = ["Nats-Stream", "Nats-Subject"];
 
 /// The first line of the signed text.
 const CONTEXT: &str = "mesh-sig/1";
-const VERSION: &str = "v1";
+/// The first part of the header is `v` and this number.
+const VERSION: u32 = 1;
 
 /// Why a signature was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -39,6 +42,11 @@ pub enum SignatureError {
     /// The signature doesn't match the serial number, subject and body.
     #[error("its signature is not valid")]
     Mismatch,
+    /// The signature is valid for a trusted key, the subject and the body, but has no serial number.
+    #[error("it has the signature of an earlier release: run `quartermaster-mesh init` to sign it again")]
+    Outdated,
+    #[error("its signature has version {0}, which needs a newer version of quartermaster-mesh")]
+    Newer(u32),
 }
 
 /// A public key in the format of NATS: 56 base32 characters. The first one shows the type of key.
@@ -103,7 +111,7 @@ pub fn signed_text(serial: u64, subject: &str, body: &[u8]) -> String {
 
 /// Formats a signature for the header.
 pub fn header(key: &PublicNkey, serial: u64, signature: &[u8; 64]) -> String {
-    format!("{VERSION}.{key}.{serial}.{}", STANDARD.encode(signature))
+    format!("v{VERSION}.{key}.{serial}.{}", STANDARD.encode(signature))
 }
 
 /// Signs a message and returns the value of the header.
@@ -135,21 +143,36 @@ pub fn verify(
 ) -> Result<u64, SignatureError> {
     let header = header.ok_or(SignatureError::Missing)?;
     let mut parts = header.split('.');
-    let [Some(VERSION), Some(key), Some(serial), Some(signature), None] = [(); 5].map(|()| parts.next())
-    else {
+    let version = parts.next().and_then(|first| first.strip_prefix('v'));
+    if let Some(newer) = version.and_then(|digits| digits.parse().ok()).filter(|found| *found > VERSION) {
+        return Err(SignatureError::Newer(newer));
+    }
+    if version != Some(&VERSION.to_string()) {
         return Err(SignatureError::Malformed);
-    };
+    }
+    match [(); 4].map(|()| parts.next()) {
+        [Some(key), Some(serial), Some(signature), None] => {
+            let serial = serial.parse().map_err(|_| SignatureError::Malformed)?;
+            verify_text(key, signature, trusted, &signed_text(serial, subject, body)).map(|()| serial)
+        }
+        [Some(key), Some(signature), None, None] => {
+            Err(migrate::refusal(key, signature, trusted, subject, body))
+        }
+        _ => Err(SignatureError::Malformed),
+    }
+}
+
+/// Verifies the signature of a text. `key` and `signature` are parts of a header.
+fn verify_text(key: &str, signature: &str, trusted: &[PublicNkey], text: &str) -> Result<(), SignatureError> {
     let key: PublicNkey = key.parse().map_err(|_| SignatureError::Malformed)?;
-    let serial = serial.parse().map_err(|_| SignatureError::Malformed)?;
     let signature = STANDARD.decode(signature).ok().and_then(|bytes| Signature::from_slice(&bytes).ok());
     let signature = signature.ok_or(SignatureError::Malformed)?;
     if !trusted.contains(&key) {
         return Err(SignatureError::OtherKey);
     }
     VerifyingKey::from_bytes(key.bytes())
-        .and_then(|key| key.verify_strict(signed_text(serial, subject, body).as_bytes(), &signature))
-        .map_err(|_| SignatureError::Mismatch)?;
-    Ok(serial)
+        .and_then(|key| key.verify_strict(text.as_bytes(), &signature))
+        .map_err(|_| SignatureError::Mismatch)
 }
 
 /// Whether `body` is a reply of the broker itself. By naming a bucket's subject as reply subject, anyone can make the broker
@@ -238,14 +261,15 @@ mod tests {
         check(Some(&header.replace(".7.", ".8.")), SUBJECT, b"{}", Err(SignatureError::Mismatch));
         check(None, SUBJECT, b"{}", Err(SignatureError::Missing));
         check(Some(&sign(&[8; 32], 7, SUBJECT, b"{}")), SUBJECT, b"{}", Err(SignatureError::OtherKey));
+        check(Some(&header.replace(".7.", ".")), SUBJECT, b"{}", Err(SignatureError::Mismatch));
+        check(Some("v2.a.b.c"), SUBJECT, b"{}", Err(SignatureError::Newer(2)));
         for malformed in [
             "",
             "v1",
             "v1.",
-            "v2.a.b.c",
+            "v0.a.b.c",
             &header.replace("v1.U", "v1.A"),
             &header.replace(".7.", ".x."),
-            &header.replace(".7.", "."),
             &format!("{header}.x"),
             &header[..header.len() - 4],
         ] {

@@ -34,6 +34,7 @@ use crate::client::secrets::ask_vault;
 use crate::client::seen::Seen;
 use crate::client::templates::{Cache, CacheError, Fetcher, TemplateStore};
 use crate::client::{Node, Timers};
+use crate::format::NewerFormat;
 use crate::join::Membership;
 use crate::tasks::Tasks;
 
@@ -54,6 +55,8 @@ pub enum NodeError {
     Bus(#[from] BusError),
     #[error(transparent)]
     Cache(#[from] CacheError),
+    #[error(transparent)]
+    Newer(#[from] NewerFormat),
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
     #[error("{path} does not contain a key of 32 bytes")]
@@ -201,6 +204,9 @@ async fn prepare(
     DirBuilder::new().recursive(true).mode(0o700).create(&settings.state).map_err(file)?;
     fs::set_permissions(&settings.state, Permissions::from_mode(0o700)).map_err(file)?;
     let lock = lock(&settings.state.join("seat.lock"))?;
+    let [seen, seen_consumers] = ["seen.json", "seen-consumers.json"].map(|name| settings.state.join(name));
+    Seen::check_format(&seen)?;
+    Seen::check_format(&seen_consumers)?;
     // Read once now to report missing credentials immediately. They are read again for every connection attempt.
     let credentials = Credentials::read(&settings.credentials)?;
     if let Some(key) = &credentials.vault_key {
@@ -209,7 +215,7 @@ async fn prepare(
     let digest_key = keys::digest_key(&settings.state)?;
     let machine_key = keys::machine_key(&settings.state)?;
     let cache = Cache::open(settings.state.join("templates"))?;
-    let seen = Seen::open(settings.state.join("seen.json"));
+    let seen = Seen::open(seen);
     let account = Account::Provisioner { node: settings.node.clone() };
     let mut tasks = Tasks::default();
     let bus = BusSettings {
@@ -235,7 +241,7 @@ async fn prepare(
     tasks.add("vault", &shared, move |(node, bus, _)| ask_vault(node, bus, machine_key.clone()));
     tasks.add("modules", &node, run_modules);
     if let Some(membership) = membership.clone() {
-        let seen = Seen::open(settings.state.join("seen-consumers.json"));
+        let seen = Seen::open(seen_consumers);
         tasks.add("consumers", &shared, move |(node, bus, settings)| {
             follow_consumers(node, bus, settings.pins, Arc::clone(&membership), seen.clone())
         });

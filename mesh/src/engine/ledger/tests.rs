@@ -55,7 +55,7 @@ fn what_was_written_down_is_there_after_a_restart() {
 }
 
 #[test]
-fn rows_of_a_newer_version_are_kept_and_said_and_the_rest_works_on() {
+fn unreadable_rows_are_kept_and_listed() {
     const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
     const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
     const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");

@@ -1,6 +1,7 @@
 //! The engine as a service: writes the files of requests, notifies programs, removes files that are no longer declared, and writes
 //! its status.
 
+mod mirror;
 mod requests;
 mod run;
 mod sources;
@@ -128,7 +129,7 @@ impl Engine {
         });
         let files = written.await.map_err(|error| {
             tracing::error!(module, error, "could not write the files of a module");
-            Failure::new(RequestCode::Behind, error)
+            Failure::new(RequestCode::Internal, error)
         })?;
         let files =
             files.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;

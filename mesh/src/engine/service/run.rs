@@ -12,14 +12,16 @@ use quartermaster_proto::mesh::signature::PublicNkey;
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
+use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::requests::serve;
-use super::sources::{MirrorSource, follow_assignments, follow_folder};
+use super::sources::follow_folder;
 use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
 use crate::client::bus::{BusError, BusSettings};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::ledger::{LedgerError, LedgerStore};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::FileWriter;
+use crate::format::NewerFormat;
 use crate::join::Membership;
 use crate::peers::bind;
 use crate::tasks::Tasks;
@@ -89,6 +91,8 @@ pub enum DeclarationSource {
 pub enum EngineError {
     #[error(transparent)]
     Ledger(#[from] LedgerError),
+    #[error(transparent)]
+    Newer(#[from] NewerFormat),
     #[error("{root:?} is not a valid --root")]
     Root { root: String, source: PathError },
     #[error("the client's user cannot be found (--client)")]
@@ -175,6 +179,7 @@ async fn prepare(
     let roots = parse_roots(&roots)?;
     let file = |source| EngineError::File { path: state.display().to_string(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(&state).map_err(file)?;
+    check_format(&state)?;
     let store = LedgerStore::open(&state.join(LEDGER))?;
     let client_group = accounts.group_of(&client);
     let writer = FileWriter::new(store, roots, accounts);

@@ -72,6 +72,13 @@ impl EngineStatus {
         for module in ledger.modules_with_pending() {
             self.modules.entry(module.to_owned()).or_default().owed = ledger.pending_of(module).len();
         }
+        // What an unreadable row stands for is neither removed nor done.
+        for row in &ledger.unreadable {
+            let Some(module) = &row.module else { continue };
+            let module = self.modules.entry(module.clone()).or_default();
+            module.files.extend(row.file().map(str::to_owned));
+            module.owed += usize::from(row.is_pending());
+        }
     }
 
     pub(super) fn add_removed(&mut self, file: &RemovedFile) {

@@ -51,7 +51,7 @@ pub(super) async fn follow_assignments(service: &Arc<VaultService>, mut watcher:
                         service.vault().assignments.remove(&node, &module);
                     }
                 }
-                Assigned::Refused(_) => {}
+                Assigned::Refused { .. } => {}
                 Assigned::Loaded | Assigned::Restored { .. } => {
                     // If the bucket was restored from a backup, its revisions continue from the backup's.
                     if let Assigned::Restored { revision } = update {

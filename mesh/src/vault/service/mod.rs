@@ -33,6 +33,7 @@ use crate::assigned::AssignmentWatcher;
 use crate::client::bus::{Bus, BusError, BusSettings, Credentials};
 use crate::client::seen::Seen;
 use crate::client::service::Clock;
+use crate::format::NewerFormat;
 use crate::join::JoinTrust;
 use crate::peers::bind;
 use crate::tasks::Tasks;
@@ -88,6 +89,8 @@ pub enum ServiceError {
     Key(#[from] KeyError),
     #[error(transparent)]
     Store(#[from] StorageError),
+    #[error(transparent)]
+    Newer(#[from] NewerFormat),
     #[error(transparent)]
     Rules(#[from] RulesError),
     #[error(transparent)]
@@ -149,6 +152,8 @@ pub async fn run(
     begun: impl FnOnce(RunningVault),
     stop: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
+    let seen = settings.store.with_extension(SEEN);
+    Seen::check_format(&seen)?;
     let mut store = open_store(&settings.store, &settings.key_file)?;
     check_location(&mut store, settings.external.is_some())?;
     let VaultOptions { pins, audit, rules, socket: socket_path } = settings.options;
@@ -170,7 +175,7 @@ pub async fn run(
     let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
 
     let mut tasks = Tasks::default();
-    let (shared, seen) = ((Arc::clone(&service), bus, pins), settings.store.with_extension(SEEN));
+    let shared = (Arc::clone(&service), bus, pins);
     tasks.add("vault", &shared, move |(service, bus, pins)| {
         let assignments = AssignmentWatcher::new(bus.clone(), None, pins, Seen::open(seen.clone()));
         async move {

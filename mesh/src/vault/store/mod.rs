@@ -2,6 +2,7 @@
 //!
 //! Each change is one transaction, which also updates the head row. If it fails, nothing is changed.
 
+mod migrate;
 #[cfg(test)]
 mod tests;
 
@@ -24,11 +25,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use crate::format::{self, NewerFormat};
 use crate::vault::key;
 use crate::vault::key::{SealError, StoreKey};
 
-/// Version of the table format.
-const FORMAT: u64 = 1;
 /// Size of the page cache.
 const CACHE_BYTES: usize = 8 << 20;
 /// The name that the head row is encrypted with. No value has an empty name.
@@ -104,7 +104,7 @@ impl SecretStore {
         let opened = std::panic::catch_unwind(|| {
             let mut builder = Builder::new();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
-            Self::with(builder.create(path)?, key)
+            Self::with(builder.create(path)?, path, key)
         });
         // redb may panic if the file is damaged.
         opened.unwrap_or_else(|_| {
@@ -112,22 +112,20 @@ impl SecretStore {
         })
     }
 
-    fn with(database: Database, key: StoreKey) -> Result<Self, StorageError> {
+    fn with(database: Database, path: &Path, key: StoreKey) -> Result<Self, StorageError> {
         let transaction = database.begin_write()?;
-        let format = transaction.open_table(META)?.get("format")?.map(|value| value.value());
-        match format {
-            Some(FORMAT) => {}
-            Some(other) => return Err(StorageError::Corrupt(format!("it has the format {other}"))),
-            None => {
-                transaction.open_table(META)?.insert("format", FORMAT)?;
-                write_head(&transaction, &key, 0, &Rows::new())?;
-            }
+        let found = transaction.open_table(META)?.get(format::MEMBER)?.map(|value| value.value());
+        format::check(path.display(), found)?;
+        if found.is_none() {
+            transaction.open_table(META)?.insert(format::MEMBER, format::CURRENT)?;
+            write_head(&transaction, &key, 0, &Rows::new())?;
         }
         transaction.open_table(VALUES)?;
         transaction.open_table(OUTBOX)?;
         transaction.commit()?;
         let mut store = Self { database, key, changes: 0, rows: Rows::new(), unreadable: BTreeSet::new() };
         store.load()?;
+        migrate::upgrade(&store.database, path, found.unwrap_or(format::CURRENT))?;
         if let Some(first) = store.unreadable.first() {
             tracing::error!(
                 values = store.unreadable.len(),
@@ -413,7 +411,9 @@ pub enum StorageError {
     /// The row's format is newer than this version.
     #[error("{0} was written by a newer version, which is needed to read it")]
     Newer(String),
-    /// The file is damaged, or was written by an incompatible version.
+    #[error(transparent)]
+    Format(#[from] NewerFormat),
+    /// The file is damaged.
     #[error("the vault's store is corrupted: {0}")]
     Corrupt(String),
     /// The values are in another location than the configured one.

@@ -1,0 +1,257 @@
+//! A stored mesh in a temporary folder, and its programs.
+//!
+//! Signed assignments name the folder in which the sample was made, so the engine runs with `--prefix`. Only the paths and the
+//! owners in its ledger are changed.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+
+use quartermaster_mesh::client::bus::Bus;
+use quartermaster_mesh::mesh::Site;
+use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_testkit::samples;
+use redb::{Database, ReadableTable as _, TableDefinition, WriteTransaction};
+use rustix::process::{getegid, geteuid};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::support::Broker;
+use crate::support::engine::until;
+
+pub const FIRST: &str = "929d29f";
+pub const SECOND: &str = "313d80b9";
+pub const RELEASES: [&str; 2] = [FIRST, SECOND];
+
+pub const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
+pub const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
+pub const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
+const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster-mesh");
+/// Where the samples were made.
+const ORIGIN: &str = "/tmp/qm-sample/mesh";
+
+/// A service. It is killed on drop.
+pub struct Running(pub Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+pub struct Sample {
+    release: &'static str,
+    broker: Option<Broker>,
+    /// The engine's `--prefix`.
+    pub prefix: String,
+    _folder: TempDir,
+}
+
+impl Sample {
+    pub fn unpack(release: &'static str) -> Self {
+        let folder = samples::unpack(release, "mesh");
+        let prefix = fs::canonicalize(&folder).unwrap().to_str().unwrap().to_owned();
+        let moved = PathBuf::from(format!("{prefix}{ORIGIN}"));
+        fs::create_dir_all(moved.parent().unwrap()).unwrap();
+        fs::rename(folder.path().join("mesh"), moved).unwrap();
+        let sample = Self { release, broker: None, prefix, _folder: folder };
+        fs::write(sample.at("commands/fail"), sample.moved(&sample.read("commands/fail"))).unwrap();
+        sample.edit("web1/engine/ledger", |transaction| sample.move_ledger(transaction));
+        sample
+    }
+
+    /// Like [`Self::unpack`], after `init` and a reload of the broker.
+    pub fn upgraded(release: &'static str) -> Self {
+        let mut sample = Self::unpack(release);
+        sample.start_broker();
+        sample.operate("init");
+        sample.start_broker();
+        sample
+    }
+
+    /// Puts the prefix in front of the sample's paths in a text.
+    pub fn moved(&self, text: &str) -> String {
+        text.replace(ORIGIN, &format!("{}{ORIGIN}", self.prefix))
+    }
+
+    fn move_ledger(&self, transaction: &WriteTransaction) {
+        let owner = format!(r#""user":{},"group":{}"#, geteuid().as_raw(), getegid().as_raw());
+        let mut files = transaction.open_table(FILES).unwrap();
+        let rows = files.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+        let rows: Vec<_> =
+            rows.map(|(path, row)| (self.moved(path.value()), row.value().to_owned())).collect();
+        for (path, row) in rows {
+            files.insert(path.as_str(), row.replace(r#""user":0,"group":0"#, &owner).as_str()).unwrap();
+        }
+        let mut folders = transaction.open_table(FOLDERS).unwrap();
+        let rows = folders.extract_if(|_, ()| true).unwrap().map(|row| self.moved(row.unwrap().0.value()));
+        for path in rows.collect::<Vec<_>>() {
+            folders.insert(path.as_str(), ()).unwrap();
+        }
+        let mut owed = transaction.open_table(OWED).unwrap();
+        let (key, number) = owed.pop_first().unwrap().unwrap();
+        let (module, action, count) = (key.value().0.to_owned(), self.moved(key.value().1), number.value());
+        drop((key, number));
+        owed.insert((module.as_str(), action.as_str()), count).unwrap();
+    }
+
+    /// Changes one of the sample's databases.
+    pub fn edit(&self, database: &str, change: impl FnOnce(&WriteTransaction)) {
+        let database = Database::open(self.at(database)).unwrap();
+        let transaction = database.begin_write().unwrap();
+        change(&transaction);
+        transaction.commit().unwrap();
+    }
+
+    pub fn format_of(&self, database: &str) -> Option<u64> {
+        let mut found = None;
+        self.edit(database, |transaction| {
+            found = transaction.open_table(META).unwrap().get("format").unwrap().map(|row| row.value());
+        });
+        found
+    }
+
+    pub fn at(&self, path: &str) -> PathBuf {
+        Path::new(&self.moved(ORIGIN)).join(path)
+    }
+
+    /// The content of a file; empty if it doesn't exist.
+    pub fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.at(path)).unwrap_or_default()
+    }
+
+    pub fn json(&self, path: &str) -> Value {
+        serde_json::from_str(&self.read(path)).unwrap()
+    }
+
+    /// Starts the broker, or restarts it, with the permissions that are in the operator's folder now.
+    pub fn start_broker(&mut self) {
+        self.broker = None;
+        self.broker = Some(Broker::with_store(&self.at("broker"), &self.read("site/broker.conf")));
+    }
+
+    fn server(&self) -> String {
+        self.broker.as_ref().unwrap().address()
+    }
+
+    pub async fn connect(&self, account: &Account) -> Bus {
+        let login = Site::open(&self.at("site")).unwrap().login(account, &self.server()).unwrap();
+        Bus::connect_once(login).await.unwrap()
+    }
+
+    /// A command line that runs in the sample's folder, with the names of options that its release had.
+    ///
+    /// Signals about the size of files are ignored, so that a test can make writes fail.
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", PROGRAM]);
+        command.args(line.split_whitespace().map(|word| match (self.release, word) {
+            (FIRST, "--server") => "--servers",
+            (FIRST, "--creds") => "--credentials",
+            (FIRST, "--state-dir") => "--state",
+            _ => word,
+        }));
+        command.current_dir(self.at("")).stdin(Stdio::null());
+        command
+    }
+
+    pub fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    /// Runs a command that must succeed, and returns its output.
+    #[track_caller]
+    pub fn output(&self, line: &str) -> String {
+        let output = self.run(line);
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// The line of an operator's command.
+    pub fn operator(&self, line: &str) -> String {
+        let options = format!("--site site --server {}", self.server());
+        if self.release == FIRST { format!("mesh {options} {line}") } else { format!("{line} {options}") }
+    }
+
+    #[track_caller]
+    pub fn operate(&self, line: &str) -> String {
+        self.output(&self.operator(line))
+    }
+
+    #[track_caller]
+    pub fn operate_json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.operate(&format!("{line} --json"))).unwrap()
+    }
+
+    /// The last report about a module of web1.
+    pub fn report(&self, module: &str) -> Value {
+        self.operate_json(&format!("report web1 {module}"))[0].clone()
+    }
+
+    pub fn start(&self, line: &str) -> Running {
+        Running(self.command(line).stdout(Stdio::null()).spawn().unwrap())
+    }
+
+    fn login(&self, account: &str) -> String {
+        let pin = self.read("pin");
+        format!("--server {} --creds site/accounts/{account} --pin {}", self.server(), pin.trim())
+    }
+
+    /// The engine's line without the source of its declarations.
+    pub fn local_engine(&self) -> String {
+        let (root, commands) = (self.at("web1/root"), self.at("commands"));
+        format!(
+            "engine --node web1 --root {} --commands {} --client {} --state-dir web1/engine --socket fill.sock",
+            root.display(),
+            commands.display(),
+            geteuid().as_raw()
+        )
+    }
+
+    pub fn engine(&self) -> String {
+        format!("{} --prefix {} {}", self.local_engine(), self.prefix, self.login("engine.web1"))
+    }
+
+    pub fn client(&self) -> String {
+        let login = self.login("provisioner.web1");
+        format!("node --node web1 --allow-root --state-dir web1/client --socket fill.sock {login}")
+    }
+
+    pub fn vault(&self) -> String {
+        let login = self.login("mesh-vault");
+        format!(
+            "vault --store vault/store --key-file vault/key --audit vault/audit.jsonl --socket vault.sock {login}"
+        )
+    }
+
+    /// Starts an engine, and waits until it has replaced the stored status.
+    pub fn start_engine(&self, line: &str) -> Running {
+        let _ = fs::remove_file(self.at("web1/engine/status.json"));
+        let engine = self.start(line);
+        until("the engine writes its status", || self.at("web1/engine/status.json").exists());
+        engine
+    }
+
+    pub fn engine_status(&self) -> Value {
+        serde_json::from_str(&self.output("engine status --json --state-dir web1/engine")).unwrap()
+    }
+
+    /// All files below a folder, by relative path, with their content.
+    pub fn files(&self, folder: &str) -> Vec<(String, String)> {
+        let (mut found, mut folders) = (Vec::new(), vec![self.at(folder)]);
+        while let Some(next) = folders.pop() {
+            for path in fs::read_dir(next).into_iter().flatten().flatten().map(|entry| entry.path()) {
+                if path.is_dir() {
+                    folders.push(path);
+                } else if let Ok(content) = fs::read_to_string(&path) {
+                    found.push((path.strip_prefix(self.at(folder)).unwrap().display().to_string(), content));
+                }
+            }
+        }
+        found.sort();
+        found
+    }
+}
