@@ -81,6 +81,8 @@ async fn a_pause_overtakes_fifty_thousand_servers() {
         announce(&announcer).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+    assert!(queued >= ENOUGH, "only {queued} of {SERVERS} servers are in the queue:\n{}", instance.log());
+    assert!(!flooded.is_empty(), "no pause was requested during the flood");
     let mut waiting = Vec::new();
     for _ in 0..ROUNDS {
         waiting.push(timed_pause(&operator).await);

@@ -1,13 +1,18 @@
 //! Tests that an operator's pause lasts until it is ended, even if the process is killed. Servers in progress finish their cycles
 //! and are never left between configure and restart.
 
+use std::future::ready;
+
 use bytes::Bytes;
-use quartermaster_lab::emulate::FaultPlan;
+use futures::StreamExt as _;
+use quartermaster_lab::emulate::{FaultPlan, Fleet};
 use rustix::process::Signal;
 use serde_json::json;
 
 use super::prove_site::{PATIENCE, Process, Site};
 use super::support::eventually;
+
+const STARTUP: &str = "choria.lifecycle.event.startup.provision_mode_server";
 
 async fn told(site: &Site, what: &str) {
     let client = async_nats::connect(site.broker.url()).await.unwrap();
@@ -21,6 +26,22 @@ async fn told(site: &Site, what: &str) {
 
 fn gauge(process: &Process) -> u64 {
     process.metric("choria_provisioner_paused")
+}
+
+/// Starts three servers, and waits until the instance has received their startup events.
+async fn newcomers(site: &Site, process: &Process) -> Fleet {
+    let client = async_nats::connect(site.broker.url()).await.unwrap();
+    let events = client.subscribe(STARTUP).await.unwrap();
+    // After this round trip, the broker knows the subscription.
+    client.request("nobody", Bytes::new()).await.unwrap_err();
+    let late = site.servers("late", 3, |_| {}).await;
+    let events = events.filter(|event| ready(String::from_utf8_lossy(&event.payload).contains("\"late")));
+    assert_eq!(tokio::time::timeout(PATIENCE, events.take(3).count()).await, Ok(3));
+    // Events are handled in order, and an invalid one is counted even during a pause.
+    client.publish(STARTUP, "invalid".into()).await.unwrap();
+    eventually("the events have arrived", || process.metric("quartermaster_rejected_events_total") == 1)
+        .await;
+    late
 }
 
 #[tokio::test]
@@ -49,8 +70,9 @@ async fn a_pause_outlives_a_kill_and_so_does_its_end() {
     };
     eventually("nobody is left halfway", || halfway() == 0 && process.fleet("provisioning") == 0).await;
     let done = fleet.stats().provisioned;
-    let late = site.servers("late", 3, |_| {}).await;
-    eventually("the newcomers are up", || late.stats().provisioning == 3).await;
+    let late = newcomers(&site, &process).await;
+    let (_, known) = process.get("/api/v1/hosts?text=late").unwrap();
+    assert!(known.contains(r#""total":0"#), "{known}");
     assert_eq!((late.stats().configures, fleet.stats().provisioned), (0, done));
 
     told(&site, "resume").await;
