@@ -15,6 +15,7 @@ mod cluster_lock;
 mod cluster_shared;
 mod cluster_site;
 mod control_cli;
+mod control_compat;
 mod control_creds;
 mod control_flood;
 mod control_pause;

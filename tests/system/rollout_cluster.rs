@@ -172,3 +172,27 @@ async fn nothing_is_configured_while_jetstream_is_unavailable() {
         site.broker.restart_with(BrokerOptions::new());
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn staging_state_of_newer_format_is_left_alone() {
+    const KEY: &str = "$KV.QUARTERMASTER_FLEET.staging";
+    let (site, _dir) = site();
+    site.yaml(&format!("{FLEET_LOGIN}\nstaging: {{shared: true}}\nretry: {{first: 1s, cap: 2s}}"));
+    let client = client(&site).await;
+    let mut writes = client.subscribe(KEY).await.unwrap();
+    let mut process = site.run();
+    process.ready().await;
+    let _first = site.servers("web", 1, |_| ()).await;
+    let written = timeout(FLEET_PATIENCE, writes.next()).await.unwrap().unwrap();
+    let mut state: serde_json::Value = serde_json::from_slice(&written.payload).unwrap();
+    assert_eq!(state["format"], 2);
+    eventually("the first server is confirmed", || process.status()["rollout"]["unconfirmed"] == 0).await;
+
+    state["format"] = 3.into();
+    let stored = good(&client, KEY, state).await;
+    let second = site.servers("db", 1, |_| ()).await;
+    eventually("the log says why the server waits", || process.log().contains("it has format 3")).await;
+    let last =
+        good(&client, "$JS.API.STREAM.MSG.GET.KV_QUARTERMASTER_FLEET", json!({"last_by_subj": KEY})).await;
+    assert_eq!((&last["message"]["seq"], second.stats().configures), (&stored["seq"], 0));
+}

@@ -2,4 +2,5 @@
 #![cfg(test)]
 
 mod interface;
+mod journal;
 mod providers;

@@ -1,0 +1,268 @@
+//! Opens the provisioner's state folder of each release, and compares it with what that release showed before it was killed.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quartermaster::compat::json::extend_response;
+use quartermaster_actors::fleet::{HostState, RetryPolicy, Roster, RosterSettings, ServerState};
+use quartermaster_actors::host::Resume;
+use quartermaster_actors::journal::{
+    AttemptResult, Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError,
+};
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::agents::ConfigureInput;
+use quartermaster_testkit::samples;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+const RELEASES: [&str; 2] = ["929d29f", "313d80b9"];
+const MINUTE: Duration = Duration::from_mins(1);
+
+struct Sample {
+    release: &'static str,
+    dir: TempDir,
+}
+
+impl Sample {
+    fn of(release: &'static str) -> Self {
+        Self { release, dir: samples::unpack(release, "provisioner") }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join("provisioner").join(name)
+    }
+
+    /// The recorded reply to a command.
+    fn seen(&self, name: &str) -> Value {
+        let output: Value =
+            serde_json::from_slice(&fs::read(self.path(&format!("seen/{name}.json"))).unwrap()).unwrap();
+        output["answers"][0].clone()
+    }
+
+    /// The fixed clock: ten seconds after the pause, about when the instance was killed.
+    fn now_ms(&self) -> i64 {
+        (self.seen("status")["run_state"]["paused"]["since"].as_i64().unwrap() + 10) * 1000
+    }
+
+    fn try_open(&self) -> Result<(JournalHandle, RestoredState), StateDirError> {
+        JournalHandle::open(&self.path("state"), HistoryLimits::STANDARD, self.now_ms())
+    }
+
+    fn open(&self) -> (JournalHandle, RestoredState) {
+        self.try_open().unwrap()
+    }
+
+    /// The roster as the instance restores it, and the time of its start.
+    fn roster(&self) -> (Roster, Instant) {
+        let (_, found) = self.open();
+        assert!(found.only_steps.is_empty(), "{}: {:?}", self.release, found.only_steps);
+        let mut roster = Roster::new(RosterSettings {
+            queue: 100,
+            in_flight: 100,
+            silent: 100,
+            interval: MINUTE,
+            busy: MINUTE,
+            retry: RetryPolicy::new(60 * MINUTE, 120 * MINUTE, None).unwrap(),
+            confirm_within: 2 * MINUTE,
+            sees_restarts: false,
+        });
+        let clocks = Clocks { now: Instant::now() + 60 * MINUTE, wall_ms: self.now_ms() };
+        for host in found.hosts {
+            roster.restore(host, clocks);
+        }
+        (roster, clocks.now)
+    }
+
+    fn files(&self) -> Vec<String> {
+        let files = fs::read_dir(self.path("state")).unwrap();
+        let mut names: Vec<_> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+}
+
+fn node(number: usize) -> Identity {
+    Identity::parse(&format!("node{number}.example.net")).unwrap()
+}
+
+/// A recorded value with today's name for the cause and the step `take_back`.
+fn renamed(value: &Value) -> Value {
+    serde_json::from_str(&value.to_string().replace("\"take_back\"", "\"undo\"")).unwrap()
+}
+
+fn check_servers(sample: &Sample) {
+    use HostState::{Deferred, Failed, Retrying, Serving, Waiting};
+    let (roster, now) = sample.roster();
+    // The table in the sample's description. Interrupted cycles wait for their next attempt.
+    let states = [Serving, Retrying, Deferred, Failed, Retrying, Waiting, Waiting, Serving];
+    for (number, state) in (1..).zip(states) {
+        let what = format!("{}, node{number}", sample.release);
+        let (entry, seen) =
+            (roster.get(&node(number)).expect(&what), sample.seen("hosts")["hosts"][number - 1].clone());
+        assert_eq!(
+            (entry.state.name(), json!(entry.history.failures)),
+            (state, seen["failures"].clone()),
+            "{what}"
+        );
+        let failure = entry.history.failure.as_ref().map(|failure| json!([failure.cause, failure.error]));
+        let expected = match state {
+            Deferred => Some(json!(["deferred", "not in the inventory yet"])),
+            _ => seen["failure"].as_object().map(|seen| renamed(&json!([seen["cause"], seen["error"]]))),
+        };
+        assert_eq!(failure, expected, "{what}");
+        if let ServerState::Retrying { since, until, .. } = entry.state {
+            // The whole wait, which doesn't depend on when it was shown. Each number was rounded to milliseconds.
+            let wait = seen["in_state_ms"].as_u64().unwrap() + seen["retry_in_ms"].as_u64().unwrap();
+            assert!(
+                since < now && (until - since).abs_diff(Duration::from_millis(wait)).as_millis() <= 3,
+                "{what}"
+            );
+        }
+    }
+}
+
+#[test]
+fn servers_keep_state_failure_and_wait() {
+    for release in RELEASES {
+        let sample = Sample::of(release);
+        check_servers(&sample);
+        // The second start reads the converted file.
+        check_servers(&sample);
+        assert_eq!(sample.files(), ["audit.log", "journal.key", "journal.redb", "lock"]);
+    }
+}
+
+#[test]
+fn cycles_in_flight_continue_without_undo() {
+    for release in RELEASES {
+        let (mut roster, now) = Sample::of(release).roster();
+        let next = std::iter::from_fn(|| roster.admit(now)).map(|cycle| (cycle.identity, cycle.resume));
+        let next: BTreeMap<_, _> = next.collect();
+        assert_eq!(next.keys().collect::<Vec<_>>(), [&node(6), &node(7)], "{release}");
+        let Some(Resume::Configure(material)) = &next[&node(6)] else { panic!("{release}: {next:?}") };
+        let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).unwrap();
+        assert!(input.config.contains("node6.example.net"), "{release}");
+        assert_eq!(next[&node(7)], Some(Resume::Restart { sent: true }), "{release}");
+    }
+}
+
+#[test]
+fn interrupted_attempts_keep_their_steps() {
+    for release in RELEASES {
+        let sample = Sample::of(release);
+        let (journal, _) = sample.open();
+        for number in [6, 7] {
+            let running = sample.seen(&format!("host-node{number}"))["running"].clone();
+            let [lost] = journal.history(&node(number)).try_into().unwrap();
+            assert_eq!(
+                (lost.ending, json!(lost.cycle)),
+                (AttemptResult::Lost, running["cycle"].clone()),
+                "{release}"
+            );
+            let steps =
+                running["steps"].as_array().unwrap().iter().map(|step| step["step"].as_str().unwrap());
+            assert_eq!(
+                lost.steps.iter().map(|step| &step.step).collect::<Vec<_>>(),
+                steps.collect::<Vec<_>>()
+            );
+        }
+    }
+}
+
+#[test]
+fn pending_undo_needs_no_decision() {
+    for release in RELEASES {
+        let sample = Sample::of(release);
+        let (mut roster, now) = sample.roster();
+        let (counts, seen) = (roster.counts(), sample.seen("status")["fleet"].clone());
+        let pending = seen.get("not_taken_back").unwrap_or(&seen["pending_undo"]);
+        assert_eq!(
+            json!([counts.pending_undo, counts.undecided]),
+            json!([pending, seen["undecided"]]),
+            "{release}"
+        );
+
+        let ledger = roster.get(&node(5)).unwrap().steps.as_ref().unwrap().ledger();
+        assert!(ledger.undo_reason().unwrap().contains("no more things"), "{release}");
+        let [left] = ledger.left().try_into().unwrap();
+        assert_eq!(
+            (&*left.step, &*left.action, left.asks_operator()),
+            ("record", "remove", false),
+            "{release}"
+        );
+        assert!(roster.retry(&node(5), now));
+        let cycle = std::iter::from_fn(|| roster.admit(now)).find(|cycle| cycle.identity == node(5));
+        assert_eq!(cycle.unwrap().resume, Some(Resume::Undo), "{release}");
+    }
+}
+
+#[test]
+fn pause_and_history_are_kept() {
+    for release in RELEASES {
+        let sample = Sample::of(release);
+        let (journal, found) = sample.open();
+        assert_eq!(json!(found.paused), sample.seen("status")["run_state"]["paused"], "{release}");
+        assert_eq!(found.next_cycle, 9, "{release}");
+        for number in [1, 2, 3, 4, 5, 8] {
+            let seen = renamed(&sample.seen(&format!("host-node{number}"))["history"]);
+            assert_eq!(json!(journal.history(&node(number))), seen, "{release}, node{number}");
+        }
+    }
+}
+
+#[test]
+fn expiry_dates_are_kept() {
+    let sample = Sample::of("313d80b9");
+    let values = sample.open().0.values::<Value>("");
+    for number in [1, 8] {
+        let seen = sample.seen(&format!("host-node{number}"))["now"]["credential"]["expires"].clone();
+        let is_kept =
+            |(key, value): &(String, Value)| key.ends_with(node(number).as_str()) && value["expires"] == seen;
+        assert!(seen.is_number() && values.iter().any(is_kept), "node{number}: {values:?}");
+    }
+}
+
+/// Until the rename, a crash leaves the old journal and a copy: empty, partly written, complete, or converted.
+#[test]
+fn crash_during_conversion_loses_nothing() {
+    for release in RELEASES {
+        let other = Sample::of(release);
+        let old = fs::read(other.path("state/journal.redb")).unwrap();
+        drop(other.open());
+        let converted = fs::read(other.path("state/journal.redb")).unwrap();
+        for copy in [&[], &old[..old.len() / 2], &old[..], &converted[..]] {
+            let sample = Sample::of(release);
+            fs::write(sample.path("state/journal.redb.new"), copy).unwrap();
+            check_servers(&sample);
+            assert_eq!(sample.files(), ["audit.log", "journal.key", "journal.redb", "lock"]);
+        }
+    }
+}
+
+#[test]
+fn failed_conversion_leaves_old_journal() {
+    for release in RELEASES {
+        let sample = Sample::of(release);
+        let old = fs::read(sample.path("state/journal.redb")).unwrap();
+        fs::create_dir(sample.path("state/journal.redb.new")).unwrap();
+        let error = sample.try_open().unwrap_err();
+        assert!(matches!(error, StateDirError::Conversion { .. }), "{release}: {error}");
+        assert!(fs::read(sample.path("state/journal.redb")).unwrap() == old, "{release}");
+        fs::remove_dir(sample.path("state/journal.redb.new")).unwrap();
+        check_servers(&sample);
+    }
+}
+
+/// Both samples are of the same scenario, so the old counts of one follow from today's counts of the other.
+#[test]
+fn old_counts_match_first_release() {
+    let (old, mut new) = (Sample::of("929d29f").seen("status"), Sample::of("313d80b9").seen("status"));
+    extend_response("status", &mut new);
+    for counts in ["/fleet", "/overview/counts"] {
+        for (name, count) in old.pointer(counts).unwrap().as_object().unwrap() {
+            assert_eq!(&new.pointer(counts).unwrap()[name], count, "{counts}/{name}");
+        }
+    }
+}
