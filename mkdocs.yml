@@ -44,6 +44,7 @@ nav:
   - Write providers:
       - writing-a-provider.md
       - plan-apply-undo.md
+      - scenarios.md
   - Test and measure:
       - emulator.md
       - performance.md

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quartermaster_actors::host::SiteSteps;
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
-use quartermaster_actors::steps::{Ledger, Providers, StepEntry, StepSpec, StepTemplate};
+use quartermaster_actors::steps::{Ledger, Providers, StepEntry, StepRetry, StepSpec, StepTemplate};
 use quartermaster_proto::provider::ValidationError;
 use serde_json::Value;
 
@@ -87,6 +87,7 @@ fn spec(step: &StepConfig) -> Result<StepSpec, StepError> {
         timeout: Some(step.timeout).filter(|limit| !limit.is_zero()),
         undo: step.undo,
         tries: step.tries,
+        retry: StepRetry::DEFAULT,
         ignore_failure: step.on_failure == OnFailure::Ignore,
     })
 }

@@ -59,6 +59,9 @@ pub enum Command {
         #[command(subcommand)]
         command: StepsCommand,
     },
+    /// Run HCL scenarios
+    #[command(flatten)]
+    Scenario(Box<crate::compat::scenario::ScenarioCommand>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -106,6 +109,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
             Self::Watch(args) => control::watch(args, &machine::system_context(), &mut out),
             Self::Provider { command } => provider::run(command, &mut out),
             Self::Steps { command } => steps::run(command, &mut out),
+            Self::Scenario(command) => crate::compat::scenario::run(command),
         }
     }
 

@@ -6,4 +6,5 @@ pub mod commands;
 pub mod config_view;
 pub(crate) mod events;
 pub mod json;
+pub mod scenario;
 pub mod states;

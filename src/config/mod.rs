@@ -112,6 +112,20 @@ pub fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     Loaded { config, faults }
 }
 
+/// Reads the section `providers` from JSON, as if it were in the file with this absolute path. Unknown keys are errors.
+pub fn load_providers(json: &str, file: &Path) -> Loaded {
+    let mut faults = Faults::of(file, Path::new(""));
+    let root = yaml::parse(&format!(r#"{{"strict":true,"providers":{json}}}"#)).map(|document| document.root);
+    let root = root.unwrap_or_else(|error| faults.reject("providers", error.what, ""));
+    let mut config = root.and_then(|root| read_root(root, &mut faults));
+    if let Some(config) = &mut config {
+        file.clone_into(&mut config.yaml_file);
+        config.complete_steps(&mut faults);
+    }
+    let faults = faults.only(|fault| fault.key.as_deref().is_some_and(|key| key.starts_with("providers")));
+    Loaded { config, faults }
+}
+
 impl Config {
     /// The configuration in force, without secrets: the keys of the YAML file, `choria_config` with those of choria.cfg, the
     /// identity and the paths of both files.

@@ -1,26 +1,28 @@
 //! `quartermaster steps`: runs the provider steps of a configuration without the fleet (docs/plan-apply-undo.md).
 //!
 //! There is one function for each of `plan`, `apply` and `undo`. They check the steps like `quartermaster check` and run them like
-//! a cycle of a server. `session.rs` starts the providers, `output.rs` shows what happens, and `record.rs` is the file that `undo`
+//! a cycle of a server. `session.rs` starts the providers, `output.rs` shows what happens, and `record.rs` is the file that `undo.rs`
 //! needs.
 
-mod output;
-mod record;
-mod session;
+pub(crate) mod key;
+mod migrate;
+pub(crate) mod output;
+pub(crate) mod record;
+pub(crate) mod session;
+pub(crate) mod undo;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use clap::Subcommand;
 use quartermaster_actors::host::SiteSteps;
 use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderRequest};
 use quartermaster_actors::steps::{
-    Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, UndoResult, UnresolvedReason,
-    UnresolvedStep, helper_secrets,
+    Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
 };
 use quartermaster_actors::text::causes;
 use quartermaster_proto::provider::{
@@ -29,11 +31,10 @@ use quartermaster_proto::provider::{
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-use self::output::{RunOutput, show_permanent, to_json, to_text};
-use self::record::{
-    OpenedRecord, RecordError, RecordedProvider, RunHeader, RunRecord, RunSecrets, record_key,
-};
+use self::output::{RunOutput, StepsView, to_json, to_text};
+use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::session::{RunProviders, Schemas, StepsSession};
+use self::undo::{UndoOptions, undo};
 use crate::app::Signals;
 use crate::app::steps::site;
 use crate::check::steps::{PlannedSteps, complain, plan};
@@ -107,7 +108,7 @@ pub struct UndoArgs {
     /// The record of a run
     #[arg(value_name = "RECORD")]
     pub record: PathBuf,
-    /// The YAML file with the providers, if it was moved
+    /// The file with the providers, if it was moved
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// You have checked every step and undo whose outcome is unknown: such steps count as not done, such undos are repeated
@@ -132,7 +133,7 @@ pub struct OutputArgs {
 
 /// Why a command can't continue.
 #[derive(Debug, thiserror::Error)]
-enum StepsError {
+pub(crate) enum StepsError {
     #[error("cannot read {}", .0.display())]
     Read(PathBuf, #[source] std::io::Error),
     #[error("{} must contain a JSON object: {why}", file.display())]
@@ -150,17 +151,25 @@ enum StepsError {
     /// The errors in the file were printed.
     #[error("the steps cannot run")]
     Faults,
+    /// A value on the command line, or in a file that it names, can't be used.
+    #[error("{0}")]
+    Usage(String),
 }
 
 pub fn run(command: &StepsCommand, out: &mut Out) -> Exit {
     let ended = match command {
         StepsCommand::Plan(args) => show_plan(args, out),
         StepsCommand::Apply(args) => actix_rt::System::new().block_on(apply(args)),
-        StepsCommand::Undo(args) => actix_rt::System::new().block_on(undo(args)),
+        StepsCommand::Undo(args) => actix_rt::System::new().block_on(undo(args, UndoOptions::default())),
     };
+    exit(ended)
+}
+
+/// Prints the error of a command, if there is one, and returns its exit code.
+pub(crate) fn exit(ended: Result<Exit, StepsError>) -> Exit {
     ended.unwrap_or_else(|error| {
         say(&format!("error: {}\n", causes(&error)));
-        Exit::Failure
+        if matches!(error, StepsError::Usage(_)) { Exit::Usage } else { Exit::Failure }
     })
 }
 
@@ -175,7 +184,7 @@ fn show_plan(args: &PlanArgs, out: &mut Out) -> Result<Exit, StepsError> {
 }
 
 async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
-    let [stop, stop_undo] = signals()?;
+    let Interrupts { first: stop, second: stop_undo, .. } = Interrupts::listen()?;
     let (sample, secrets) = sample(&args.input)?;
     let (config, mut faults) = load(&args.input.file)?;
     let planned = plan(&config, &sample, &mut faults);
@@ -197,8 +206,10 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
         }
         validate(&planned, &providers, &schemas, &mut faults).await?;
         let header = RunHeader::new(run, &config.yaml_file, &schemas);
-        let record = RunRecord::create(&args.record_dir, &header, record_key()?, secrets.clone())?;
-        let output = RunOutput { json: args.output.json, secrets: secrets.clone() };
+        let path = args.record_dir.join(format!("steps_{}.jsonl", header.run));
+        let record = RunRecord::create(&path, &header, key::read_or_create(None)?, secrets.clone())?;
+        let output =
+            RunOutput { json: args.output.json, secrets: secrets.clone(), view: Arc::new(StepsView) };
         let path = record.path.display().to_string();
         output.note("record", vec![("path", path.as_str().into())], &format!("record {path}"));
         let ledger = Ledger::of(&[LedgerRecord::Began { run: header.run, scope: None }]);
@@ -216,7 +227,7 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
         if let Some(why) = why.as_deref().filter(|_| !args.keep) {
             session.undo(why, &stop_undo).await?;
         }
-        session.end(status, why.as_deref())?;
+        session.end(status, why.as_deref(), None)?;
         Ok(if why.is_none() { Exit::Success } else { Exit::Failure })
     };
     let exit = applied.await;
@@ -224,77 +235,31 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
     exit
 }
 
-async fn undo(args: &UndoArgs) -> Result<Exit, StepsError> {
-    let [stop, _] = signals()?;
-    let secrets = RunSecrets::default();
-    let output = RunOutput { json: args.output.json, secrets: secrets.clone() };
-    let Some(opened) = RunRecord::open(&args.record, record_key()?, secrets.clone())? else {
-        output.note("end", vec![("status", "nothing to undo".into())], "no step has run: nothing to undo");
-        return Ok(Exit::Success);
-    };
-    let OpenedRecord { record, header, mut ledger, unreadable } = opened;
-    for line in unreadable {
-        say(&format!(
-            "line {line} of the record cannot be read, probably because a newer version wrote it: its outcome is treated as unknown\n"
-        ));
-    }
-    if args.decided {
-        record.write(&LedgerRecord::Decided)?;
-        ledger.apply(&LedgerRecord::Decided);
-    }
-    let left = ledger.left();
-    if left.is_empty() {
-        show_permanent(&ledger, &output);
-        output.note("end", vec![("status", "nothing to undo".into())], "nothing left to undo");
-        return Ok(Exit::Success);
-    }
-    let needed = left.into_iter().filter(|left| left.why != UnresolvedReason::Lost).map(|left| left.provider);
-    let needed: BTreeSet<String> = needed.collect();
-    let file = args.file.as_deref().unwrap_or_else(|| Path::new(&header.file));
-    let (config, faults) = load(file)?;
-    if let Some(name) = needed.iter().find(|name| !config.providers.contains_key(*name)) {
-        print(&faults);
-        let why =
-            format!("{} has no usable provider `{name}`, which is needed to undo a step", file.display());
-        return Err(StepsError::Input(why));
-    }
-    let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
-    let providers = RunProviders::new(&config, &needed, &header.run, &secrets, trace.as_ref());
-    let undone = async {
-        // The steps of a provider that can't be started are shown as not undone.
-        let schemas = providers.start(&config, &secrets).await;
-        refuse_changes(&header, &schemas, args.accept_changes)?;
-        let session = StepsSession::new(&providers, schemas, record, ledger, output);
-        let UndoResult { left, stopped, .. } = session.undo("requested", &stop).await?;
-        let asks = left.iter().any(UnresolvedStep::asks_operator);
-        let (status, why) = match (left.is_empty(), stopped) {
-            (true, _) => ("undone", None),
-            (false, true) => ("interrupted", None),
-            (false, false) if asks => {
-                ("not everything was undone", Some("check the steps that are left, then use --decided"))
-            }
-            (false, false) => ("not everything was undone", None),
-        };
-        session.end(status, why)?;
-        Ok(if left.is_empty() { Exit::Success } else { Exit::Failure })
-    };
-    let exit = undone.await;
-    providers.close().await;
-    exit
+/// SIGINT and SIGTERM.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Interrupts {
+    /// Cancelled by the first signal.
+    pub first: CancellationToken,
+    /// Cancelled by the next one.
+    pub second: CancellationToken,
+    /// The name of the first signal.
+    pub name: Arc<OnceLock<&'static str>>,
 }
 
-/// The first signal cancels the first token, and the next one the second.
-fn signals() -> std::io::Result<[CancellationToken; 2]> {
-    let mut signals = Signals::listen()?;
-    let tokens = [CancellationToken::new(), CancellationToken::new()];
-    let each = tokens.clone();
-    actix_rt::spawn(async move {
-        for token in each {
-            signals.next().await;
-            token.cancel();
-        }
-    });
-    Ok(tokens)
+impl Interrupts {
+    pub fn listen() -> std::io::Result<Self> {
+        let mut signals = Signals::listen()?;
+        let interrupts = Self::default();
+        let Self { first, second, name } = interrupts.clone();
+        actix_rt::spawn(async move {
+            for token in [first, second] {
+                let signal = signals.next().await;
+                name.get_or_init(|| signal);
+                token.cancel();
+            }
+        });
+        Ok(interrupts)
+    }
 }
 
 /// Loads the file. Its errors are reported together with those of the steps.
@@ -416,25 +381,8 @@ async fn validate(
     if faults.list().len() > reported { usable(faults) } else { Ok(()) }
 }
 
-/// Checks that the providers still have the recorded schemas. Otherwise, an undo could do something else.
-fn refuse_changes(header: &RunHeader, schemas: &Schemas, accepted: bool) -> Result<(), StepsError> {
-    for (name, schema) in schemas {
-        if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
-            && !schema.has_digest(schema_sha256)
-            && !accepted
-        {
-            return Err(StepsError::Input(format!(
-                "the schema of the provider `{name}` has changed (version {}, then {version}): check the changes, then use \
-                 --accept-changes",
-                schema.version
-            )));
-        }
-    }
-    Ok(())
-}
-
 /// The start time and a random number, so that run ids sort by time.
-fn run_id() -> String {
+pub(crate) fn run_id() -> String {
     let now = time::OffsetDateTime::from_unix_timestamp(crate::clock::now().seconds());
     let format = time::macros::format_description!("[year][month][day]T[hour][minute][second]Z");
     let now = now.ok().and_then(|now| now.format(&format).ok()).unwrap_or_default();

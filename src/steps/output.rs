@@ -1,14 +1,18 @@
 //! What `quartermaster steps` shows, as text or JSON: the plan before any step runs, and what happens during a run.
 
-use std::fmt::Write as _;
+use std::fmt::{Debug, Write as _};
+use std::sync::Arc;
 
 use quartermaster_actors::child::printable;
-use quartermaster_actors::steps::{Ledger, LedgerRecord, PartialValue};
+use quartermaster_actors::provider::CallError;
+use quartermaster_actors::steps::{Ledger, LedgerRecord, PartialValue, StepEntry, UnresolvedStep};
 use quartermaster_proto::provider::{Progress, UndoRequest, Value};
 
 use super::record::RunSecrets;
+use super::undo::NOTHING_TO_UNDO;
 use crate::check::steps::PlannedStep;
-use crate::cli::out::Out;
+use crate::cli::out::{Out, say};
+use crate::provider::explained;
 
 /// The steps as text, in order, with their attributes and how they are undone.
 pub fn to_text(steps: &[PlannedStep<'_>]) -> String {
@@ -65,14 +69,90 @@ fn shown(step: &PlannedStep<'_>, name: &str, value: &PartialValue) -> (&'static 
     }
 }
 
+/// Something that happens during a run or its undo.
+#[derive(Debug)]
+pub enum RunEvent<'e> {
+    /// A record was written. `json` is its line with secrets masked.
+    Recorded {
+        record: &'e LedgerRecord,
+        ledger: &'e Ledger,
+        json: &'e str,
+    },
+    Progress {
+        step: &'e str,
+        progress: Progress,
+    },
+    /// A call has failed. Its record follows, unless the outcome is unknown.
+    CallFailed(&'e CallError),
+    /// A step has no undo.
+    Permanent(&'e StepEntry),
+    /// A step was not undone.
+    Left(&'e UnresolvedStep),
+    Warning(&'e str),
+    /// An undo has nothing to do, for this reason.
+    NothingToUndo(&'e str),
+    /// The run or the undo has ended. `json` is the last line of the record.
+    End {
+        status: &'e str,
+        why: Option<&'e str>,
+        json: &'e str,
+    },
+}
+
+/// Turns events into the lines of a command.
+pub trait RunView: Debug + Send + Sync {
+    fn show(&self, event: RunEvent<'_>, output: &RunOutput);
+}
+
+/// The lines of `quartermaster steps`.
+#[derive(Debug)]
+pub struct StepsView;
+
+impl RunView for StepsView {
+    fn show(&self, event: RunEvent<'_>, output: &RunOutput) {
+        match event {
+            RunEvent::Recorded { record, json, .. } => {
+                if let Some(text) = describe(record) {
+                    output.line(&text, json);
+                }
+            }
+            RunEvent::Progress { step, progress } => output.progress(step, progress),
+            RunEvent::CallFailed(error) => say(&format!("{}\n", output.secrets.mask(&explained(error)))),
+            RunEvent::Permanent(StepEntry { step, provider, .. }) => {
+                let members = vec![("step", step.as_str().into()), ("provider", provider.as_str().into())];
+                let text = format!("cannot be undone: {step} (the provider `{provider}` returned no undo)");
+                output.note("permanent", members, &text);
+            }
+            RunEvent::Left(left) => {
+                let text = left.to_string();
+                output.note("left", vec![("what", text.as_str().into())], &format!("left: {text}"));
+            }
+            RunEvent::Warning(what) => say(&format!("warning: {}\n", output.secrets.mask(what))),
+            RunEvent::NothingToUndo(why) => output.note("end", vec![("status", NOTHING_TO_UNDO.into())], why),
+            RunEvent::End { status, why: None, json } => output.line(status, json),
+            RunEvent::End { status, why: Some(why), json } => output.line(&format!("{status}: {why}"), json),
+        }
+    }
+}
+
 /// Shows what happens, as text or as JSON lines.
 #[derive(Debug, Clone)]
 pub struct RunOutput {
     pub json: bool,
     pub secrets: RunSecrets,
+    pub view: Arc<dyn RunView>,
 }
 
 impl RunOutput {
+    pub fn show(&self, event: RunEvent<'_>) {
+        self.view.show(event, self);
+    }
+
+    /// Shows the steps that can't be undone, because their providers returned no undo.
+    pub fn show_permanent(&self, ledger: &Ledger) {
+        ledger.permanent().for_each(|entry| self.show(RunEvent::Permanent(entry)));
+    }
+
     /// Shows a line. With `--json`, shows `json` instead.
     pub fn line(&self, text: &str, json: &str) {
         let line = if self.json {
@@ -91,7 +171,7 @@ impl RunOutput {
         self.line(text, &self.secrets.mask_value(&json).to_json());
     }
 
-    pub fn progress(&self, step: &str, progress: Progress) {
+    fn progress(&self, step: &str, progress: Progress) {
         let (done, total) = (progress.done.map(Value::from), progress.total.map(Value::from));
         let message = progress.message.unwrap_or_default();
         let count = match (&done, &total) {
@@ -110,19 +190,8 @@ impl RunOutput {
     }
 }
 
-/// Shows the steps that can't be undone, because their providers returned no undo.
-pub fn show_permanent(ledger: &Ledger, output: &RunOutput) {
-    for entry in ledger.permanent() {
-        let members =
-            vec![("step", entry.step.as_str().into()), ("provider", entry.provider.as_str().into())];
-        let text =
-            format!("cannot be undone: {} (the provider `{}` returned no undo)", entry.step, entry.provider);
-        output.note("permanent", members, &text);
-    }
-}
-
 /// A record as text for people.
-pub fn describe(record: &LedgerRecord) -> Option<String> {
+fn describe(record: &LedgerRecord) -> Option<String> {
     Some(match record {
         LedgerRecord::Sent { step, attempt: 1, .. } => format!("run {step}"),
         LedgerRecord::Sent { step, attempt, .. } => format!("run {step}, attempt {attempt}"),

@@ -1,26 +1,32 @@
 //! The record of a run: one JSON object per line, each on disk before the run continues (docs/plan-apply-undo.md).
 
-use std::collections::BTreeMap;
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quartermaster_actors::journal::{Seal, read_key};
+use quartermaster_actors::journal::Seal;
 use quartermaster_actors::steps::{Ledger, LedgerRecord};
 use quartermaster_proto::provider::{Limits, Mask, Members, Value};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
+use super::migrate;
 use super::session::Schemas;
-use crate::machine::user_folder;
 use crate::operate::rfc3339;
 
+/// The format that is written. It is in the first line, or in a line `format` if a record of an earlier format was continued.
+pub const FORMAT: u64 = 2;
+/// Maximum size of a record, in bytes.
+const MAX_BYTES: u64 = 1 << 30;
+/// Maximum number of unreadable lines in an error message.
+const MAX_LISTED: usize = 10;
 /// An object with only this member is an encrypted value.
-const SEALED: &str = "x_sealed";
+pub const SEALED: &str = "x_sealed";
 /// The members of a record that may contain secrets.
 const VALUES: [&str; 4] = ["scope", "attrs", "outputs", "undo"];
 const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: 140, max_items: 16_000_000 };
@@ -39,8 +45,25 @@ pub enum RecordError {
     Busy(PathBuf),
     #[error("{} is not the record of a run", .0.display())]
     Invalid(PathBuf),
+    #[error(
+        "the record {} has format {format}, but this version reads formats up to {FORMAT}: undo it with the version that wrote it",
+        path.display()
+    )]
+    Newer { path: PathBuf, format: u64 },
+    #[error(
+        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/plan-apply-undo.md)",
+        path.display(),
+        listed(lines)
+    )]
+    Unreadable { path: PathBuf, lines: Vec<usize> },
     #[error("the key {} cannot be used", path.display())]
     Key { path: PathBuf, source: io::Error },
+}
+
+fn listed(lines: &[usize]) -> String {
+    let numbers: Vec<String> = lines.iter().take(MAX_LISTED).map(ToString::to_string).collect();
+    let more = if lines.len() > MAX_LISTED { ", …" } else { "" };
+    format!("{} {}{more}", if lines.len() == 1 { "line" } else { "lines" }, numbers.join(", "))
 }
 
 /// The secrets of a run, which are masked in everything that is shown. Clones share them.
@@ -72,6 +95,21 @@ pub struct RunHeader {
     /// The absolute path of the configuration.
     pub file: String,
     pub providers: BTreeMap<String, RecordedProvider>,
+    /// The name of the scenario, if the file is an HCL file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scenario: Option<String>,
+    #[serde(skip)]
+    pub variables: RecordedVariables,
+}
+
+/// The variables of a scenario.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecordedVariables {
+    pub values: Members,
+    /// The names of the sensitive variables, whose values are never recorded.
+    pub masked: BTreeSet<String>,
+    /// The names of those whose recorded values can't be decrypted.
+    pub lost: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +124,12 @@ impl RunHeader {
             let schema_sha256 = hex::encode(schema.digest());
             (name.clone(), RecordedProvider { schema_sha256, version: schema.version.clone() })
         });
-        Self { run, file: file.to_string_lossy().into_owned(), providers: providers.collect() }
+        Self {
+            run,
+            file: file.to_string_lossy().into_owned(),
+            providers: providers.collect(),
+            ..Self::default()
+        }
     }
 }
 
@@ -95,14 +138,50 @@ pub struct OpenedRecord {
     pub record: RunRecord,
     pub header: RunHeader,
     pub ledger: Ledger,
-    /// The numbers of the lines that can't be read. Their steps count as unknown.
-    pub unreadable: Vec<usize>,
+    /// The results of the steps whose undo can't be decrypted.
+    lost: Vec<LedgerRecord>,
+}
+
+impl OpenedRecord {
+    /// Records an operator's decision about all unknown outcomes.
+    pub fn decide(&mut self) -> Result<(), RecordError> {
+        self.record.write(&LedgerRecord::Decided)?;
+        self.apply(LedgerRecord::Decided);
+        Ok(())
+    }
+
+    fn apply(&mut self, record: LedgerRecord) {
+        self.ledger.apply(&record);
+        match record {
+            LedgerRecord::Ok { undo: None, .. } | LedgerRecord::Failed { clean: false, undo: None, .. } => {
+                self.lost.push(record);
+            }
+            // A decision is about unknown outcomes. These steps are known to be done, and wait for the key.
+            LedgerRecord::Decided => self.lost.iter().for_each(|lost| self.ledger.apply(lost)),
+            _ => {}
+        }
+    }
+
+    /// Applies a line in the current format. Returns `None` if it can't be read.
+    fn apply_line(&mut self, line: Members) -> Option<()> {
+        if line.get("t")?.as_str()? == "end" {
+            return Some(());
+        }
+        let record = self.record.read(line)?;
+        let is_out_of_place = match &record {
+            LedgerRecord::Began { .. } => true,
+            LedgerRecord::Ok { step, .. } => self.ledger.entry(step).is_none(),
+            _ => false,
+        };
+        (!is_out_of_place).then(|| self.apply(record))
+    }
 }
 
 #[derive(Debug)]
 pub struct RunRecord {
     pub path: PathBuf,
-    file: File,
+    /// `None` if the run isn't recorded.
+    file: Option<File>,
     key: Option<Seal>,
     /// The id of the run, to which encrypted values are bound.
     run: String,
@@ -110,61 +189,102 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
-    /// Creates the record of a new run in this folder.
+    /// Creates the record of a new run. No file may have this path yet.
     pub fn create(
-        folder: &Path,
+        path: &Path,
         header: &RunHeader,
         key: Option<Seal>,
         secrets: RunSecrets,
     ) -> Result<Self, RecordError> {
-        let path = folder.join(format!("steps_{}.jsonl", header.run));
-        let fail = |source| RecordError::File { path: path.clone(), what: "created", source };
-        let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(&path).map_err(fail)?;
-        lock(&file, &path)?;
-        let record = Self { file, key, run: header.run.clone(), secrets, path: path.clone() };
+        let fail = |source| RecordError::File { path: path.to_owned(), what: "created", source };
+        let file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(path).map_err(fail)?;
+        lock(&file, path)?;
+        let record = Self { file: Some(file), key, run: header.run.clone(), secrets, path: path.to_owned() };
         let began = LedgerRecord::Began { run: header.run.clone(), scope: None };
-        record.append(&record.line(&began, &serde_json::to_string(header).unwrap_or_default(), true))?;
+        let RecordedVariables { values, masked, .. } = &header.variables;
+        let variables = header.scenario.as_ref().map(|_| {
+            let masked = masked.iter().map(|name| Value::from(name.as_str())).collect();
+            Value::object([("vars", record.cover_each(values, true)), ("masked", masked)]).to_json()
+        });
+        let header = serde_json::to_string(header).unwrap_or_default();
+        let more = joined(&[&format_member(), &header, &variables.unwrap_or_default()]);
+        record.append(&record.line(&began, &more, true))?;
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(folder).and_then(|folder| folder.sync_all()).map_err(fail)?;
         Ok(record)
     }
 
+    /// A record that writes nothing.
+    pub fn discarded(secrets: RunSecrets) -> Self {
+        Self { path: PathBuf::new(), file: None, key: None, run: String::new(), secrets }
+    }
+
     /// Opens a record to continue it. Removes an incomplete last line, which a crash may have left. Returns `None` if there is no
-    /// complete line, so that no step has run.
+    /// complete line, so that no step has run. After an error, the file is unchanged.
     pub fn open(
         path: &Path,
         key: Option<Seal>,
         secrets: RunSecrets,
     ) -> Result<Option<OpenedRecord>, RecordError> {
         let fail = |what| move |source| RecordError::File { path: path.to_owned(), what, source };
+        let invalid = || RecordError::Invalid(path.to_owned());
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(fail("opened"))?;
         lock(&file, path)?;
+        if file.metadata().map_err(fail("read"))?.len() > MAX_BYTES {
+            return Err(invalid());
+        }
         let mut text = Vec::new();
-        file.read_to_end(&mut text).map_err(fail("read"))?;
-        text.truncate(text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1));
+        (&file).take(MAX_BYTES).read_to_end(&mut text).map_err(fail("read"))?;
+        let Some(end) = text.iter().rposition(|byte| *byte == b'\n') else {
+            let is_cut_off = text.iter().zip(b"{\"t\":\"").all(|(found, expected)| found == expected);
+            return if is_cut_off { Ok(None) } else { Err(invalid()) };
+        };
+        text.truncate(end + 1);
         let mut lines = text.split_inclusive(|byte| *byte == b'\n');
-        let Some(first) = lines.next() else { return Ok(None) };
-        let header: RunHeader =
-            serde_json::from_slice(first).map_err(|_| RecordError::Invalid(path.to_owned()))?;
-        let record = Self { path: path.to_owned(), file, key, run: header.run.clone(), secrets };
-        let mut ledger = Ledger::of(&[LedgerRecord::Began { run: header.run.clone(), scope: None }]);
+        let first = lines.next().and_then(members).ok_or_else(invalid)?;
+        let mut format = checked_format(&first, path)?.unwrap_or_else(|| migrate::format_of(&first));
+        let run = first.get("run").and_then(Value::as_str).ok_or_else(invalid)?.to_owned();
+        let ledger = Ledger::of(&[LedgerRecord::Began { run: run.clone(), scope: None }]);
+        let record = Self { path: path.to_owned(), file: None, key, run, secrets };
+        let first = migrate::line(format, first);
+        let header = first.and_then(|first| record.header(&first)).ok_or_else(invalid)?;
+        let mut opened = OpenedRecord { record, header, ledger, lost: Vec::new() };
         let mut unreadable = Vec::new();
-        for (number, line) in (2..).zip(lines) {
+        for (number, line) in (2..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty()) {
             let line = members(line).unwrap_or_default();
-            let text = |name: &str| line.get(name).and_then(Value::as_str);
-            if text("t") == Some("end") {
-                continue;
-            }
-            if let Some(known) = record.read(&line) {
-                ledger.apply(&known);
-            } else {
-                ledger.apply_unreadable(text("step").unwrap_or(&format!("of line {number}")));
+            if line.get("t").and_then(Value::as_str) == Some("format") {
+                format = checked_format(&line, path)?.ok_or_else(invalid)?;
+            } else if migrate::line(format, line).is_some_and(|line| opened.apply_line(line).is_none()) {
                 unreadable.push(number);
             }
         }
+        if !unreadable.is_empty() {
+            return Err(RecordError::Unreadable { path: path.to_owned(), lines: unreadable });
+        }
         let whole = u64::try_from(text.len()).unwrap_or(u64::MAX);
-        record.file.set_len(whole).map_err(fail("written"))?;
-        (&record.file).seek(SeekFrom::Start(whole)).map_err(fail("written"))?;
-        Ok(Some(OpenedRecord { record, header, ledger, unreadable }))
+        file.set_len(whole).map_err(fail("written"))?;
+        file.seek(SeekFrom::Start(whole)).map_err(fail("written"))?;
+        opened.record.file = Some(file);
+        if format < FORMAT {
+            opened.record.append(&joined(&["{\"t\":\"format\"}", &format_member(), &now()]))?;
+        }
+        Ok(Some(opened))
+    }
+
+    /// Reads the first line.
+    fn header(&self, line: &Members) -> Option<RunHeader> {
+        let mut header: RunHeader = serde_json::from_str(&Value::from(line.clone()).to_json()).ok()?;
+        let RecordedVariables { values, masked, lost } = &mut header.variables;
+        for (name, value) in line.get("vars").map_or(Some(&Members::new()), Value::as_object)? {
+            if let Some(value) = self.uncover(value) {
+                values.insert(name.clone(), value);
+            } else {
+                lost.insert(name.clone());
+            }
+        }
+        let names = line.get("masked").and_then(Value::as_list).unwrap_or_default();
+        masked.extend(names.iter().filter_map(Value::as_str).map(str::to_owned));
+        Some(header)
     }
 
     /// Writes a record to the disk.
@@ -172,27 +292,38 @@ impl RunRecord {
         self.append(&self.line(record, "{}", true))
     }
 
-    /// Writes how the run ended. Only informative. Returns the line.
-    pub fn end(&self, status: &str, why: Option<&str>) -> Result<String, RecordError> {
+    /// Writes how the run ended, with the outputs of a scenario. Only informative. Returns the line.
+    pub fn end(
+        &self,
+        status: &str,
+        why: Option<&str>,
+        outputs: Option<Members>,
+    ) -> Result<String, RecordError> {
         let why = why.map(|why| ("why", why.into()));
-        let line: Value = [("status", status.into())].into_iter().chain(why).collect();
+        let outputs = outputs.map(|outputs| ("outputs", self.cover_each(&outputs, false)));
+        let line: Value = [("status", status.into())].into_iter().chain(why).chain(outputs).collect();
         let line = joined(&["{\"t\":\"end\"}", &line.to_json(), &now()]);
         self.append(&line)?;
         Ok(line)
     }
 
     fn append(&self, line: &str) -> Result<(), RecordError> {
-        let written = (&self.file).write_all(format!("{line}\n").as_bytes());
-        let synced = written.and_then(|()| self.file.sync_data());
+        let Some(mut file) = self.file.as_ref() else { return Ok(()) };
+        let synced = file.write_all(format!("{line}\n").as_bytes()).and_then(|()| file.sync_data());
         synced.map_err(|source| RecordError::File { path: self.path.clone(), what: "written", source })
     }
 
     /// The record as one JSON object with these additional members. Secrets are encrypted, or masked if the line is only shown.
     pub fn line(&self, record: &LedgerRecord, more: &str, encrypt: bool) -> String {
         let (open, values) = record.split();
-        let values = values.and_then(|values| Value::from_json(&values, &LIMITS).ok());
-        let values = values.map(|values| self.cover(&values, encrypt).to_json()).unwrap_or_default();
+        let values = values.and_then(|values| members(values.as_bytes()));
+        let values = values.map(|values| self.cover_each(&values, encrypt).to_json()).unwrap_or_default();
         joined(&[&open, &values, more, &now()])
+    }
+
+    /// Like [`Self::cover`] for each member. The names stay readable.
+    fn cover_each(&self, members: &Members, encrypt: bool) -> Value {
+        members.iter().map(|(name, part)| (name.clone(), self.cover(part, encrypt))).collect()
     }
 
     /// Replaces the parts of a value that contain secrets.
@@ -201,7 +332,7 @@ impl RunRecord {
             Value::List(items) => items.iter().map(|item| self.cover(item, encrypt)).collect(),
             // If a name contains a secret, the whole object is encrypted.
             Value::Object(members) if members.keys().all(|name| self.secrets.mask(name) == *name) => {
-                members.iter().map(|(name, part)| (name.clone(), self.cover(part, encrypt))).collect()
+                self.cover_each(members, encrypt)
             }
             part => {
                 let masked = self.secrets.mask_value(part);
@@ -218,12 +349,17 @@ impl RunRecord {
     }
 
     /// Reads a line. Values that can't be decrypted are left out, so that the record says that they are lost.
-    fn read(&self, line: &Members) -> Option<LedgerRecord> {
+    fn read(&self, line: Members) -> Option<LedgerRecord> {
         let (values, open): (Members, Members) =
-            line.clone().into_iter().partition(|(name, _)| VALUES.contains(&name.as_str()));
+            line.into_iter().partition(|(name, _)| VALUES.contains(&name.as_str()));
         let values = values.into_iter().filter_map(|(name, value)| Some((name, self.uncover(&value)?)));
-        let values = Value::Object(values.collect()).to_json();
-        LedgerRecord::join(&Value::Object(open).to_json(), Some(&values))
+        let values = Value::Object(values.collect());
+        let record =
+            LedgerRecord::join(&Value::Object(open).to_json(), Some(&Zeroizing::new(values.to_json())))?;
+        let has_no_undo =
+            matches!(record, LedgerRecord::Ok { undo: None, .. } | LedgerRecord::Failed { undo: None, .. });
+        let is_undo_invalid = has_no_undo && values.get("undo").is_some();
+        (!is_undo_invalid).then_some(record)
     }
 
     fn uncover(&self, value: &Value) -> Option<Value> {
@@ -252,6 +388,20 @@ fn members(line: &[u8]) -> Option<Members> {
     }
 }
 
+/// The format that a line states, if it states one.
+fn checked_format(line: &Members, path: &Path) -> Result<Option<u64>, RecordError> {
+    match line.get("format").map(Value::as_u64) {
+        None => Ok(None),
+        Some(Some(format @ 1..=FORMAT)) => Ok(Some(format)),
+        Some(Some(format @ 1..)) => Err(RecordError::Newer { path: path.to_owned(), format }),
+        Some(_) => Err(RecordError::Invalid(path.to_owned())),
+    }
+}
+
+fn format_member() -> String {
+    format!("{{\"format\":{FORMAT}}}")
+}
+
 /// Joins the members of JSON objects, so that the first ones come first.
 fn joined(objects: &[&str]) -> String {
     let members = objects.iter().filter_map(|object| object.strip_prefix('{')?.strip_suffix('}'));
@@ -262,14 +412,6 @@ fn joined(objects: &[&str]) -> String {
 /// The current time as a JSON object.
 fn now() -> String {
     format!("{{\"at\":\"{}\"}}", rfc3339(crate::clock::now().seconds()))
-}
-
-/// Reads the key that encrypts secrets in records. Creates it if it doesn't exist. Without a home directory, there is no key.
-pub fn record_key() -> Result<Option<Seal>, RecordError> {
-    let Some(folder) = user_folder("XDG_STATE_HOME", ".local/state") else { return Ok(None) };
-    let path = folder.join("record.key");
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    made.and_then(|()| read_key(&path)).map_err(|source| RecordError::Key { path, source })
 }
 
 fn lock(file: &File, path: &Path) -> Result<(), RecordError> {

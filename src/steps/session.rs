@@ -11,11 +11,13 @@ use quartermaster_actors::provider::{CallError, ProviderEvent, ProviderHandle, P
 use quartermaster_actors::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
-use quartermaster_proto::provider::{Declared as _, Executed, Invocation, LookupResult, Members, Schema};
+use quartermaster_proto::provider::{
+    Declared as _, ErrorCode, Executed, Invocation, LookupResult, Members, Schema,
+};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::output::{RunOutput, describe, show_permanent};
+use super::output::{RunEvent, RunOutput};
 use super::record::{RecordError, RunRecord, RunSecrets};
 use crate::app::providers;
 use crate::cli::out::say;
@@ -29,6 +31,16 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// The schemas of providers by name.
 pub type Schemas = BTreeMap<String, Arc<Schema>>;
+
+/// Ends the action of an undo call whose attributes could not all be evaluated. Without them, the call could remove something
+/// else, so it is recorded but never sent.
+pub const INCOMPLETE: &str = " (incomplete)";
+
+/// Replaces the undo that a provider returns for a step.
+pub trait UndoOverride: std::fmt::Debug + Send + Sync {
+    /// The undo of a step that has returned these outputs; `None` keeps the provider's. `ledger` has the earlier steps.
+    fn undo(&self, step: &str, outputs: &Members, ledger: &Ledger) -> Option<Invocation>;
+}
 
 /// The providers of a run. Each has its own thread.
 #[derive(Debug)]
@@ -101,10 +113,11 @@ pub struct StepsSession {
     providers: Providers,
     schemas: Arc<Schemas>,
     record: Arc<RunRecord>,
-    log: StepLog,
+    pub log: StepLog,
     /// Why the record can't be written any more.
     broken: Arc<Mutex<Option<RecordError>>>,
     pub output: RunOutput,
+    pub undo_override: Option<Arc<dyn UndoOverride>>,
 }
 
 impl StepsSession {
@@ -122,6 +135,7 @@ impl StepsSession {
             log: StepLog::of(ledger),
             broken: Arc::default(),
             output,
+            undo_override: None,
         }
     }
 
@@ -139,10 +153,12 @@ impl StepsSession {
                 Box::pin(std::future::ready(()))
             }),
             stops: Arc::new(move || stopped.is_cancelled()),
-            told: Arc::new(move |told, _| {
-                if let Some(text) = describe(told) {
-                    output.line(&text, &record.line(told, "{}", false));
-                }
+            told: Arc::new(move |told, ledger| {
+                output.show(RunEvent::Recorded {
+                    record: told,
+                    ledger,
+                    json: &record.line(told, "{}", false),
+                });
             }),
             mask: Arc::new(move |text| secrets.mask(text)),
             wall_ms: crate::clock::unix_ms,
@@ -194,20 +210,29 @@ impl StepsSession {
     /// Undoes all steps and shows what remains.
     pub async fn undo(&self, why: &str, stop: &CancellationToken) -> Result<UndoResult, RecordError> {
         let result = self.unless_broken(self.context(stop).undo(why, UNDO_TRIES).await)?;
-        self.log.look(|ledger| show_permanent(ledger, &self.output));
-        for left in &result.left {
-            let text = left.to_string();
-            self.output.note("left", vec![("what", text.as_str().into())], &format!("left: {text}"));
-        }
+        self.log.look(|ledger| self.output.show_permanent(ledger));
+        result.left.iter().for_each(|left| self.output.show(RunEvent::Left(left)));
         Ok(result)
     }
 
     /// Records and shows how the run ended.
-    pub fn end(&self, status: &str, why: Option<&str>) -> Result<(), RecordError> {
-        let json = self.record.end(status, why)?;
-        let text = why.map_or_else(|| status.to_owned(), |why| format!("{status}: {why}"));
-        self.output.line(&text, &json);
+    pub fn end(&self, status: &str, why: Option<&str>, outputs: Option<Members>) -> Result<(), RecordError> {
+        let json = self.record.end(status, why, outputs)?;
+        self.output.show(RunEvent::End { status, why, json: &json });
         Ok(())
+    }
+
+    /// Applies the undo override to the result of the call with this key.
+    fn override_undo(&self, key: &str, done: &mut Executed) {
+        let Some(undo_override) = &self.undo_override else { return };
+        let undo = self.log.look(|ledger| {
+            // Undo calls have keys of their own, so they aren't found.
+            let entry = ledger.entries().iter().find(|entry| entry.key == key)?;
+            undo_override.undo(&entry.step, &done.outputs, ledger)
+        });
+        if let Some(undo) = undo {
+            done.undo = Some(undo);
+        }
     }
 }
 
@@ -219,7 +244,11 @@ struct CancellablePort {
 
 impl StepPort for CancellablePort {
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
-        let (output, step) = (self.session.output.clone(), call.step.clone());
+        if call.is_undo && call.action.ends_with(INCOMPLETE) {
+            let why = "its attributes could not be evaluated; undo the step by hand";
+            return Box::pin(std::future::ready(Err(CallError::refused(ErrorCode::InvalidRequest, why))));
+        }
+        let (session, step, key) = (self.session.clone(), call.step.clone(), call.key.clone());
         let (sender, mut reports) = mpsc::channel(1);
         let cancelled = self.stop.clone().cancelled_owned();
         let mut answer = self.session.providers.execute_until(call, Some(sender), cancelled);
@@ -231,11 +260,12 @@ impl StepPort for CancellablePort {
                     _ = every.tick() => None,
                 };
                 if let Ok(progress) = reports.try_recv() {
-                    output.progress(&step, progress);
+                    session.output.show(RunEvent::Progress { step: &step, progress });
                 }
-                let Some(answer) = answer else { continue };
-                if let Err(error) = &answer {
-                    say(&format!("{}\n", output.secrets.mask(&explained(error))));
+                let Some(mut answer) = answer else { continue };
+                match &mut answer {
+                    Ok(done) => session.override_undo(&key, done),
+                    Err(error) => session.output.show(RunEvent::CallFailed(error)),
                 }
                 return answer;
             }
@@ -243,7 +273,14 @@ impl StepPort for CancellablePort {
     }
 
     fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>> {
-        self.session.providers.lookup(provider, key)
+        let session = self.session.clone();
+        Box::pin(async move {
+            let mut found = session.providers.lookup(provider, key.clone()).await?;
+            if let LookupResult::Done(done) = &mut found {
+                session.override_undo(&key, done);
+            }
+            Ok(found)
+        })
     }
 
     fn repeatable(&self, provider: String, action: String) -> Boxed<Result<bool, CallError>> {

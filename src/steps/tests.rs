@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use quartermaster_actors::journal::Seal;
-use quartermaster_actors::steps::{Ledger, LedgerRecord, UnresolvedStep};
+use quartermaster_actors::steps::{Ledger, LedgerRecord, UnresolvedReason, UnresolvedStep};
 use quartermaster_proto::provider::{Invocation, Limits, Members, Value};
 use tempfile::TempDir;
 
@@ -17,7 +17,7 @@ fn members(text: &str) -> Members {
 fn header() -> RunHeader {
     let things = RecordedProvider { version: "1".to_owned(), schema_sha256: "00ff".to_owned() };
     let providers = [("things".to_owned(), things)].into();
-    RunHeader { run: "r1".to_owned(), file: "/x/steps.yaml".into(), providers }
+    RunHeader { run: "r1".to_owned(), file: "/x/steps.yaml".into(), providers, ..RunHeader::default() }
 }
 
 fn records() -> Vec<LedgerRecord> {
@@ -51,11 +51,12 @@ fn records() -> Vec<LedgerRecord> {
 fn written(folder: &Path, key: Option<u8>) -> String {
     let secrets = RunSecrets::default();
     secrets.add([&Value::from("s3cr3t")]);
-    let record = RunRecord::create(folder, &header(), key.and_then(seal), secrets).unwrap();
+    let record =
+        RunRecord::create(&folder.join("steps_r1.jsonl"), &header(), key.and_then(seal), secrets).unwrap();
     for known in &records() {
         record.write(known).unwrap();
     }
-    record.end("failed", Some("a test")).unwrap();
+    record.end("failed", Some("a test"), None).unwrap();
     fs::read_to_string(folder.join("steps_r1.jsonl")).unwrap()
 }
 
@@ -76,11 +77,10 @@ fn a_record_can_be_read_again_and_contains_no_secret() {
     assert!(!text.contains("s3cr3t"), "{text}");
     assert_eq!(text.matches("x_sealed").count(), 2, "{text}");
     assert!(text.lines().all(|line| line.starts_with("{\"t\":\"") && line.contains("\"at\":\"20")), "{text}");
-    let OpenedRecord { header: read, ledger, unreadable, .. } =
-        opened(folder.path(), &text, 7).unwrap().unwrap();
+    let OpenedRecord { header: read, ledger, .. } = opened(folder.path(), &text, 7).unwrap().unwrap();
     let began = LedgerRecord::Began { run: "r1".to_owned(), scope: None };
     let expected = Ledger::of(std::iter::once(&began).chain(&records()));
-    assert_eq!((read, ledger, unreadable), (header(), expected, Vec::new()));
+    assert_eq!((read, ledger), (header(), expected));
 }
 
 #[test]
@@ -110,28 +110,108 @@ fn a_record_that_was_cut_off_has_all_complete_lines() {
 }
 
 #[test]
-fn a_line_of_a_newer_version_leaves_its_step_to_an_operator_and_the_others_as_they_are() {
+fn damaged_record_is_refused_and_unchanged() {
     let folder = TempDir::new().unwrap();
-    let text = written(folder.path(), Some(7));
-    let other: String =
-        text.lines().skip(1).take(2).map(|line| line.replace("\"a\",", "\"b\",") + "\n").collect();
-    let whole = text + &other;
-    let read = |text: &str| opened(folder.path(), text, 7).unwrap().unwrap();
-    for (broken, step) in [
-        (whole.replacen("{\"t\":\"ok\"", "{\"t\":\"fine\"", 1), "a"),
-        (whole.replacen("{\"t\":\"ok\"", "\"t\":\"ok\"", 1), "of line 3"),
+    let whole = written(folder.path(), Some(7)) + "{\"t\":\"undoi";
+    for (from, to, expected) in [
+        ("{\"t\":\"ok\"", "{\"t\":\"fine\"", &[3][..]),
+        ("{\"t\":\"ok\"", "\"t\":\"ok\"", &[3]),
+        ("\"undo\":[{\"action\"", "\"undo\":[{\"act\"", &[3]),
+        ("{\"t\":\"sent\"", "{\"t\":\"sent2\"", &[2, 3]),
+        ("{\"t\":\"undoing\"", "{\"t\":\"began\",\"run\":\"r2\"", &[4]),
     ] {
-        let OpenedRecord { ledger, unreadable, .. } = read(&broken);
-        assert_eq!(unreadable, [3], "{broken}");
-        let left = ledger.left();
-        assert!(left.iter().any(|left| left.step == step && left.asks_operator()), "{left:?}");
-        assert!(left.iter().any(|left| left.step == "b" && !left.asks_operator()), "{left:?}");
+        let damaged = whole.replacen(from, to, 1);
+        let error = opened(folder.path(), &damaged, 7).unwrap_err();
+        assert!(
+            matches!(&error, RecordError::Unreadable { lines, .. } if lines == expected),
+            "{to}: {error}"
+        );
+        assert_eq!(fs::read_to_string(folder.path().join("again.jsonl")).unwrap(), damaged);
     }
-    let answered = read(&whole.replacen("{\"t\":\"sent\"", "{\"t\":\"sent2\"", 1));
-    assert_eq!(answered.unreadable, [2]);
-    assert!(!answered.ledger.left().iter().any(UnresolvedStep::asks_operator), "its answer is known");
-    drop(answered);
-    for text in ["{\"t\":\"sent\"}\n", "[]\n", "nothing\n"] {
+    for text in ["{\"t\":\"sent\"}\n", "[]\n", "nothing\n", "nothing"] {
         assert!(matches!(opened(folder.path(), text, 7), Err(RecordError::Invalid(_))), "{text}");
     }
+}
+
+#[test]
+fn newer_format_is_refused() {
+    let folder = TempDir::new().unwrap();
+    let text = written(folder.path(), Some(7));
+    for newer in
+        [text.replacen("\"format\":2", "\"format\":3", 1), text + "{\"t\":\"format\",\"format\":3}\n"]
+    {
+        assert!(
+            matches!(opened(folder.path(), &newer, 7), Err(RecordError::Newer { format: 3, .. })),
+            "{newer}"
+        );
+    }
+}
+
+#[test]
+fn decision_does_not_resolve_an_encrypted_undo() {
+    let folder = TempDir::new().unwrap();
+    let text = written(folder.path(), Some(7)) + "{\"t\":\"decided\"}\n";
+    let mut opened = opened(folder.path(), &text, 8).unwrap().unwrap();
+    opened.decide().unwrap();
+    let left: Vec<_> = opened.ledger.left().into_iter().map(|left| left.why).collect();
+    assert_eq!(left, [UnresolvedReason::Lost]);
+}
+
+/// Every kind of line of format 1, in each of its forms.
+const FORMAT_1: &str = r#"{"t":"run","run":"r","scenario":"web","file":"/srv/web.hcl","vars":{"zone":"z","url":"x:***@y"},"masked":["token"],"providers":{"p":{"schema_sha256":"00","sha256":"11","version":"1"}},"at":"T"}
+{"t":"sent","step":"m.list","provider":"p","action":"m","key":"r/m.list","attempt":1,"attrs_sha256":"22","attrs":{},"undo":true,"at":"T"}
+{"t":"failed","step":"m.list","error":"unavailable: not now","nothing_done":true,"at":"T"}
+{"t":"sent","step":"m.list","provider":"p","action":"m","key":"r/m.list","attempt":2,"attrs_sha256":"22","attrs":{},"undo":true,"at":"T"}
+{"t":"ok","step":"m.list","ms":1,"outputs":{"pin":"***"},"undo":[{"action":"first","attrs":{}},{"action":"second","attrs":{}},{"action":"third","attrs":{}}],"at":"T"}
+{"t":"sent","step":"m.torn","provider":"p","action":"m","key":"r/m.torn","attempt":1,"attrs_sha256":"22","attrs":{},"at":"T"}
+{"t":"ok","step":"m.torn","ms":1,"outputs":{"id":"7"},"undo":{"action":"teardown","attrs":{"id":"7"}},"at":"T"}
+{"t":"sent","step":"m.stays","provider":"p","action":"m","key":"r/m.stays","attempt":1,"attrs_sha256":"22","attrs":{},"undo":true,"at":"T"}
+{"t":"ok","step":"m.stays","ms":1,"outputs":{},"at":"T"}
+{"t":"sent","step":"m.half","provider":"p","action":"m","key":"r/m.half","attempt":1,"attrs_sha256":"22","attrs":{},"undo":true,"at":"T"}
+{"t":"failed","step":"m.half","error":"failed: half","nothing_done":false,"undo":{"action":"clean","attrs":{}},"at":"T"}
+{"t":"failed","step":"m.unsent","error":"line 3: wrong","nothing_done":true,"at":"T"}
+{"t":"sent","step":"m.open","provider":"p","action":"m","key":"r/m.open","attempt":1,"attrs_sha256":"22","attrs":{},"undo":true,"at":"T"}
+{"t":"unknown","step":"m.open","why":"crashed","at":"T"}
+{"t":"skipped","step":"m.later","at":"T"}
+{"t":"outputs","outputs":{},"at":"T"}
+{"t":"end","status":"failed","at":"T"}
+{"t":"undoing","why":"asked for","at":"T"}
+{"t":"undo_sent","step":"m.torn","call":0,"attempt":1,"at":"T"}
+{"t":"undo_sent","step":"m.list","call":0,"attempt":1,"at":"T"}
+{"t":"undone","step":"m.list","call":0,"ms":3,"at":"T"}
+{"t":"undo_sent","step":"m.list","call":1,"attempt":1,"at":"T"}
+{"t":"undo_failed","step":"m.list","call":1,"error":"no","at":"T"}
+"#;
+
+#[test]
+fn format_1_is_read_and_continued() {
+    let folder = TempDir::new().unwrap();
+    let left = |ledger: &Ledger| ledger.left().iter().map(ToString::to_string).collect::<Vec<_>>();
+    let OpenedRecord { record, header, ledger, .. } = opened(folder.path(), FORMAT_1, 7).unwrap().unwrap();
+    let expected = [
+        "step m.open: the outcome of p m is unknown",
+        "step m.half: the undo p clean has not run yet",
+        "step m.torn: the outcome of the undo p teardown is unknown",
+        "step m.list: the undo p second failed: no",
+        "step m.list: the undo p third has not run yet",
+    ];
+    assert_eq!(left(&ledger), expected);
+    assert_eq!(ledger.permanent().map(|entry| entry.step.as_str()).collect::<Vec<_>>(), ["m.stays"]);
+    assert_eq!(ledger.outputs()["m.list"], Value::Null, "a masked output is lost");
+    assert_eq!(
+        (header.scenario.as_deref(), header.variables.values),
+        (Some("web"), members(r#"{"zone":"z"}"#))
+    );
+    assert_eq!(header.variables.masked, ["token".to_owned()].into());
+    assert_eq!(header.variables.lost, ["url".to_owned()].into());
+
+    record.write(&LedgerRecord::Undone { step: "m.list".to_owned(), index: 2 }).unwrap();
+    drop(record);
+    let continued = fs::read_to_string(folder.path().join("again.jsonl")).unwrap();
+    assert!(continued.strip_prefix(FORMAT_1).unwrap().starts_with("{\"t\":\"format\",\"format\":2,"));
+    assert_eq!(left(&opened(folder.path(), &continued, 7).unwrap().unwrap().ledger), expected[..4]);
+
+    let decided = format!("{FORMAT_1}{{\"t\":\"decided\",\"at\":\"T\"}}\n");
+    let ledger = opened(folder.path(), &decided, 7).unwrap().unwrap().ledger;
+    assert!(ledger.left().len() == 4 && !ledger.left().iter().any(UnresolvedStep::asks_operator));
 }

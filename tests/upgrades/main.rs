@@ -4,3 +4,5 @@
 mod interface;
 mod journal;
 mod providers;
+mod runs;
+mod scenarios;

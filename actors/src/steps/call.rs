@@ -8,24 +8,21 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use quartermaster_proto::provider::{
-    CallContext, DoneState, ErrorCode, Execute, Executed, HostCode, Invocation, LookupResult, Members,
-    ProviderError, UndoRequest,
+    CallContext, ErrorCode, Execute, Executed, HostCode, Invocation, LookupResult, Members, ProviderError,
+    UndoRequest,
 };
 use quartermaster_proto::text::escape_bounded;
 use quartermaster_proto::time::whole_ms;
-use rand::RngExt as _;
 use tokio::time::Instant;
 
 use super::StepContext;
 use super::record::LedgerRecord;
+use super::retry::StepRetry;
 use crate::provider::{
     CallError, CallOutcome, ProgressSink, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest,
     absolute_paths,
 };
 
-/// The longest delay after the first attempt. It doubles with each further attempt.
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LONGEST_RETRY: Duration = Duration::from_secs(30);
 const LOOKUP_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of lookups of a step that is still running. After that, it is left for a later cycle.
 const MAX_LOOKUPS: u32 = 30;
@@ -45,6 +42,7 @@ pub struct PendingCall {
     pub undo_index: Option<usize>,
     /// Maximum number of attempts from now on. With 0, only the outcome of an earlier attempt is found out.
     pub tries: u32,
+    pub retry: StepRetry,
     /// The last attempt was sent, but its outcome is unknown.
     pub is_unknown: bool,
     /// False if its attributes can't be read from the journal, so that the call can't be repeated.
@@ -167,9 +165,9 @@ impl StepContext {
             pending.is_unknown = false;
             let was_sent = error.outcome == CallOutcome::Failed;
             let error = error.error;
-            let clean = !was_sent || (!is_undo && had_no_effect(&error));
+            let clean = !was_sent || (!is_undo && pending.retry.had_no_effect(&error));
             let may_retry = if was_sent && !is_undo {
-                clean && error.code.may_retry()
+                clean && pending.retry.covers(&error.code)
             } else {
                 !is_refusal(&error.code.treated_as())
             };
@@ -179,7 +177,7 @@ impl StepContext {
             if !may_retry || made >= pending.tries {
                 return Some(CallEnd::Failed(reason(&error.to_string())));
             }
-            if !self.wait(error.more.retry_after.unwrap_or_else(|| retry_delay(made))).await {
+            if !self.wait(error.more.retry_after.unwrap_or_else(|| pending.retry.delay(made))).await {
                 return Some(CallEnd::Stopped);
             }
         }
@@ -256,19 +254,6 @@ fn unknown(last_error: &str, why: String, later: bool) -> CallEnd {
 /// Formats an error for a record: truncated, without control characters.
 pub fn reason(text: &str) -> String {
     escape_bounded(text, MAX_REASON)
-}
-
-/// Whether a step that failed certainly had no effect.
-fn had_no_effect(error: &ProviderError) -> bool {
-    let nothing_done = error.more.state.map_or(error.code.nothing_done(), |state| state == DoneState::None);
-    nothing_done && error.more.undo.is_none()
-}
-
-/// The delay before the next attempt, unless the provider specifies one. It is random, so that many calls are not retried at the
-/// same time.
-fn retry_delay(made: u32) -> Duration {
-    let longest = FIRST_RETRY.saturating_mul(2u32.saturating_pow(made.saturating_sub(1))).min(LONGEST_RETRY);
-    longest.mul_f64(rand::rng().random())
 }
 
 /// True if a retry would be refused too, until the configuration or the provider changes.

@@ -9,16 +9,18 @@ mod call;
 mod expression;
 mod ledger;
 mod record;
+mod retry;
 mod scope;
 #[cfg(test)]
 mod tests;
 
 pub use call::{Boxed, Providers, StepCall, StepPort};
-pub use expression::{PartialValue, Scope, StepReference, StepTemplate};
+pub use expression::{BinaryOperator, PartialValue, Scope, StepReference, StepTemplate};
 pub use ledger::{
     EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,
 };
 pub use record::LedgerRecord;
+pub use retry::StepRetry;
 pub use scope::{helper_secrets, mask, pruned};
 
 use std::collections::BTreeSet;
@@ -55,6 +57,7 @@ pub struct StepSpec {
     pub undo: UndoRequest,
     /// Maximum number of attempts, as long as the step was certainly not executed.
     pub tries: u32,
+    pub retry: StepRetry,
     /// Continue with the next step if this one fails.
     pub ignore_failure: bool,
 }
@@ -152,7 +155,10 @@ impl StepContext {
             let outputs = self.log.look(Ledger::outputs).into_iter();
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
             let started = match entry {
-                Some(entry) => Ok(Some(sent_earlier(&entry, spec.undo, spec.timeout, spec.tries))),
+                Some(entry) => Ok(Some(PendingCall {
+                    retry: spec.retry.clone(),
+                    ..sent_earlier(&entry, spec.undo, spec.timeout, spec.tries)
+                })),
                 None => self.start(spec, &scope),
             };
             let mut pending = match started {
@@ -212,6 +218,7 @@ impl StepContext {
             call,
             undo_index: None,
             tries: spec.tries,
+            retry: spec.retry.clone(),
             is_unknown: false,
             is_readable: true,
         }))
@@ -261,7 +268,14 @@ fn sent_earlier(entry: &StepEntry, undo: UndoRequest, timeout: Option<Duration>,
         attempt: entry.attempts,
         timeout,
     };
-    PendingCall { call, undo_index: None, tries, is_unknown: true, is_readable: entry.attrs.is_some() }
+    PendingCall {
+        call,
+        undo_index: None,
+        tries,
+        retry: StepRetry::DEFAULT,
+        is_unknown: true,
+        is_readable: entry.attrs.is_some(),
+    }
 }
 
 /// Returns the next call of an undo: of the newest step that isn't undone, to resolve its outcome or to undo it.
@@ -294,7 +308,14 @@ fn next_to_undo(
             timeout: None,
         };
         let is_unknown = undo.state == UndoState::Sent;
-        let pending = PendingCall { call, undo_index: Some(index), tries, is_unknown, is_readable: true };
+        let pending = PendingCall {
+            call,
+            undo_index: Some(index),
+            tries,
+            retry: StepRetry::DEFAULT,
+            is_unknown,
+            is_readable: true,
+        };
         is_open(entry, Some(index)).then_some(pending)
     })
 }

@@ -85,7 +85,7 @@ fn without_the_key_an_undo_says_that_it_cannot_be_read() {
     let site = site();
     site.run(&["apply", "steps.yaml", "--keep", "--helper", "reply.json"]).ended(1);
     fs::remove_file(site.path(".local/state/quartermaster/record.key")).unwrap();
-    site.undo().ended(1).says(&["the record of how to undo things cannot be read", "--decided"]);
+    site.undo().ended(1).says(&["the record of how to undo things cannot be read", "restore the record.key"]);
 }
 
 #[test]

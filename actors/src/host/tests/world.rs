@@ -409,6 +409,7 @@ fn spec(name: &str, continues: bool) -> StepSpec {
         timeout: None,
         undo: UndoRequest::Auto,
         tries: 1,
+        retry: crate::steps::StepRetry::DEFAULT,
         ignore_failure: false,
     }
 }

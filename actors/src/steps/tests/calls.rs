@@ -79,7 +79,8 @@ async fn make(made: Made, is_unknown: bool, says: Vec<Says>) -> String {
     };
     let undo_index = (made == Made::Undo).then_some(0);
     let tries = if made == Made::Settle { 0 } else { 2 };
-    let mut pending = PendingCall { call, undo_index, tries, is_unknown, is_readable: true };
+    let mut pending =
+        PendingCall { call, undo_index, tries, retry: StepRetry::DEFAULT, is_unknown, is_readable: true };
     let clean = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&clean);
     let write: WriteRecord = Arc::new(move |record| {

@@ -58,6 +58,7 @@ pub fn specs(names: &[&str]) -> Vec<StepSpec> {
         timeout: None,
         undo: UndoRequest::Auto,
         tries: 1,
+        retry: crate::steps::StepRetry::DEFAULT,
         ignore_failure: false,
     };
     names.iter().map(spec).collect()

@@ -1,0 +1,51 @@
+//! The errors and warnings about a file, which are collected so that all of them can be shown at once.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use quartermaster_actors::child::printable;
+
+use crate::cli::out::say;
+use crate::steps::StepsError;
+use crate::steps::record::RunSecrets;
+
+/// Each has a line, from 1, and a text that contains no values, which may be secret.
+#[derive(Debug, Default)]
+pub struct LineFaults {
+    pub errors: BTreeSet<(usize, String)>,
+    warnings: BTreeSet<(usize, String)>,
+}
+
+impl LineFaults {
+    pub fn error(&mut self, line: usize, what: impl Into<String>) {
+        self.errors.insert((line, what.into()));
+    }
+
+    /// Adds an error for something that can't be used, and returns `None` in its place.
+    pub fn reject<T>(&mut self, line: usize, what: impl Into<String>) -> Option<T> {
+        self.error(line, what);
+        None
+    }
+
+    pub fn warning(&mut self, line: usize, what: impl AsRef<str>) {
+        self.warnings.insert((line, format!("warning: {}", what.as_ref())));
+    }
+
+    /// All errors in one line; `None` if there are none.
+    pub fn summary(&self) -> Option<String> {
+        let each: Vec<String> =
+            self.errors.iter().map(|(line, what)| format!("line {line}: {what}")).collect();
+        (!each.is_empty()).then(|| each.join("; "))
+    }
+
+    /// Prints and removes all errors and warnings. Fails if there were errors.
+    pub fn report(&mut self, file: &Path, secrets: &RunSecrets) -> Result<(), StepsError> {
+        let Self { errors, warnings } = std::mem::take(self);
+        for (line, what) in errors.iter().chain(&warnings) {
+            let lines: Vec<String> =
+                secrets.mask(what).lines().map(|line| printable(line.as_bytes())).collect();
+            say(&format!("{}:{line}: {}\n", file.display(), lines.join("\n")));
+        }
+        if errors.is_empty() { Ok(()) } else { Err(StepsError::Faults) }
+    }
+}

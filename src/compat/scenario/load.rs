@@ -1,0 +1,181 @@
+//! Loads a scenario with the values of its variables and the configurations and schemas of its providers.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use futures::future::join_all;
+use quartermaster_proto::provider::Value;
+use zeroize::Zeroizing;
+
+use super::ScenarioArgs;
+use super::document::Scenario;
+use super::faults::LineFaults;
+use super::read::read;
+use super::values::{EvaluatedAttrs, Values, known_members};
+use crate::app::providers;
+use crate::config::{Config, Severity, load_providers};
+use crate::provider::{cached_schema, explained};
+use crate::steps::StepsError;
+use crate::steps::record::RunSecrets;
+use crate::steps::session::Schemas;
+
+/// Maximum size of a scenario or a file of variables.
+pub const MAX_BYTES: usize = 16 << 20;
+
+/// A scenario whose providers can be started, unless there are errors in `faults`.
+#[derive(Debug)]
+pub struct Loaded {
+    pub scenario: Scenario,
+    /// The absolute path of its file.
+    pub file: PathBuf,
+    pub variables: EvaluatedAttrs,
+    /// The variables, for expressions.
+    pub values: Values,
+    pub config: Config,
+    pub schemas: Schemas,
+    pub faults: LineFaults,
+}
+
+impl Loaded {
+    /// Loads the scenario of `plan` or `apply`.
+    pub async fn from_args(args: &ScenarioArgs, secrets: &RunSecrets) -> Result<Self, StepsError> {
+        let scenario = read_scenario(&args.file, args.scenario.as_deref())?;
+        let mut faults = LineFaults::default();
+        let variables = args.variables.resolve(&scenario, None, &mut faults)?;
+        Self::new(scenario, &args.file, variables, faults, secrets).await
+    }
+
+    /// Gets the schemas of the providers, and evaluates their configurations. No provider is configured yet.
+    pub async fn new(
+        scenario: Scenario,
+        file: &Path,
+        variables: EvaluatedAttrs,
+        mut faults: LineFaults,
+        secrets: &RunSecrets,
+    ) -> Result<Self, StepsError> {
+        known_members(&variables, secrets);
+        let mut values = Values::default();
+        for (name, variable) in &variables {
+            values.insert(format!("var.{name}"), variable.clone());
+        }
+        let file = std::path::absolute(file).map_err(|source| StepsError::Read(file.to_owned(), source))?;
+        let config = settings(&scenario, &file, &mut faults);
+        let schemas = match &config {
+            Some(config) => schemas(&scenario, config, &mut faults).await,
+            None => None,
+        };
+        let Some((mut config, schemas)) = config.zip(schemas) else {
+            faults.report(&file, secrets)?;
+            return Err(StepsError::Faults);
+        };
+        for (name, provider) in &scenario.providers {
+            let Some((settings, schema)) = config.providers.get_mut(name).zip(schemas.get(name)) else {
+                continue;
+            };
+            let line = provider.config_line.unwrap_or(provider.line);
+            let attrs =
+                values.attributes(&provider.config, &schema.config, line, folder_of(&file), &mut faults);
+            settings.config.0 = known_members(&attrs, secrets);
+            settings.probed = Some(schema.clone());
+        }
+        values.has_actions = true;
+        Ok(Self { scenario, file, variables, values, config, schemas, faults })
+    }
+}
+
+/// The folder at which the relative paths in a file begin.
+pub fn folder_of(file: &Path) -> &Path {
+    file.parent().unwrap_or(Path::new("/"))
+}
+
+pub fn is_yaml(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+}
+
+/// Reads the scenario with this name, or the only one of the file. Prints its errors.
+pub fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario, StepsError> {
+    let mut faults = LineFaults::default();
+    let scenario = read(&read_text(file)?, name, &mut faults);
+    let reported = faults.report(file, &RunSecrets::default());
+    if scenario.is_none() && is_yaml(file) {
+        return Err(StepsError::Input(format!(
+            "{} is not an HCL file: use `quartermaster steps` for YAML",
+            file.display()
+        )));
+    }
+    reported.and(scenario.ok_or(StepsError::Faults))
+}
+
+/// Reads a text file, which may contain secrets.
+pub fn read_text(file: &Path) -> Result<Zeroizing<String>, StepsError> {
+    let fail = |source| StepsError::Read(file.to_owned(), source);
+    let invalid = |why: String| fail(io::Error::new(io::ErrorKind::InvalidData, why));
+    let mut bytes = Zeroizing::new(Vec::new());
+    let limit = u64::try_from(MAX_BYTES + 1).unwrap_or(u64::MAX);
+    File::open(file).and_then(|file| file.take(limit).read_to_end(&mut bytes)).map_err(fail)?;
+    if bytes.len() > MAX_BYTES {
+        return Err(invalid(format!("it is larger than {} MiB", MAX_BYTES >> 20)));
+    }
+    let text = std::str::from_utf8(&bytes).map_err(|error| {
+        let line = bytes.get(..error.valid_up_to()).unwrap_or_default().split(|byte| *byte == b'\n').count();
+        invalid(format!("line {line} is not UTF-8; save the file as UTF-8"))
+    })?;
+    Ok(Zeroizing::new(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned()))
+}
+
+/// Reads `required_providers` like the section `providers` of a configuration. Returns `None` if it has errors.
+fn settings(scenario: &Scenario, file: &Path, faults: &mut LineFaults) -> Option<Config> {
+    let entries = scenario.providers.iter().map(|(name, provider)| {
+        let mut settings = provider.settings.clone();
+        // Like a program that is started from a shell, a provider of a scenario inherits the environment.
+        if let Value::Object(env) = settings.entry("env".to_owned()).or_insert_with(Value::empty) {
+            env.entry("mode".to_owned()).or_insert_with(|| "inherit".into());
+        }
+        (name.as_str(), settings.into())
+    });
+    let loaded = load_providers(&Zeroizing::new(Value::object(entries).to_json()), file);
+    for fault in loaded.faults.list() {
+        let key = fault.key.as_deref().unwrap_or_default();
+        let key = key.strip_prefix("providers.").unwrap_or(key);
+        let provider = key.split('.').next().and_then(|name| scenario.providers.get(name));
+        let line = provider.map_or(1, |provider| provider.line);
+        let help = fault.help.as_ref().map(|help| format!("; {help}")).unwrap_or_default();
+        let what = format!("{key}: {}{help}", fault.what);
+        match fault.severity {
+            Severity::Error => faults.error(line, what),
+            Severity::Warning => faults.warning(line, what),
+        }
+    }
+    loaded.config.filter(|_| loaded.faults.may_start())
+}
+
+/// Asks all providers for their schemas. Returns `None` if one of them fails.
+async fn schemas(scenario: &Scenario, config: &Config, faults: &mut LineFaults) -> Option<Schemas> {
+    let asked = config.providers.iter().map(|(name, provider)| async move {
+        let settings = providers::settings(config, provider);
+        (name, provider, cached_schema(&settings, provider.is_probed_by_describe()).await)
+    });
+    let mut schemas = BTreeMap::new();
+    for (name, provider, answer) in join_all(asked).await {
+        let line = scenario.providers.get(name).map_or(1, |provider| provider.line);
+        match answer {
+            Ok((schema, warnings)) => {
+                for warning in warnings {
+                    faults.warning(line, format!("the provider `{name}`: {warning}"));
+                }
+                schemas.insert(name.clone(), schema);
+            }
+            Err(error) => {
+                let help =
+                    provider.install_hint.as_deref().unwrap_or("test it with `quartermaster provider check`");
+                faults.error(
+                    line,
+                    format!("the provider `{name}` cannot be used: {}\n  {help}", explained(&error)),
+                );
+            }
+        }
+    }
+    (schemas.len() == config.providers.len()).then_some(schemas)
+}

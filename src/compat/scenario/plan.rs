@@ -1,0 +1,106 @@
+//! `quartermaster plan`: shows what a scenario would do, as text or JSON.
+
+use std::fmt::Write as _;
+
+use quartermaster_actors::steps::PartialValue;
+use quartermaster_proto::provider::Value;
+
+use super::PlanArgs;
+use super::check::{Plan, PlannedAction, check};
+use super::load::Loaded;
+use super::values::Evaluated;
+use super::view::SENSITIVE;
+use crate::cli::out::Out;
+use crate::exit::Exit;
+use crate::steps::StepsError;
+use crate::steps::record::RunSecrets;
+
+pub async fn plan(args: &PlanArgs) -> Result<Exit, StepsError> {
+    let secrets = RunSecrets::default();
+    let mut loaded = Loaded::from_args(&args.input, &secrets).await?;
+    let plan = check(&mut loaded, &secrets)?;
+    let name = &loaded.scenario.name;
+    let text = if args.json {
+        to_json(name, &plan, &secrets).to_json() + "\n"
+    } else {
+        secrets.mask(&to_text(name, &plan))
+    };
+    Out::stdout().text(&text);
+    Ok(Exit::Success)
+}
+
+fn to_text(name: &str, plan: &Plan) -> String {
+    let count = plan.actions.len();
+    let mut out = format!("scenario {name}: {count} action{}\n", if count == 1 { "" } else { "s" });
+    for (number, PlannedAction { action, provider, schema, after, attrs }) in (1..).zip(&plan.actions) {
+        let after = if after.is_empty() {
+            String::new()
+        } else {
+            format!(", after action.{}", after.join(", action."))
+        };
+        // Writing to a string can't fail.
+        let _ = writeln!(out, "\n{number}. action.{} ({provider}){after}", action.step);
+        let width = attrs.keys().map(|name| name.chars().count()).max().unwrap_or_default();
+        for (name, attr) in attrs {
+            let _ = writeln!(out, "   {name:width$} = {}", value_text(attr));
+        }
+        let _ = match (&action.teardown, schema.returns_undo) {
+            (Some(teardown), _) => writeln!(out, "   undone by {}", teardown.kind),
+            (None, Some(true)) => writeln!(out, "   undone as the provider specifies"),
+            (None, Some(false)) => writeln!(out, "   cannot be undone"),
+            (None, None) => writeln!(out, "   undone if the provider specifies how"),
+        };
+    }
+    if !plan.outputs.is_empty() {
+        out.push_str("\noutputs\n");
+    }
+    for (name, output) in &plan.outputs {
+        let _ = writeln!(out, "   {name} = {}", value_text(output));
+    }
+    out
+}
+
+fn value_text(evaluated: &Evaluated) -> String {
+    if evaluated.is_secret { SENSITIVE.to_owned() } else { partial_text(&evaluated.value) }
+}
+
+/// JSON, with `<string>` for a string that isn't known yet.
+fn partial_text(value: &PartialValue) -> String {
+    match value {
+        PartialValue::Known(value) => value.to_json(),
+        PartialValue::Unknown(ty) => format!("<{ty}>"),
+        PartialValue::List(items) => {
+            format!("[{}]", items.iter().map(partial_text).collect::<Vec<_>>().join(","))
+        }
+        PartialValue::Object(members) => {
+            let each = members.iter().map(|(name, part)| {
+                format!("{}:{}", Value::from(name.as_str()).to_json(), partial_text(part))
+            });
+            format!("{{{}}}", each.collect::<Vec<_>>().join(","))
+        }
+    }
+}
+
+fn to_json(name: &str, plan: &Plan, secrets: &RunSecrets) -> Value {
+    let shown = |evaluated: &Evaluated| {
+        Value::object([match &evaluated.value {
+            _ if evaluated.is_secret => ("sensitive", true.into()),
+            PartialValue::Known(value) => ("value", secrets.mask_value(value)),
+            unknown => ("unknown", secrets.mask(&unknown.ty().to_string()).into()),
+        }])
+    };
+    let steps = plan.actions.iter().map(|PlannedAction { action, provider, after, attrs, .. }| {
+        let members = [
+            ("step", action.step.as_str().into()),
+            ("provider", provider.as_str().into()),
+            ("action", action.kind.as_str().into()),
+            ("line", u64::try_from(action.line).unwrap_or(u64::MAX).into()),
+            ("after", after.iter().map(|step| Value::from(step.as_str())).collect()),
+            ("attrs", attrs.iter().map(|(name, attr)| (name, shown(attr))).collect()),
+        ];
+        let teardown = action.teardown.as_ref().map(|teardown| ("teardown", teardown.kind.as_str().into()));
+        Value::object(members.into_iter().chain(teardown))
+    });
+    let outputs = plan.outputs.iter().map(|(name, output)| (name, shown(output))).collect();
+    Value::object([("scenario", name.into()), ("steps", steps.collect()), ("outputs", outputs)])
+}

@@ -1,0 +1,196 @@
+//! The values to which expressions refer, and the evaluation of attributes against their declarations.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use quartermaster_actors::provider::absolute_paths;
+use quartermaster_actors::steps::{PartialValue, Scope};
+use quartermaster_proto::provider::{
+    AttrSchema, Attrs, Declared as _, Members, Segment, Type, ValidationError, Value,
+};
+
+use super::document::Attributes;
+use super::expression::{Expression, name_of};
+use super::faults::LineFaults;
+use crate::steps::record::RunSecrets;
+
+/// How similar a known name must be to be suggested, from 0 to 1.
+const SIMILAR: f64 = 0.8;
+
+/// A value as far as it is known.
+#[derive(Debug, Clone)]
+pub struct Evaluated {
+    pub value: PartialValue,
+    /// It is declared as sensitive, or is computed from something that is.
+    pub is_secret: bool,
+}
+
+pub type EvaluatedAttrs = BTreeMap<String, Evaluated>;
+
+/// The attributes whose values are known. The secret ones are masked from now on.
+pub fn known_members(attrs: &EvaluatedAttrs, secrets: &RunSecrets) -> Members {
+    secrets.add(attrs.values().filter(|attr| attr.is_secret).filter_map(|attr| attr.value.known()));
+    attrs.iter().filter_map(|(name, attr)| Some((name.clone(), attr.value.known()?.clone()))).collect()
+}
+
+/// Evaluates an expression that may not have references.
+pub fn constant(expression: &Expression, faults: &mut LineFaults) -> Option<Value> {
+    if let Some((line, reference)) = expression.references.first() {
+        return faults.reject(
+            *line,
+            format!("`{reference}`: references cannot be used here; write the value, a string in quotes"),
+        );
+    }
+    Values::default().evaluate(expression, faults)?.value.known().cloned()
+}
+
+/// Values by their whole names: `var.NAME`, `action.TYPE.NAME` and `self`.
+#[derive(Debug, Clone, Default)]
+pub struct Values {
+    scope: Scope,
+    secret: BTreeSet<String>,
+    /// The names of the actions that declare no outputs.
+    without_outputs: BTreeSet<String>,
+    /// Whether actions may be referred to.
+    pub has_actions: bool,
+}
+
+impl Values {
+    pub fn insert(&mut self, name: String, Evaluated { value, is_secret }: Evaluated) {
+        if is_secret {
+            self.secret.insert(name.clone());
+        }
+        self.scope.roots.insert(name, value);
+    }
+
+    /// Sets the outputs of an action, or only their type if `outputs` isn't known yet.
+    pub fn insert_outputs(&mut self, name: String, declared: Option<&AttrSchema>, outputs: Option<Members>) {
+        let is_secret = declared.is_some_and(|declared| declared.sensitive);
+        let known = outputs.map(|outputs| PartialValue::Known(outputs.into()));
+        if let Some(value) =
+            known.or_else(|| declared.map(|declared| PartialValue::Unknown(declared.ty.clone())))
+        {
+            self.insert(name, Evaluated { value, is_secret });
+        } else {
+            self.without_outputs.insert(name);
+        }
+    }
+
+    pub fn evaluate(&self, expression: &Expression, faults: &mut LineFaults) -> Option<Evaluated> {
+        // Also in the branch of a condition that isn't taken.
+        let mut is_complete = true;
+        for (line, reference) in &expression.references {
+            if !self.scope.roots.contains_key(name_of(reference)) {
+                faults.error(*line, format!("`{reference}`: {}", self.missing(name_of(reference))));
+                is_complete = false;
+            }
+        }
+        let is_secret = expression.names().any(|(_, name)| self.secret.contains(name));
+        match is_complete.then(|| expression.template.evaluate(&self.scope))? {
+            Ok(value) => Some(Evaluated { value, is_secret }),
+            Err(errors) => {
+                for ValidationError { message, .. } in errors {
+                    let mut references = expression.references.iter();
+                    let cause =
+                        references.find(|(_, reference)| message.starts_with(&format!("`{reference}`")));
+                    faults.error(cause.map_or(expression.line, |(line, _)| *line), message);
+                }
+                None
+            }
+        }
+    }
+
+    /// Why there is no value with this name.
+    fn missing(&self, name: &str) -> String {
+        let (root, rest) = name.split_once('.').unwrap_or((name, ""));
+        let kind = match (root, rest) {
+            ("action" | "self", _) if !self.has_actions => {
+                return format!(
+                    "`{root}` cannot be used here: providers are configured before any action runs, so use a variable"
+                );
+            }
+            _ if self.without_outputs.contains(name) => return "the action declares no outputs".to_owned(),
+            ("var", "") => return "name a variable: var.NAME".to_owned(),
+            ("action", "") => return "name an action: action.TYPE.NAME".to_owned(),
+            ("var", _) => "variable",
+            ("action", _) => "action",
+            ("self", _) => return "`self` can only be used in a `teardown`".to_owned(),
+            ("component", _) => return "components are not supported".to_owned(),
+            _ => {
+                return format!(
+                    "there is no `{root}`: a reference begins with var or action, and a string is in quotes"
+                );
+            }
+        };
+        let known = self.scope.roots.keys().filter_map(|known| known.strip_prefix(root)?.strip_prefix('.'));
+        let nearest =
+            known.map(|known| (strsim::jaro_winkler(known, rest), known)).max_by(|a, b| a.0.total_cmp(&b.0));
+        match nearest.filter(|(similarity, _)| *similarity > SIMILAR) {
+            Some((_, nearest)) => format!("there is no {kind} `{rest}`; did you mean `{nearest}`?"),
+            None => format!("there is no {kind} `{rest}`: add its block"),
+        }
+    }
+
+    /// Evaluates the attributes of the block in this line, converts them to their declared types, and adds the defaults. Relative
+    /// paths begin at `folder`. The result is incomplete if there are errors.
+    pub fn attributes(
+        &self,
+        given: &Attributes,
+        declared: &Attrs,
+        line: usize,
+        folder: &Path,
+        faults: &mut LineFaults,
+    ) -> EvaluatedAttrs {
+        let mut evaluated = EvaluatedAttrs::new();
+        let mut known = Members::new();
+        // The declarations of the attributes that are known or not given. Of the others, only the type can be checked.
+        let mut checkable = declared.clone();
+        for (name, expression) in given {
+            let attr = declared.get(name);
+            if let Some(why) = attr.and_then(|attr| attr.deprecated.as_ref()) {
+                faults.warning(expression.line, format!("`{name}` is deprecated: {why}"));
+            }
+            let Some(mut found) = self.evaluate(expression, faults) else {
+                checkable.remove(name);
+                continue;
+            };
+            if let (None, Some(attr)) = (found.value.known(), attr) {
+                checkable.remove(name);
+                for mut error in found.value.check(&attr.ty).err().unwrap_or_default() {
+                    error.path.0.insert(0, Segment::Key(name.clone()));
+                    faults.error(expression.line, error.to_string());
+                }
+                if matches!(found.value, PartialValue::Unknown(_)) && attr.ty != Type::Any {
+                    found.value = PartialValue::Unknown(attr.ty.clone());
+                }
+            } else {
+                known.insert(name.clone(), found.value.known().cloned().unwrap_or_default());
+            }
+            evaluated.insert(name.clone(), found);
+        }
+        absolute_paths(declared, &mut known, folder);
+        match checkable.check(&known) {
+            Ok(checked) => {
+                for (name, value) in checked {
+                    let is_secret = evaluated.get(&name).is_some_and(|found| found.is_secret);
+                    evaluated.insert(name, Evaluated { value: PartialValue::Known(value), is_secret });
+                }
+            }
+            Err(errors) => {
+                for error in errors {
+                    faults.error(line_of(&error.path.0, given).unwrap_or(line), error.to_string());
+                }
+            }
+        }
+        for (name, found) in &mut evaluated {
+            found.is_secret |= declared.get(name).is_some_and(|attr| attr.sensitive);
+        }
+        evaluated
+    }
+}
+
+/// The line of the attribute with which a path begins, if it is given.
+pub fn line_of(path: &[Segment], given: &Attributes) -> Option<usize> {
+    let Segment::Key(name) = path.first()? else { return None };
+    Some(given.get(name)?.line)
+}

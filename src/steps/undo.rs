@@ -1,0 +1,123 @@
+//! Undoes a run from its record.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quartermaster_actors::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
+
+use super::output::{RunEvent, RunOutput, RunView, StepsView};
+use super::record::{OpenedRecord, RecordedProvider, RunHeader, RunRecord, RunSecrets};
+use super::session::{RunProviders, Schemas, StepsSession};
+use super::{Interrupts, StepsError, UndoArgs, key, load, print};
+use crate::compat::scenario::{self, VariableArgs};
+use crate::config::Config;
+use crate::exit::Exit;
+use crate::provider::TraceFile;
+
+/// The status of an undo that had nothing to do.
+pub const NOTHING_TO_UNDO: &str = "nothing to undo";
+
+/// What differs between the commands that undo a run.
+#[derive(Debug)]
+pub struct UndoOptions {
+    /// The file with the key; `None` uses the user's own.
+    pub key: Option<PathBuf>,
+    /// For the run of a scenario.
+    pub variables: VariableArgs,
+    pub view: Arc<dyn RunView>,
+}
+
+impl Default for UndoOptions {
+    fn default() -> Self {
+        Self { key: None, variables: VariableArgs::default(), view: Arc::new(StepsView) }
+    }
+}
+
+pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsError> {
+    let stop = Interrupts::listen()?.first;
+    let secrets = RunSecrets::default();
+    let output = RunOutput { json: args.output.json, secrets: secrets.clone(), view: options.view };
+    let key = key::read(options.key.as_deref())?;
+    let Some(mut opened) = RunRecord::open(&args.record, key, secrets.clone())? else {
+        output.show(RunEvent::NothingToUndo("no step has run: nothing to undo"));
+        return Ok(Exit::Success);
+    };
+    if args.decided {
+        opened.decide()?;
+    }
+    let OpenedRecord { record, header, ledger, .. } = opened;
+    let left = ledger.left();
+    if left.is_empty() {
+        output.show_permanent(&ledger);
+        output.show(RunEvent::NothingToUndo("nothing left to undo"));
+        return Ok(Exit::Success);
+    }
+    let needed = left.into_iter().filter(|left| left.why != UnresolvedReason::Lost).map(|left| left.provider);
+    let needed: BTreeSet<String> = needed.collect();
+    let file = args.file.as_deref().unwrap_or_else(|| Path::new(&header.file));
+    let (config, undo_override) = if scenario::is_scenario(file, &header, args.file.is_some()) {
+        let (config, teardowns) =
+            scenario::load_for_undo(file, &header, &ledger, &needed, &options.variables, &output).await?;
+        (config, Some(teardowns))
+    } else {
+        (load_providers(file, &needed)?, None)
+    };
+    let trace = args.output.trace_wire.as_deref().map(TraceFile::create).transpose()?;
+    let providers = RunProviders::new(&config, &needed, &header.run, &secrets, trace.as_ref());
+    let undone = async {
+        // The steps of a provider that can't be started are shown as not undone.
+        let schemas = providers.start(&config, &secrets).await;
+        refuse_changes(&header, &schemas, args.accept_changes)?;
+        let mut session = StepsSession::new(&providers, schemas, record, ledger, output);
+        session.undo_override = undo_override;
+        let UndoResult { left, stopped, .. } = session.undo("requested", &stop).await?;
+        let (status, why) = match (left.is_empty(), stopped) {
+            (true, _) => ("undone", None),
+            (false, true) => ("interrupted", None),
+            (false, false) => ("not everything was undone", advice(&left)),
+        };
+        session.end(status, why, None)?;
+        Ok(if left.is_empty() { Exit::Success } else { Exit::Failure })
+    };
+    let exit = undone.await;
+    providers.close().await;
+    exit
+}
+
+/// What the operator can do about the steps that are left.
+fn advice(left: &[UnresolvedStep]) -> Option<&'static str> {
+    if left.iter().any(|left| left.why == UnresolvedReason::Lost) {
+        return Some("restore the record.key of the run, or undo the steps that are left by hand");
+    }
+    let asks = left.iter().any(UnresolvedStep::asks_operator);
+    asks.then_some("check the steps that are left, then use --decided")
+}
+
+/// Loads a YAML file that must have these providers.
+fn load_providers(file: &Path, needed: &BTreeSet<String>) -> Result<Config, StepsError> {
+    let (config, faults) = load(file)?;
+    let Some(name) = needed.iter().find(|name| !config.providers.contains_key(*name)) else {
+        return Ok(config);
+    };
+    print(&faults);
+    let why = format!("{} has no usable provider `{name}`, which is needed to undo a step", file.display());
+    Err(StepsError::Input(why))
+}
+
+/// Checks that the providers still have the recorded schemas. Otherwise, an undo could do something else.
+fn refuse_changes(header: &RunHeader, schemas: &Schemas, accepted: bool) -> Result<(), StepsError> {
+    for (name, schema) in schemas {
+        if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
+            && !schema.has_digest(schema_sha256)
+            && !accepted
+        {
+            return Err(StepsError::Input(format!(
+                "the schema of the provider `{name}` has changed (version {}, then {version}): check the changes, then use \
+                 --accept-changes",
+                schema.version
+            )));
+        }
+    }
+    Ok(())
+}
