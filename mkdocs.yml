@@ -27,6 +27,7 @@ nav:
       - tutorial-mesh.md
   - Provision servers:
       - operations.md
+      - upgrading.md
       - configuration.md
       - helpers.md
       - renewal.md

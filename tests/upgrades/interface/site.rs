@@ -15,7 +15,7 @@ use super::facts::{Facts, read};
 use super::network::Port;
 
 /// The longest wait for a condition.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A provider with the action `a`. It saves its environment in the folder of its file, and fails `provider check`.
 const PROVIDER: &str = r#"#!/usr/bin/env python3
