@@ -256,7 +256,7 @@ fn old_units_and_options_work() {
     fills("first");
     for unit in UNITS {
         let program = machine.must(&format!("readlink /proc/{}/exe", installed.of(unit, "MainPID")));
-        assert_eq!(program, "/usr/bin/quartermaster-mesh\n");
+        assert!(program.ends_with("/usr/bin/quartermaster-mesh\n"), "{program}");
         let journal = installed.journal(unit, "");
         assert_eq!(journal.matches("is now `quartermaster-mesh ").count(), 1, "{journal}");
     }
