@@ -23,6 +23,8 @@ use crate::steps::session::Schemas;
 
 /// Maximum size of a scenario or a file of variables.
 pub const MAX_BYTES: usize = 16 << 20;
+/// The settings of a provider whose default is different in a scenario: the section, the key and the value.
+const DEFAULTS: [(&str, &str, &str); 2] = [("env", "mode", "inherit"), ("compat", "values", "legacy")];
 
 /// A scenario whose providers can be started, unless there are errors in `faults`.
 #[derive(Debug)]
@@ -78,7 +80,6 @@ impl Loaded {
             let attrs =
                 values.attributes(&provider.config, &schema.config, line, folder_of(&file), &mut faults);
             settings.config.0 = known_members(&attrs, secrets);
-            settings.probed = Some(schema.clone());
         }
         values.has_actions = true;
         Ok(Self { scenario, file, variables, values, config, schemas, faults })
@@ -129,9 +130,10 @@ pub fn read_text(file: &Path) -> Result<Zeroizing<String>, StepsError> {
 fn settings(scenario: &Scenario, file: &Path, faults: &mut LineFaults) -> Option<Config> {
     let entries = scenario.providers.iter().map(|(name, provider)| {
         let mut settings = provider.settings.clone();
-        // Like a program that is started from a shell, a provider of a scenario inherits the environment.
-        if let Value::Object(env) = settings.entry("env".to_owned()).or_insert_with(Value::empty) {
-            env.entry("mode".to_owned()).or_insert_with(|| "inherit".into());
+        for (section, key, value) in DEFAULTS {
+            if let Value::Object(section) = settings.entry(section.to_owned()).or_insert_with(Value::empty) {
+                section.entry(key.to_owned()).or_insert_with(|| value.into());
+            }
         }
         (name.as_str(), settings.into())
     });

@@ -122,6 +122,15 @@ fn retry_follows_attempts_and_codes() {
 }
 
 #[test]
+fn values_reach_providers_as_in_929d29f() {
+    let site = Site::new("action \"silent\" \"a\" {\nfile = \"data/x\"\nsize = null\nmore = { a = 1 }\n}");
+    let attrs = json!({"file": {"type": "string"}, "size": {"type": "number", "default": 3}, "more": {"type": "map(any)"}});
+    site.says("more", &json!({"actions": {"silent": {"attrs": attrs}}}).to_string());
+    site.run(&APPLY).ended(0);
+    assert_eq!(site.calls("execute")[0]["attrs"], json!({"file": "data/x", "size": 3, "more": {"a": 1}}));
+}
+
+#[test]
 fn timeout_ends_an_action() {
     let site = Site::new(
         "action \"make\" \"a\" {\nname = \"a\"\nhow = \"stuck\"\nlifecycle { timeout = \"100ms\" }\n}",

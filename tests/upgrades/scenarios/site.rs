@@ -14,10 +14,10 @@ use tempfile::TempDir;
 /// Only limits failing tests.
 const LIMIT: Duration = Duration::from_secs(50);
 
-/// The first four lines of a scenario.
+/// The first four lines of a scenario. On a loaded machine, Python can need longer to start than the default timeouts allow.
 const HEAD: &str = r#"scenario "demo" {
   required_providers {
-    things = { source = "exec:./bin/things" }
+    things = { source = "exec:./bin/things", timeouts = { schema = "45s", describe = "45s", configure = "45s" } }
   }
 "#;
 
