@@ -142,7 +142,7 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
     match wish {
         Ok(_) => outcome.check_configuration(reply, server, site),
         Err(_) => {
-            outcome.errors.push("`configuration` is empty: the server would not be configured".to_owned())
+            outcome.errors.push("`configuration` is empty: the server would not be configured".to_owned());
         }
     }
     outcome.check_certificate(reply, server, site);
