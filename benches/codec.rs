@@ -11,14 +11,14 @@ use std::hint::black_box;
 use std::path::Path;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use quartermaster_kit::json::{self, Limits};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{
     OpenReply, OpenRequest, Proof, open_reply, open_request, request_body, seal_request,
 };
 use quartermaster_proto::choria::sign::{SigningKey, ed25519_verifies, rsa_verifies};
 use quartermaster_proto::choria::token::{VerifyKey, parse_provisioning, verify_provisioning};
 use quartermaster_proto::choria::{agents, event, pem, rpc};
-use quartermaster_proto::json::{self, Limits};
-use quartermaster_proto::time::WallClock;
 use quartermaster_proto::{choria::agents::JwtReply, helper};
 use serde_json::Value;
 

@@ -16,7 +16,7 @@ use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{
     JsonAction, ProviderCall, ProviderHandle, ProviderParts, ProviderRequest, ProviderSettings,
 };
-use quartermaster_proto::provider::{Limits, Members, Value};
+use quartermaster_kit::provider::{Limits, Members, Value};
 use zeroize::Zeroizing;
 
 /// Duration of each throughput measurement.

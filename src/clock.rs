@@ -1,6 +1,6 @@
 //! Reads the wall clock. Only the vault has a clock of its own, which tests replace.
 
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 
 #[expect(clippy::disallowed_types, reason = "the one place outside of the vault that reads the wall clock")]
 pub fn now() -> WallClock {

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt::Write as _;
 
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::text::escape_bounded;
 
 /// Maximum length of the line that [`chain`] returns, in characters.
 const MAX_ERROR: usize = 500;

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::text::escape_bounded;
 use ruzstd::decoding::StreamingDecoder;
 use tar::EntryType;
 

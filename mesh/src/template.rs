@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::value::{Json, ValueError};
-use quartermaster_proto::text::escape_bounded;
 use zeroize::Zeroizing;
 
 /// Longest placeholder, in bytes. Anything longer is text.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::support::Broker;
 use async_nats::HeaderMap;
+use quartermaster_kit::time::WallClock;
 use quartermaster_mesh::archive::{self, Templates};
 use quartermaster_mesh::client::bus::Bus;
 use quartermaster_mesh::client::templates::Fetcher;
@@ -16,7 +16,8 @@ use quartermaster_proto::mesh::plan::{Digest, Placement, read_assignment, read_m
 use quartermaster_proto::mesh::records::Need;
 use quartermaster_proto::mesh::report::{Outcome, Report};
 use quartermaster_proto::mesh::{Kind, key};
-use quartermaster_proto::time::WallClock;
+
+use crate::support::Broker;
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 

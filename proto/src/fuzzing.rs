@@ -2,24 +2,20 @@
 //! corpus (tests/fuzz_bodies.rs); `make fuzz` runs them with libFuzzer.
 #![expect(clippy::missing_panics_doc, reason = "a panic is how a fuzz body reports a finding")]
 
-use crate::{
-    choria::{
-        agents::{
-            self, ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtReply,
-            MessageReply, RestartInput,
-        },
-        discovery,
-        envelope::{self, OpenReply},
-        event::{self, EventFormat},
-        identity::Identity,
-        ksuid::Ksuid,
-        pem, rpc, subject, token, version,
-    },
-    helper,
-    json::{self, Limits},
-    text::{MAX_ERROR_TEXT, escape_bounded},
-    time::WallClock,
+use quartermaster_kit::json::{self, Limits};
+use quartermaster_kit::text::{MAX_ERROR_TEXT, escape_bounded};
+use quartermaster_kit::time::WallClock;
+
+use crate::choria::agents::{
+    self, ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtReply,
+    MessageReply, RestartInput,
 };
+use crate::choria::envelope::{self, OpenReply};
+use crate::choria::event::{self, EventFormat};
+use crate::choria::identity::Identity;
+use crate::choria::ksuid::Ksuid;
+use crate::choria::{discovery, pem, rpc, subject, token, version};
+use crate::helper;
 
 mod mesh;
 mod provider;

@@ -1,4 +1,4 @@
-//! Message formats and codecs, without I/O: this package uses no runtime, sockets, clock or files.
+//! Choria's protocol and the helper's, without I/O: this package uses no runtime, sockets, clock or files.
 //!
 //! All received data is treated as hostile: limits are checked before allocating, and decoders return errors instead of
 //! panicking.
@@ -6,39 +6,8 @@
 pub mod choria;
 pub mod fuzzing;
 pub mod helper;
-pub mod json;
 pub mod mesh;
-pub mod provider;
-pub mod text;
-pub mod time;
 
-/// Defines an enum with the name of each value, and its `ALL`, `name` and `from_name`.
-#[macro_export]
-macro_rules! named_enum {
-    (
-        $(#[$attribute:meta])*
-        $visibility:vis enum $name:ident {
-            $( $(#[$variant_attribute:meta])* $variant:ident = $text:expr, )+
-        }
-    ) => {
-        $(#[$attribute])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        $visibility enum $name {
-            $( $(#[$variant_attribute])* $variant, )+
-        }
-
-        impl $name {
-            pub const ALL: [Self; [$($text),+].len()] = [$(Self::$variant),+];
-
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $( Self::$variant => $text, )+
-                }
-            }
-
-            pub fn from_name(name: &str) -> Option<Self> {
-                Self::ALL.into_iter().find(|value| value.name() == name)
-            }
-        }
-    };
-}
+/// The path under which earlier releases had the kit.
+#[doc(hidden)]
+pub use quartermaster_kit::provider;

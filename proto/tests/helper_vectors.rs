@@ -1,15 +1,12 @@
 //! Checks that helpers get the same input as from the Choria Provisioner in the recorded runs.
 
-use crate::support::{replies, vector};
-use quartermaster_proto::{
-    choria::{
-        agents::{CsrReply, Gen25519Reply, InventoryReply, JwtReply, decode_output},
-        rpc::{RpcReply, decode_reply},
-    },
-    helper::HelperInput,
-    json,
-};
+use quartermaster_kit::json;
+use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply, InventoryReply, JwtReply, decode_output};
+use quartermaster_proto::choria::rpc::{RpcReply, decode_reply};
+use quartermaster_proto::helper::HelperInput;
 use serde_json::{Value, value::RawValue};
+
+use crate::support::{replies, vector};
 
 fn answer(name: &str, action: &str) -> Option<RpcReply> {
     replies(name)

@@ -1,18 +1,15 @@
 //! Malformed messages. Each kind has crashed a real client or server, and must give an error that names the problem.
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::Limits;
+use quartermaster_proto::choria::envelope::{open_reply, open_request};
+use quartermaster_proto::choria::{event, rpc};
+use sha2::{Digest as _, Sha256};
+
 use crate::support::forged::{
     REPLY_V1, REPLY_V2, REQUEST_V1, REQUEST_V2, reply_v1, reply_v2, request_v1, request_v2, transport_v1,
     transport_v2,
 };
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use quartermaster_proto::{
-    choria::{
-        envelope::{open_reply, open_request},
-        event, rpc,
-    },
-    json::Limits,
-};
-use sha2::{Digest as _, Sha256};
 
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();

@@ -6,7 +6,6 @@ mod helper_vectors;
 mod hostile;
 mod mesh_properties;
 mod properties;
-mod protocols_page;
 mod signatures;
 mod support;
 mod wire_vectors;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::{
     Kind, accounts,
     accounts::Account,
@@ -18,7 +19,6 @@ use quartermaster_proto::mesh::{
     value::Json,
     vault::{Binding, SecretName},
 };
-use quartermaster_proto::time::WallClock;
 use zeroize::Zeroizing;
 
 /// Names with dots, spaces, wildcards and non-ASCII characters.

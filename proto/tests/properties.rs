@@ -2,29 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{RECORDINGS, recording, replies};
 use proptest::prelude::*;
-use quartermaster_proto::{
-    choria::{
-        Generation,
-        agents::{CsrReply, JwtReply, decode_output},
-        envelope::{
-            OpenReply, Proof, Reply, Request, open_reply, open_request, request_body, seal_reply,
-            seal_request, v1_id,
-        },
-        event::{self, Event, EventFormat, EventKind},
-        filter::{CompoundFilter, FactFilter, Filter},
-        ksuid::Ksuid,
-        rpc::{self, RpcReply, StatusCode},
-        version,
-    },
-    fuzzing::{self, BODIES},
-    json,
-    text::escape_bounded,
-    time::WallClock,
+use quartermaster_kit::json;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::agents::{CsrReply, JwtReply, decode_output};
+use quartermaster_proto::choria::envelope::{
+    OpenReply, Proof, Reply, Request, open_reply, open_request, request_body, seal_reply, seal_request, v1_id,
 };
+use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
+use quartermaster_proto::choria::filter::{CompoundFilter, FactFilter, Filter};
+use quartermaster_proto::choria::ksuid::Ksuid;
+use quartermaster_proto::choria::rpc::{self, RpcReply, StatusCode};
+use quartermaster_proto::choria::{Generation, version};
+use quartermaster_proto::fuzzing::{self, BODIES};
 use serde_json::{Value, value::RawValue};
 use zeroize::Zeroizing;
+
+use crate::support::{RECORDINGS, recording, replies};
 
 fn generations() -> impl Strategy<Value = Generation> {
     prop_oneof![Just(Generation::V1), Just(Generation::V2)]

@@ -1,6 +1,5 @@
 //! Checks that the recorded signatures are valid for the bytes that we build.
 
-use crate::support::{RECORDINGS, replies, requests, vector};
 use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use ed25519_dalek::{Signer as _, SigningKey, Verifier as _, VerifyingKey};
 use quartermaster_proto::choria::{
@@ -9,6 +8,8 @@ use quartermaster_proto::choria::{
     envelope::{OpenRequest, Proof, Reply, open_reply, request_body, seal_signed_reply},
     rpc, sign,
 };
+
+use crate::support::{RECORDINGS, replies, requests, vector};
 
 fn key32(name: &str) -> [u8; 32] {
     hex::decode(vector(name).trim()).unwrap().try_into().unwrap()
@@ -72,7 +73,7 @@ fn the_token_of_a_reply_only_counts_if_its_key_has_signed_it() {
     let public = hex::encode(own.ed25519_public().unwrap());
     let claims = serde_json::json!({"identity": "web1", "purpose": "choria_server", "public_key": public});
     let token = chain::sign_claims(&claims, &other).unwrap();
-    let time = quartermaster_proto::time::WallClock::from_seconds(1);
+    let time = quartermaster_kit::time::WallClock::from_seconds(1);
     let reply = Reply {
         request: "1".into(),
         sender: "web1".into(),

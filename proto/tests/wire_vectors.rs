@@ -1,6 +1,6 @@
 //! Checks that every recorded message is the same, byte for byte, after decoding and encoding it.
 
-use crate::support::{Kind, Line, RECORDINGS, recording, replies, requests, vector};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::{
     Generation, Identity,
     agents::{
@@ -13,7 +13,8 @@ use quartermaster_proto::choria::{
     ksuid::Ksuid,
     rpc, subject,
 };
-use quartermaster_proto::time::WallClock;
+
+use crate::support::{Kind, Line, RECORDINGS, recording, replies, requests, vector};
 
 const PROVISIONING: &str = "provisioning";
 

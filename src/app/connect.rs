@@ -9,7 +9,7 @@ use quartermaster_actors::supervise::{
     Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
 };
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::time::rounded;
 
 use super::build::build_link;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};

@@ -12,7 +12,7 @@ use quartermaster_actors::child::{SETPRIV, find_program, missing_interpreter};
 use quartermaster_actors::journal::StateDirError;
 use quartermaster_actors::vault::Security;
 use quartermaster_actors::{journal, text, vault};
-use quartermaster_proto::provider::Schema;
+use quartermaster_kit::provider::Schema;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_reuseaddr;

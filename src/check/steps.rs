@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use quartermaster_actors::provider::{CallError, ProviderSettings};
 use quartermaster_actors::steps::{PartialValue, Scope, StepTemplate};
-use quartermaster_proto::helper::{HelperInput, schema_problems};
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     ActionSchema, AttrSchema, Declared as _, Field, Limits, Members, Path, Schema, Type, ValidationError,
     Value, validate,
 };
+use quartermaster_proto::helper::{HelperInput, schema_problems};
 
 use crate::app::{providers, settings};
 use crate::config::{Config, FaultKind, Faults, HELPER_PROVIDER, HelperProtocol, ProviderConfig, StepConfig};

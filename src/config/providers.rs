@@ -11,7 +11,7 @@ use quartermaster_actors::child::{WITHHELD_VARIABLES, is_listed};
 use quartermaster_actors::provider::{
     DEFAULT_MAX_FRAME, Inherit, ProgramDigest, Restart, Timeouts, UndoForm,
 };
-use quartermaster_proto::provider::{AnyEncoding, Schema, ValueRules, is_name};
+use quartermaster_kit::provider::{AnyEncoding, Schema, ValueRules, is_name};
 use secrecy::SecretString;
 use serde_json::Value as Json;
 

@@ -75,7 +75,7 @@ providers:
     );
     assert_eq!(dns.sha256.unwrap().0[31], 0x1f);
     assert_eq!(
-        quartermaster_proto::provider::Value::Object(dns.config.0.clone()).to_json(),
+        quartermaster_kit::provider::Value::Object(dns.config.0.clone()).to_json(),
         r#"{"deep":{"list":[1,true,null,"x"]},"endpoint":"https://dns.example.test","retries":3}"#
     );
     assert_eq!(dns.timeouts.execute, None);

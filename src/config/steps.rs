@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{Members, UndoRequest, Value, is_name};
+use quartermaster_kit::provider::{Members, UndoRequest, Value, is_name};
 
 use super::fault::Faults;
 use super::providers::ProviderConfig;

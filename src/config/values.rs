@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{Members, Number, Value as ProviderValue};
+use quartermaster_kit::provider::{Members, Number, Value as ProviderValue};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value as Json;
 

@@ -22,10 +22,10 @@ use quartermaster_actors::provider::{
     ProviderRequest,
 };
 use quartermaster_actors::text::causes;
+use quartermaster_kit::provider::Value;
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, PROVISION, reply_of_outputs, schema_problems};
-use quartermaster_proto::provider::Value;
-use quartermaster_proto::time::rounded;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 

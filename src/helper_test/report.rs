@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
+use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::time::whole_ms;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 

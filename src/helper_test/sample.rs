@@ -2,10 +2,10 @@
 
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::host::Features;
+use quartermaster_kit::json;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperInput;
-use quartermaster_proto::json;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_RSA_SHA256, PublicKeyData as _, RsaKeySize,
 };

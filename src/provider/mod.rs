@@ -16,7 +16,7 @@ use std::path::Path;
 use clap::Subcommand;
 use quartermaster_actors::child::printable;
 use quartermaster_actors::provider::{CallError, EnvironmentRules, Inherit, ProviderSettings, environment};
-use quartermaster_proto::provider::{Limits, Members, Value};
+use quartermaster_kit::provider::{Limits, Members, Value};
 use tokio::task::LocalSet;
 
 use crate::cli::out::{Out, say};

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_actors::child::Orphans;
-use quartermaster_actors::provider::{CallError, Probed, ProviderSettings, digest, probe, probe_by_describe};
+use quartermaster_actors::provider::{
+    CallError, Probed, ProviderSettings, digest, has_schema_digest, probe, probe_by_describe, schema_digest,
+};
 use quartermaster_actors::text::causes;
-use quartermaster_proto::provider::{Schema, Warning};
+use quartermaster_kit::provider::{Schema, Warning};
 use serde::{Deserialize, Serialize};
 
 use super::{CommandResult, explained, settings};
@@ -162,7 +164,7 @@ async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String
         name: probed.schema.name.clone(),
         version: probed.schema.version.clone(),
         sha256: sha256.to_string(),
-        schema_sha256: hex::encode(probed.schema.digest()),
+        schema_sha256: schema_digest(&probed.schema),
     };
     Ok((seen, probed.schema))
 }
@@ -170,7 +172,7 @@ async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String
 /// Describes the difference. Returns `None` if there is none.
 fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Schema) -> Option<String> {
     let Some(locked) = locked else { return Some("is not in the file".to_owned()) };
-    let is_same_schema = schema.has_digest(&locked.schema_sha256);
+    let is_same_schema = has_schema_digest(schema, &locked.schema_sha256);
     if locked.sha256 == seen.sha256 && is_same_schema {
         return None;
     }

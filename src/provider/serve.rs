@@ -9,8 +9,8 @@ use quartermaster_actors::builtin::{AsyncProvider, Builtin, Surroundings, serve}
 use quartermaster_actors::child::Orphans;
 use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
 use quartermaster_actors::text::causes;
+use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use quartermaster_proto::helper::{ATTRS, PROVISION};
-use quartermaster_proto::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 

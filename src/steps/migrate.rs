@@ -3,7 +3,7 @@
 //! A record is only ever appended to, so its old lines stay on the disk as they are and are converted while they are read. A line
 //! `format` separates them from the lines that this version adds.
 
-use quartermaster_proto::provider::{Members, Value};
+use quartermaster_kit::provider::{Members, Value};
 
 use super::record::SEALED;
 

@@ -25,7 +25,7 @@ use quartermaster_actors::steps::{
     Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
 };
 use quartermaster_actors::text::causes;
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, Segment, ValidationError, Value,
 };
 use tokio_util::sync::CancellationToken;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quartermaster_actors::child::printable;
 use quartermaster_actors::provider::CallError;
 use quartermaster_actors::steps::{Ledger, LedgerRecord, PartialValue, StepEntry, UnresolvedStep};
-use quartermaster_proto::provider::{Progress, UndoRequest, Value};
+use quartermaster_kit::provider::{Progress, UndoRequest, Value};
 
 use super::record::RunSecrets;
 use super::undo::NOTHING_TO_UNDO;

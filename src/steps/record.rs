@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_actors::journal::Seal;
+use quartermaster_actors::provider::schema_digest;
 use quartermaster_actors::steps::{Ledger, LedgerRecord};
-use quartermaster_proto::provider::{Limits, Mask, Members, Value};
+use quartermaster_kit::provider::{Limits, Mask, Members, Value};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -121,7 +122,7 @@ pub struct RecordedProvider {
 impl RunHeader {
     pub fn new(run: String, file: &Path, schemas: &Schemas) -> Self {
         let providers = schemas.iter().map(|(name, schema)| {
-            let schema_sha256 = hex::encode(schema.digest());
+            let schema_sha256 = schema_digest(schema);
             (name.clone(), RecordedProvider { schema_sha256, version: schema.version.clone() })
         });
         Self {

@@ -11,7 +11,7 @@ use quartermaster_actors::provider::{CallError, ProviderEvent, ProviderHandle, P
 use quartermaster_actors::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Declared as _, ErrorCode, Executed, Invocation, LookupResult, Members, Schema,
 };
 use tokio::sync::mpsc;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quartermaster_actors::journal::Seal;
 use quartermaster_actors::steps::{Ledger, LedgerRecord, UnresolvedReason, UnresolvedStep};
-use quartermaster_proto::provider::{Invocation, Limits, Members, Value};
+use quartermaster_kit::provider::{Invocation, Limits, Members, Value};
 use tempfile::TempDir;
 
 use super::record::{OpenedRecord, RecordError, RecordedProvider, RunHeader, RunRecord, RunSecrets};

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_actors::provider::has_schema_digest;
 use quartermaster_actors::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
 
 use super::output::{RunEvent, RunOutput, RunView, StepsView};
@@ -109,7 +110,7 @@ fn load_providers(file: &Path, needed: &BTreeSet<String>) -> Result<Config, Step
 fn refuse_changes(header: &RunHeader, schemas: &Schemas, accepted: bool) -> Result<(), StepsError> {
     for (name, schema) in schemas {
         if let Some(RecordedProvider { version, schema_sha256 }) = header.providers.get(name)
-            && !schema.has_digest(schema_sha256)
+            && !has_schema_digest(schema, schema_sha256)
             && !accepted
         {
             return Err(StepsError::Input(format!(

@@ -131,7 +131,7 @@ pub(super) async fn login(
     form: Option<web::Form<LoginForm>>,
 ) -> HttpResponse {
     let Some(web::Form(LoginForm { who, token })) = form else { return invalid_form() };
-    let who = quartermaster_proto::text::escape_bounded(who.trim(), crate::operate::MAX_WHO);
+    let who = quartermaster_kit::text::escape_bounded(who.trim(), crate::operate::MAX_WHO);
     if who.is_empty() {
         let wrong = "enter your name: every change is logged with it";
         return login_form(StatusCode::BAD_REQUEST, Some(wrong), "");

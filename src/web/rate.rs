@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 
 pub(super) const SAMPLE_EVERY: Duration = Duration::from_secs(2);
 /// The current rate is the average over this time.

@@ -9,7 +9,7 @@ use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{
     ProviderCall, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest, ProviderSettings, probe,
 };
-use quartermaster_proto::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use tempfile::TempDir;
 
 use super::support::program;

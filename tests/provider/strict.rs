@@ -9,7 +9,7 @@ use quartermaster_actors::builtin::Builtin;
 use quartermaster_actors::provider::{
     CallError, CallOutcome, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings,
 };
-use quartermaster_proto::provider::{Execute, Executed, Invocation, UndoRequest};
+use quartermaster_kit::provider::{Execute, Executed, Invocation, UndoRequest};
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 

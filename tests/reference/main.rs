@@ -5,6 +5,7 @@
 mod configuration;
 mod faults;
 mod metrics;
+mod protocols;
 
 /// Compares docs/reference/NAME.md with `text`, after writing it there if `UPDATE_DOCS` is set.
 fn check_page(name: &str, text: &str) {

@@ -2,13 +2,13 @@
 
 use async_nats::{Client, Subscriber};
 use futures::StreamExt as _;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{
     OpenReply, Proof, Request, open_reply, request_body, seal_request, v1_id,
 };
 use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::{Generation, discovery, rpc, subject};
-use quartermaster_proto::time::WallClock;
 use serde_json::{Value, json};
 
 use super::prove_site::PATIENCE;

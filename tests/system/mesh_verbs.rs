@@ -7,11 +7,11 @@ use std::process::{Command, Output, Stdio};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quartermaster_kit::time::WallClock;
 use quartermaster_mesh::client::bus::{Bus, BusSettings};
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::report::{Outcome, Report};
-use quartermaster_proto::time::WallClock;
 use serde_json::{Value, json};
 
 use super::support::{Broker, BrokerOptions};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     DoneState, ErrorCode, Execute, Executed, Invocation, Members, ProviderError, Value,
 };
 use tokio::sync::mpsc;

@@ -15,9 +15,9 @@ use std::path::PathBuf;
 use std::{fmt, io};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use quartermaster_proto::named_enum;
-use quartermaster_proto::provider::kit::{HostMessage, Responder};
-use quartermaster_proto::provider::{
+use quartermaster_kit::named_enum;
+use quartermaster_kit::provider::kit::{HostMessage, Responder};
+use quartermaster_kit::provider::{
     CallId, Execute, Executed, FrameError, Limits, Lines, Members, Overlong, ProviderError, SchemaError,
     UndoRequest,
 };

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::rc::Rc;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, Call, CallContext, CallId, Cancel, Configure, Execute, Executed, Frame, Limits, Members,
     ProviderError, Reply, Request, Schema, UndoRequest, Value, decode, encode, encode_cancel,
 };

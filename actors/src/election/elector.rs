@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::text::escape_bounded;
 use tokio::time::Instant;
 
 use super::plan::{BucketRequest, ElectionPlan, PlanInput, PlanOutput, PlanWait};

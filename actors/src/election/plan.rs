@@ -12,7 +12,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::time::rounded;
 
 use super::ElectionState;
 use crate::link::CasFault;

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use quartermaster_kit::provider::{Invocation, Members};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::provider::{Invocation, Members};
 use zeroize::Zeroizing;
 
 use super::tests::{MINUTE, configure, settings};

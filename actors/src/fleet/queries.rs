@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use actix::Context;
+use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::time::whole_ms;
 
 use super::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome, HostPage,

@@ -1,7 +1,7 @@
 //! The states of servers, and the queries for servers with their results, as published by the API and all other interfaces.
 
+use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

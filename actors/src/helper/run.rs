@@ -4,9 +4,9 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
+use quartermaster_kit::provider::{CallContext, HostCode, Value};
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::helper::{HelperReply, HelperReplyError, PROVISION, decode_reply, reply_of_outputs};
-use quartermaster_proto::provider::{CallContext, HostCode, Value};
-use quartermaster_proto::time::rounded;
 use zeroize::Zeroizing;
 
 use super::HelperSettings;

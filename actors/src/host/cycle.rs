@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::Recipient;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{ActionOutput, decode_output};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::text::escape_bounded;
 use rand::RngExt as _;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};

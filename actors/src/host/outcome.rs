@@ -1,6 +1,6 @@
 //! How a cycle can end, what each outcome is called, and whether the server is retried.
 
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::text::escape_bounded;
 
 use super::provision::Step;
 use crate::journal::AttemptResult;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::time::{rounded, whole_ms};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::time::{rounded, whole_ms};
 use secrecy::SecretString;
 
 use super::outcome::RetryRule;

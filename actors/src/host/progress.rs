@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quartermaster_proto::time::whole_ms;
+use quartermaster_kit::time::whole_ms;
 
 use super::provision::Step;
 use crate::journal::{AttemptRecord, AttemptResult, Clocks, HelperRecord, StepRecord};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_proto::provider::{Limits, Mask, Members, Value};
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::provider::{Limits, Mask, Members, Value};
+use quartermaster_kit::text::escape_bounded;
 use rand::RngExt as _;
 use secrecy::ExposeSecret as _;
 use tokio::time::Instant;

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::{json, named_enum};
 use quartermaster_proto::choria::agents::{
     ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
     MessageReply, ShutdownInput,
@@ -13,8 +15,6 @@ use quartermaster_proto::choria::csr::{self, CheckedCsr};
 use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
-use quartermaster_proto::text::escape_bounded;
-use quartermaster_proto::{json, named_enum};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;

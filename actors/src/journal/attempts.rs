@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -111,8 +111,8 @@ fn decode(stored: &StoredRecord, host: &str, seal: Option<&Seal>) -> Option<Ledg
 #[cfg(test)]
 mod tests {
 
+    use quartermaster_kit::provider::{Members, Value};
     use quartermaster_proto::choria::identity::Identity;
-    use quartermaster_proto::provider::{Members, Value};
 
     use super::super::HistoryLimits;
     use super::super::journal::{Journal, RowChange};

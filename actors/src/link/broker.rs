@@ -10,9 +10,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::envelope::Proof;
-use quartermaster_proto::text::escape_bounded;
-use quartermaster_proto::time::rounded;
 use zeroize::Zeroizing;
 
 use super::servers::ServerAddress;

@@ -9,7 +9,7 @@ use async_nats::jetstream::context::GetStreamErrorKind;
 use async_nats::jetstream::kv;
 use async_nats::{HeaderMap, RequestErrorKind, jetstream};
 use base64::Engine as _;
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::time::rounded;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

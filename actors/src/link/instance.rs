@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::{Generation, discovery, envelope, rpc, subject};
-use quartermaster_proto::time::rounded;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use zeroize::Zeroizing;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::time::rounded;
 use tracing::Span;
 use zeroize::Zeroizing;
 

@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, IntGauge, Opts};
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::text::escape_bounded;
 use tokio::time::Instant;
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set};

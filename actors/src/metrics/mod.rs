@@ -23,7 +23,7 @@ use prometheus::{
     Encoder as _, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     IntGaugeVec, Opts, Registry, TextEncoder,
 };
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::text::escape_bounded;
 
 use self::calls::CallMetrics;
 use self::cluster::{ClaimMetrics, ElectionMetrics};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, Call, CallContext, CallId, Decoded, Diagnostic, EncodedFrame, ErrorCode, Execute, Executed,
     Extension, HostCode, LookupResult, Members, Path, Progress, ProviderError, Request, Schema, UndoRequest,
     Validate,

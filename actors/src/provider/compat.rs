@@ -1,6 +1,6 @@
 //! Providers that don't accept an object as the request for an undo.
 
-use quartermaster_proto::provider::{ErrorCode, OldForm, UndoRequest};
+use quartermaster_kit::provider::{ErrorCode, OldForm, UndoRequest};
 
 use super::call::{CallError, CallOutcome, ProviderCall, ProviderRequest};
 use super::connection::Connection;

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, Call, CallId, EncodedFrame, Extension, Frame, FrameError, HostCode, Limits, Lines, Overlong,
     Progress, Reply, Request, Warning, decode, encode,
 };
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::time::rounded;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, timeout};

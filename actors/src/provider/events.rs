@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_proto::provider::{Level, Lines, LogReader, Overlong, Value};
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::provider::{Level, Lines, LogReader, Overlong, Value};
+use quartermaster_kit::time::rounded;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::call::CallError;

@@ -1,7 +1,7 @@
 //! Runs providers: long-lived child processes that speak JSON Lines, with one [`ProviderRunner`] for each provider.
 //!
 //! `process.rs` is what happens to one process and to one call. `pool.rs` manages the queue and the processes of a provider, `call.rs`
-//! defines the methods. [`probe()`] gets the schema of a program. The frames are defined in [`quartermaster_proto::provider`].
+//! defines the methods. [`probe()`] gets the schema of a program. The frames are defined in [`quartermaster_kit::provider`].
 
 mod call;
 mod compat;
@@ -25,7 +25,7 @@ pub use events::{
     CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
 };
 pub use probe::{Probed, probe, probe_by_describe};
-pub use program::{ProgramDigest, Trust, command, digest};
+pub use program::{ProgramDigest, Trust, command, digest, has_schema_digest, schema_digest};
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
     Compat, DEFAULT_MAX_FRAME, EnvironmentRules, Inherit, ProviderSettings, Restart, Timeouts, environment,
@@ -41,7 +41,7 @@ use actix::fut::wrap_future;
 use actix::{Actor, AsyncContext as _, Context, Handler, Message};
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use quartermaster_proto::provider::{Executed, HostCode, Members, Schema};
+use quartermaster_kit::provider::{Executed, HostCode, Members, Schema};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quartermaster_proto::provider::{HostCode, Schema};
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::provider::{HostCode, Schema};
+use quartermaster_kit::time::rounded;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{Body, Decoded, HostCode, Limits, ProviderError, Schema, Value, Warning};
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::provider::{Body, Decoded, HostCode, Limits, ProviderError, Schema, Value, Warning};
+use quartermaster_kit::time::rounded;
 
 use super::call::{CallError, CallOutcome};
 use super::program::{command, verify};

@@ -6,10 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
-    Call, Cancel, Extension, HostCode, ProviderError, Schema, encode_cancel,
-};
-use quartermaster_proto::time::{rounded, whole_ms};
+use quartermaster_kit::provider::{Call, Cancel, Extension, HostCode, ProviderError, Schema, encode_cancel};
+use quartermaster_kit::time::{rounded, whole_ms};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{Context, SHA256};
 use futures::future::LocalBoxFuture;
-use quartermaster_proto::provider::HostCode;
+use quartermaster_kit::provider::{HostCode, Schema};
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncWrite, duplex};
 use tokio::time::Instant;
@@ -285,4 +285,18 @@ fn copy_and_digest(from: &Path, to: &mut impl io::Write) -> io::Result<ProgramDi
     let mut digest = [0; 32];
     digest.copy_from_slice(context.finish().as_ref());
     Ok(ProgramDigest(digest))
+}
+
+/// SHA-256 of the schema's canonical JSON, in hexadecimal. Equivalent schemas have the same digest.
+pub fn schema_digest(schema: &Schema) -> String {
+    digest_of_text(&schema.to_value().to_canonical())
+}
+
+/// Whether this or an earlier release computes this digest for the schema. Lock files and run records contain such digests.
+pub fn has_schema_digest(schema: &Schema, digest: &str) -> bool {
+    schema.canonical_forms().iter().any(|text| digest_of_text(text) == digest)
+}
+
+fn digest_of_text(text: &str) -> String {
+    hex::encode(aws_lc_rs::digest::digest(&SHA256, text.as_bytes()))
 }

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     ActionSchema, AnyEncoding, AttrSchema, Attrs, Call, CallContext, CallId, Configure, Declared as _,
     EncodeError, EncodedFrame, ErrorCode, Execute, Executed, Extension, HostCode, HostHello, HostOffer,
     Invocation, Mask, Members, Request, Schema, Type, UndoRequest, ValidationError, Value, encode,
     encode_raw_action, encode_with_boolean_undo, excerpt,
 };
-use quartermaster_proto::time::whole_ms;
+use quartermaster_kit::time::whole_ms;
 use serde_json::value::RawValue;
 
 use super::call::{CallError, CallOutcome, JsonAction};

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{HostCode, Limits, Members, Schema, ValueRules};
+use quartermaster_kit::provider::{HostCode, Limits, Members, Schema, ValueRules};
 use tokio::time::Instant;
 
 use super::call::{CallError, CallOutcome};

@@ -94,7 +94,7 @@ impl RolloutSettings {
             control,
             journal,
             recorder,
-            clock: Arc::new(|| quartermaster_proto::time::WallClock::from_seconds(0)),
+            clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
         }
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use utoipa::ToSchema;

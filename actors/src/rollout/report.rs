@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::time::rounded;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

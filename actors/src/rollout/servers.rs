@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{MessageReply, ShutdownInput, decode_output};
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::choria::{Identity, discovery};
-use quartermaster_proto::text::escape_bounded;
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 

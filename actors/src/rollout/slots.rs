@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::text::escape_bounded;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 

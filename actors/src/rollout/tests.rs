@@ -5,15 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::time::WallClock;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::credentials::{DAY, FleetCredentials, RenewalObstacle};
-use super::seconds;
 use super::servers::PingResult;
-use super::*;
+use super::{seconds, *};
 use crate::control::{ControlHandle, RunState};
 use crate::host::{CallFailure, CycleError, CycleOutcome, Step};
 use crate::journal::{HistoryLimits, JournalHandle};

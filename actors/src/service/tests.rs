@@ -3,8 +3,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
-use quartermaster_proto::time::WallClock;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 

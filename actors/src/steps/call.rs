@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     CallContext, ErrorCode, Execute, Executed, HostCode, Invocation, LookupResult, Members, ProviderError,
     UndoRequest,
 };
-use quartermaster_proto::text::escape_bounded;
-use quartermaster_proto::time::whole_ms;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::time::whole_ms;
 use tokio::time::Instant;
 
 use super::StepContext;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quartermaster_proto::provider::{Invocation, Members, Value};
+use quartermaster_kit::provider::{Invocation, Members, Value};
 
 use super::record::LedgerRecord;
 

@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::provider::{Members, UndoRequest, ValidationError, Value};
+use quartermaster_kit::provider::{Members, UndoRequest, ValidationError, Value};
 
 use self::call::{CallEnd, PendingCall, reason};
 

@@ -1,7 +1,7 @@
 //! The records of provider steps: before a call is sent, after its response, and when it is undone. The caller stores
 //! them and encrypts their secrets.
 
-use quartermaster_proto::provider::{Invocation, Limits, Members, Value};
+use quartermaster_kit::provider::{Invocation, Limits, Members, Value};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::provider::{DoneState, ErrorCode, ProviderError};
+use quartermaster_kit::provider::{DoneState, ErrorCode, ProviderError};
 use rand::RngExt as _;
 
 /// How the attempts of a call follow each other.

@@ -1,6 +1,6 @@
 //! Selects the values that the steps after `configure` need, and the secrets to hide in error messages.
 
-use quartermaster_proto::provider::{Mask, Members, Segment, Value};
+use quartermaster_kit::provider::{Mask, Members, Segment, Value};
 
 use super::expression::StepReference;
 
@@ -61,7 +61,7 @@ fn collect<'v>(value: &'v Value, secrets: &mut Vec<&'v Value>) {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_proto::provider::Limits;
+    use quartermaster_kit::provider::Limits;
 
     use super::super::expression::StepTemplate;
     use super::*;

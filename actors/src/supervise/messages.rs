@@ -3,7 +3,7 @@
 use std::fmt;
 
 use actix::{Message, MessageResponse, Recipient};
-use quartermaster_proto::named_enum;
+use quartermaster_kit::named_enum;
 
 /// Sent by a child's [`ExitNotice`] to its owner when an instance has ended.
 #[derive(Debug, Clone, Message)]

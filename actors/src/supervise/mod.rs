@@ -34,7 +34,7 @@ use actix::{
     ResponseActFuture, WrapFuture, WrapStream,
 };
 use actix_rt::Arbiter;
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::time::rounded;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep};
 

@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::time::rounded;
-
 use actix::dev::ToEnvelope;
 use actix::{Actor, Addr, Handler, Message};
+use quartermaster_kit::time::rounded;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 /// Why a message was not delivered.

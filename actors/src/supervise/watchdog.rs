@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use quartermaster_proto::time::rounded;
+use quartermaster_kit::time::rounded;
 
 /// The heartbeat of the overseer. Can be read from any thread without waiting.
 #[derive(Debug, Clone)]

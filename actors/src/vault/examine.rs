@@ -4,11 +4,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::certificate;
 use quartermaster_proto::choria::chain::TokenIssuer;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey};
-use quartermaster_proto::time::WallClock;
 
 use super::files::{NatsCredentials, Token, belongs, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, Security, TlsMode, VaultError, VaultSettings, files, tls};

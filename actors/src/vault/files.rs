@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use nkeys::KeyPair;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, VerifyKey, parse_client};
-use quartermaster_proto::time::WallClock;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 

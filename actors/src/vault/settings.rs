@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use aws_lc_rs::digest::{Digest, SHA256, digest};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Proof;
@@ -13,7 +14,6 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{
     ProvisioningClaims, ServerClaims, SignedProvisioning, TokenError, VerifyKey, parse_server, verify_server,
 };
-use quartermaster_proto::time::WallClock;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};

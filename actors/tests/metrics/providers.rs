@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::provider::{CallEnded, CallError, CallOutcome, Load, LogLine, ProviderEvent};
-use quartermaster_proto::provider::{HostCode, Level};
+use quartermaster_kit::provider::{HostCode, Level};
 
 use super::Scraper;
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use quartermaster_actors::provider::{EnvironmentRules, Inherit, ProviderCall, ProviderRequest, environment};
-use quartermaster_proto::provider::{CallContext, Execute};
+use quartermaster_kit::provider::{CallContext, Execute};
 
 use super::support::{json, limited, members, provider};
 
@@ -173,7 +173,7 @@ serve(declaring(lookup=True, validate=True), None, other=other)
     let found = limited(bench.handle.call(lookup(), None)).await.unwrap();
     assert!(format!("{found:?}").contains("Done"), "{found:?}");
     let action = Execute { action: "do".to_owned(), attrs: members(r#"{"x":null}"#), ..Execute::default() };
-    let validate = ProviderRequest::Validate(action, vec![quartermaster_proto::provider::Path::of("x")]);
+    let validate = ProviderRequest::Validate(action, vec![quartermaster_kit::provider::Path::of("x")]);
     let diagnosed = limited(bench.handle.call(ProviderCall::new(validate), None)).await.unwrap();
     assert!(format!("{diagnosed:?}").contains("ttl below 30"), "{diagnosed:?}");
     bench.close().await;

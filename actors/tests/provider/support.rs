@@ -11,7 +11,7 @@ use quartermaster_actors::provider::{
     CallError, EnvironmentRules, Inherit, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts,
     ProviderReply, ProviderRequest, ProviderSettings, TraceLine, environment,
 };
-use quartermaster_proto::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_actors::provider::{CallError, absolute_path};
-use quartermaster_proto::provider::Executed;
+use quartermaster_kit::provider::Executed;
 
 use super::support::{Bench, Site, executed, json, limited, members, provider, shown, undoable, value};
 

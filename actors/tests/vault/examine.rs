@@ -3,7 +3,7 @@
 use quartermaster_actors::vault::{
     ClientTls, Security, TlsMode, VaultFault, VaultSettings, VaultSeverity, examine,
 };
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 
 use crate::site::{
     EXPIRES, ISSUED, MEMBER, ORGANISATION, OTHER_MEMBER, RSA, Site, certificate, certificate_until,

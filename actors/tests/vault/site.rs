@@ -8,11 +8,11 @@ use std::sync::LazyLock;
 use quartermaster_actors::vault::{
     ClientTls, Security, TlsMode, VaultEnvironment, VaultHandle, VaultKeeper, VaultSettings,
 };
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::chain::{issuer_signature, organisation_claim, sign_claims};
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, ClientPermissions, StandardClaims};
-use quartermaster_proto::time::WallClock;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, PKCS_RSA_SHA256, RsaKeySize,
     date_time_ymd,

@@ -3,12 +3,12 @@
 use std::io::{IsTerminal as _, Write as _, stdin, stdout};
 use std::path::Path;
 
-use quartermaster_proto::provider::kit::{self, Provider};
-use quartermaster_proto::provider::{ErrorCode, Execute, Executed, Members, ProviderError, Value};
+use quartermaster::exit::Exit;
+use quartermaster_kit::provider::kit::{self, Provider};
+use quartermaster_kit::provider::{ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use serde_json::{Value as Json, json};
 
 use crate::emulate::{Certified, sign_request};
-use quartermaster::exit::Exit;
 
 const SCHEMA: &str = r#"{"name":"bench-helper","version":"1.0.0","protocol":"1","config":{},
 "actions":{"provision":{"description":"decide what a server becomes","attrs":{"identity":{"type":"string","required":true},

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quartermaster::config::{parse_cfg_duration, split};
 use quartermaster::exit::Exit;
-use quartermaster_proto::time::whole_ms;
+use quartermaster_kit::time::whole_ms;
 use serde::{Serialize, Serializer};
 
 use self::report::{BenchReport, MachineInfo, StagingRuns, Versions};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::{Identity, IdentityError};
-use quartermaster_proto::time::rounded;
 use serde::Serialize;
 use tokio::sync::{Barrier, mpsc};
 use tokio::task::JoinSet;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::event::EventKind;
-use quartermaster_proto::time::WallClock;
 
 use super::fault::ServerFault;
 use super::record::{FleetEvent, ServerPhase};

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quartermaster_proto::time::{WallClock, whole_ms};
+use quartermaster_kit::time::{WallClock, whole_ms};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 

@@ -83,7 +83,7 @@ fn check(file: &str, generation: Generation, upgradable: bool, facts: &str, expe
                 started = true;
                 let time =
                     serde_json::from_str::<Value>(data).unwrap()["data"]["timestamp"].as_i64().unwrap();
-                ours.extend(server.start(quartermaster_proto::time::WallClock::from_seconds(time)));
+                ours.extend(server.start(quartermaster_kit::time::WallClock::from_seconds(time)));
             }
             let payload = take_published(&mut ours, subject);
             assert_eq!(shape(&String::from_utf8(payload).unwrap()), shape(data), "{subject}");

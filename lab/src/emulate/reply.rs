@@ -3,10 +3,10 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::ValueEnum as _;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{OpenRequest, Reply, open_reply, seal_reply, seal_signed_reply};
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::{Generation, envelope};
-use quartermaster_proto::time::WallClock;
 use rcgen::string::Ia5String;
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, DnType, IsCa, KeyUsagePurpose, SanType};
 use serde_json::{Map, Value, json};

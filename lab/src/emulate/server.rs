@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{OpenRequest, Request};
 use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::{Generation, discovery, ecdh, rpc, subject};
-use quartermaster_proto::time::WallClock;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
 

@@ -1,10 +1,10 @@
 //! Resolves the placeholders of a plan: where the value of each comes from.
 
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::Kind;
 use quartermaster_proto::mesh::plan::{Plan, ProvisionPlan};
 use quartermaster_proto::mesh::value::ValueError;
 use quartermaster_proto::mesh::vault::{Binding, SecretName};
-use quartermaster_proto::text::escape_bounded;
 
 use crate::engine::managed::ManagedError;
 use crate::near::{hint, near};

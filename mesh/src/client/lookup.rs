@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::key::ConfigKey;
 use quartermaster_proto::mesh::plan::{Assignment, Credential};
 use quartermaster_proto::mesh::records::{Bound, CollectionItem, Served};
@@ -12,7 +13,6 @@ use quartermaster_proto::mesh::report::MissingReason;
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::vault::{Binding, SecretName};
 use quartermaster_proto::mesh::{Kind, esc, key};
-use quartermaster_proto::time::WallClock;
 
 use super::NodeState;
 use super::mirrors::Mirror;

@@ -29,11 +29,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::Kind;
 use quartermaster_proto::mesh::plan::{Digest, Plan, Planned};
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::report::MissingReason;
-use quartermaster_proto::time::WallClock;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

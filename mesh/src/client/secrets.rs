@@ -252,7 +252,7 @@ mod tests {
 
     use std::time::Duration;
 
-    use quartermaster_proto::time::WallClock;
+    use quartermaster_kit::time::WallClock;
     use zeroize::Zeroizing;
 
     use super::*;

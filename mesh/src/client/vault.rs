@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::registry::VaultSource;
 use quartermaster_proto::mesh::signature::next_serial;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest, SecretChanged, SecretName};
-use quartermaster_proto::time::WallClock;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 

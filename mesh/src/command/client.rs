@@ -8,9 +8,9 @@ use quartermaster::cli::LogArgs;
 use quartermaster::cli::out::Out;
 use quartermaster::config::parse_cfg_duration;
 use quartermaster::exit::Exit;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::stamp;
-use quartermaster_proto::text::escape_bounded;
 
 use super::serve::{MetricsServer, failed, serve, systemd_credential, watched};
 use super::site::{escaped, fail};
@@ -277,8 +277,8 @@ fn shown(text: &str) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
+    use quartermaster_kit::time::WallClock;
     use quartermaster_proto::mesh::report::{MissingReason, MissingValue};
-    use quartermaster_proto::time::WallClock;
 
     use super::*;
     use crate::client::service::Missing;

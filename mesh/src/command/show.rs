@@ -190,9 +190,9 @@ fn details(assigned: &AssignedModule, needs: &[Need]) -> String {
 #[cfg(test)]
 mod tests {
 
+    use quartermaster_kit::time::WallClock;
     use quartermaster_proto::mesh::plan::read_assignment;
     use quartermaster_proto::mesh::report::Report;
-    use quartermaster_proto::time::WallClock;
 
     use super::*;
 

@@ -8,9 +8,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quartermaster_actors::child::system_tool;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::rollout::ProgramHealth;
-use quartermaster_proto::text::escape_bounded;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;

@@ -1,6 +1,7 @@
 //! Creates and verifies the proof of a machine's name.
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::certificate::common_name;
 use quartermaster_proto::choria::token::{VerifyKey, verify_server};
 use quartermaster_proto::mesh::join::{
@@ -8,7 +9,6 @@ use quartermaster_proto::mesh::join::{
 };
 use quartermaster_proto::mesh::message::encode;
 use quartermaster_proto::mesh::signature::{PublicNkey, verify};
-use quartermaster_proto::time::WallClock;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use nkeys::KeyPairType;
+use quartermaster_kit::named_enum;
 use quartermaster_proto::mesh::accounts::{Account, CLAIMS_UPDATE, Grant};
 use quartermaster_proto::mesh::esc;
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::plan::Digest;
 use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;

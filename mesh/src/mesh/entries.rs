@@ -4,6 +4,7 @@ use async_nats::HeaderMap;
 use async_nats::jetstream::{self, context::PublishErrorKind, response::Response};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::records::Bound;
@@ -11,7 +12,6 @@ use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError, n
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::vault::Binding;
 use quartermaster_proto::mesh::{FieldError, is_bucket_name, is_name, key};
-use quartermaster_proto::time::WallClock;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use time::OffsetDateTime;

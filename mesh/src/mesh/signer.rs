@@ -6,8 +6,8 @@ use std::path::Path;
 use async_nats::HeaderMap;
 use aws_lc_rs::hmac;
 use nkeys::{KeyPair, KeyPairType, decode_seed};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, next_serial, public_of, sign};
-use quartermaster_proto::time::WallClock;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_nats::Request;
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::esc;
 use quartermaster_proto::mesh::key::{self, ConfigKey, ROLLOUTS};
 use quartermaster_proto::mesh::message::{decode, encode};
@@ -11,7 +12,6 @@ use quartermaster_proto::mesh::plan::Digest;
 use quartermaster_proto::mesh::rollout::{
     ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth, ServiceReply, ServiceRequest, StagingAction,
 };
-use quartermaster_proto::text::escape_bounded;
 use tokio::time::{Instant, sleep};
 
 use super::worker::{POLL, RolloutPhase};

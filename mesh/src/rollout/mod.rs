@@ -12,12 +12,12 @@ pub(crate) use worker::{run_rollouts, start_staged_secrets};
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quartermaster_kit::named_enum;
 use quartermaster_proto::mesh::accounts::kv_stream;
 use quartermaster_proto::mesh::key::ROLLOUTS;
 use quartermaster_proto::mesh::message::encode;
 use quartermaster_proto::mesh::rollout::{RolloutPolicy, StagedSecret};
 use quartermaster_proto::mesh::{esc, key};
-use quartermaster_proto::named_enum;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

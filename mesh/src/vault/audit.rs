@@ -6,8 +6,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::stamp;
-use quartermaster_proto::time::WallClock;
 use serde::Serialize;
 
 use super::identity::Requester;

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::join::{MeshMember, purpose};
 use quartermaster_proto::mesh::signature::{PublicNkey, SignatureError, next_serial, verify};
-use quartermaster_proto::time::WallClock;
 use sha2::{Digest as _, Sha256};
 
 use super::audit::{AuditEntry, AuditOutcome, Operation};

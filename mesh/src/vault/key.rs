@@ -7,7 +7,7 @@ use std::path::Path;
 
 use chacha20poly1305::aead::{AeadInPlace as _, KeyInit as _};
 use chacha20poly1305::{XChaCha20Poly1305, XNonce};
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 

@@ -29,12 +29,12 @@ use std::io;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::key::{SECRET_CHANGED, secret_changed_subject};
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::vault::{
     GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName,
 };
-use quartermaster_proto::time::WallClock;
 use zeroize::Zeroizing;
 
 use self::identity::RecentRequests;

@@ -3,9 +3,9 @@
 //! The new value is always in the vault's own store, as `staged/<name>`. A machine gets it while its row `rollout/<name>/<machine>`
 //! contains that value's version, so these rows needn't be deleted afterwards.
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::rollout::{RolloutPolicy, StagedSecret};
 use quartermaster_proto::mesh::vault::SecretName;
-use quartermaster_proto::time::WallClock;
 
 use super::{
     ADMIN, AuditEntry, AuditOutcome, FoundValue, Operation, SecretError, SecretValue, StorageError, Vault,

@@ -1,17 +1,16 @@
 use std::sync::{Arc, MutexGuard};
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::key::SECRET_CHANGED;
 use quartermaster_proto::mesh::plan::read_assignment;
 use quartermaster_proto::mesh::signature::{PublicNkey, public_of, sign};
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
-use quartermaster_proto::time::WallClock;
 
 use super::audit::{AuditLog, AuditOutcome, Operation};
 use super::identity::{Requester, RequesterError, SignedRequest};
 use super::key::StoreKey;
-use super::policy::Rules;
-use super::policy::{AssignmentIndex, may_get, readers};
+use super::policy::{AssignmentIndex, Rules, may_get, readers};
 use super::service::operations::VaultService;
 use super::store::{SecretStore, SecretValue};
 use super::{SecretError, Vault};

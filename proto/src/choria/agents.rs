@@ -5,13 +5,13 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use quartermaster_kit::json::{self, Limits};
+use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
 use crate::choria::rpc::{RpcError, RpcReply, StatusCode};
-use crate::json::{self, Limits};
-use crate::text::escape_bounded;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JwtInput<'a> {

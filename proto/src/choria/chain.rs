@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quartermaster_kit::time::WallClock;
 use secrecy::SecretString;
 
 use crate::choria::identity::Identity;
@@ -18,7 +19,6 @@ use crate::choria::token::{
     ClientClaims, DEFAULT_OU, PURPOSE_SERVER, ServerClaims, ServerPermissions, StandardClaims, VerifyKey,
 };
 use crate::helper::ServerClaimsOrder;
-use crate::time::WallClock;
 
 /// Prefix of `iss` in the token of a chain issuer, which the organisation's issuer signed.
 pub const ISSUER_PREFIX: &str = "I-";

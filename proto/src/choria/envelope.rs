@@ -10,14 +10,14 @@ mod v2;
 
 use std::fmt;
 
+use quartermaster_kit::json::{self, JsonError, Limits};
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::choria::filter::Filter;
 use crate::choria::sign::SigningKey;
-use crate::json::{self, JsonError, Limits};
-use crate::text::escape_bounded;
-use crate::time::WallClock;
 
 /// The generation of the Choria protocol. It depends on the network's security provider, and a process uses exactly one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -2,14 +2,11 @@
 
 use std::{borrow::Cow, fmt};
 
+use quartermaster_kit::json::{self, JsonError, Limits, Object};
+use quartermaster_kit::named_enum;
+use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-
-use crate::{
-    json::{self, JsonError, Limits, Object},
-    named_enum,
-    text::escape_bounded,
-};
 
 const PREFIX: &str = "io.choria.lifecycle";
 const PROTOCOL: &str = "io.choria.lifecycle.v1.";

@@ -3,14 +3,11 @@
 use std::{borrow::Cow, fmt};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::{self, JsonError, Limits};
+use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
-
-use crate::{
-    json::{self, JsonError, Limits},
-    text::escape_bounded,
-};
 
 /// The message of a host that refuses an action because another provisioner holds its lock.
 pub const LOCK_REFUSAL: &str = "Could not obtain provisioning lock";

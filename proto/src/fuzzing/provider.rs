@@ -1,12 +1,12 @@
 //! Fuzz targets for the provider protocol.
 
-use serde::de::IgnoredAny;
-
-use super::assert_printable;
-use crate::provider::{
+use quartermaster_kit::provider::{
     Decoded, Frame, Incoming, Limits, Lines, LogReader, Mask, NumberError, Overlong, Reply, Schema,
     SyntaxError, Type, Value, decode, decode_incoming, encode, encode_reply, excerpt, validate,
 };
+use serde::de::IgnoredAny;
+
+use super::assert_printable;
 
 /// Replies stay the same when encoded and decoded again. Interpreting one as the reply to any method returns a result or a
 /// printable error.
@@ -63,9 +63,8 @@ pub fn provider_schema(bytes: &[u8]) {
         Ok(read) => {
             let schema = read.value;
             let again = Schema::from_value(&schema.to_value());
-            assert!(
-                again.is_ok_and(|again| again.value == schema && again.value.digest() == schema.digest())
-            );
+            assert!(again.is_ok_and(|again| again.value == schema
+                && again.value.to_value().to_canonical() == schema.to_value().to_canonical()));
             assert!(schema.differences(&schema).is_empty());
             assert!(
                 !schema.to_text().contains(|character: char| character.is_control() && character != '\n')

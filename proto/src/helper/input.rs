@@ -3,14 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_kit::json;
+use quartermaster_kit::provider::{ActionSchema, Limits, Members, Schema, ValidationError, Value, validate};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::{
-    choria::agents::{CsrReply, Gen25519Reply},
-    json,
-    provider::{ActionSchema, Limits, Members, Schema, ValidationError, Value, validate},
-};
+use crate::choria::agents::{CsrReply, Gen25519Reply};
 
 /// Which optional steps a site uses (`features` in the configuration).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

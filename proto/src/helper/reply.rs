@@ -4,6 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use quartermaster_kit::json::{self, JsonError, Limits};
+use quartermaster_kit::provider;
+use quartermaster_kit::text::escape_bounded;
 use secrecy::SecretString;
 use serde::Deserialize;
 use serde_json::Deserializer;
@@ -11,9 +14,6 @@ use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
 use crate::choria::token::ServerPermissions;
-use crate::json::{self, JsonError, Limits};
-use crate::provider;
-use crate::text::escape_bounded;
 
 /// The length is limited where the output is read from the helper.
 const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: 64, max_items: 200_000 };

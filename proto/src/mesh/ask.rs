@@ -1,14 +1,12 @@
 //! NATS requests for config values, and the client's replies. They come from the tool runner: an external program that
 //! runs the code of modules on a machine.
 
+use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::named_enum;
+use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 
 use super::{FieldError, message::Fields, registry::Kind, value::Json};
-use crate::{
-    json::{self, Limits, to_secret_bytes},
-    named_enum,
-    text::escape_bounded,
-};
 
 /// Maximum length of a reason in an error, in characters.
 const MAX_REASON: usize = 512;

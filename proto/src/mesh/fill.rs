@@ -3,6 +3,8 @@
 use std::fmt;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
@@ -13,10 +15,6 @@ use super::{
     plan::Digest,
     report::{Action, ProgramReport},
     rollout::ProgramHealth,
-};
-use crate::{
-    json::{self, Limits, to_secret_bytes},
-    named_enum,
 };
 
 /// The version of the protocol.

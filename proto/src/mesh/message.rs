@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_kit::json;
+use quartermaster_kit::json::{JsonError, Limits, Object, to_secret_bytes, type_name};
+use quartermaster_kit::text::escape_bounded;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-
-use crate::json;
-use crate::json::{JsonError, Limits, Object, to_secret_bytes, type_name};
-use crate::text::escape_bounded;
 
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
     std::mem::take(&mut to_secret_bytes(message))

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use quartermaster_kit::json;
+use quartermaster_kit::json::{Limits, to_secret_bytes, to_secret_text};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::message::Fields;
 use super::value::Json;
 use super::{FieldError, key};
-use crate::json;
-use crate::json::{Limits, to_secret_bytes, to_secret_text};
 
 /// A value that a module's templates refer to, recorded before it exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,12 +1,12 @@
 //! The kinds of placeholders, and the registry: who owns the values of each kind, and where they are stored.
 
+use quartermaster_kit::json::{Limits, to_secret_bytes};
+use quartermaster_kit::named_enum;
 use serde::Serialize;
 
 use super::key::is_bucket_name;
 use super::message::{Fields, ensure};
 use super::{FieldError, key};
-use crate::json::{Limits, to_secret_bytes};
-use crate::named_enum;
 
 named_enum! {
     /// The kind of a placeholder. A module with unknown kinds fails.

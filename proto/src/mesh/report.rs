@@ -1,14 +1,12 @@
 //! Reports about the state of a module. The same bytes are published and stored in a bucket.
 
+use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::named_enum;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 
 use super::{FieldError, stamp};
-use crate::{
-    json::{self, Limits, to_secret_bytes},
-    named_enum,
-    text::escape_bounded,
-    time::WallClock,
-};
 
 /// Maximum length of a reason, in bytes.
 pub const MAX_REASON: usize = 1_024;

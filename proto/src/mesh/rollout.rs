@@ -106,7 +106,7 @@ impl FromStr for PolicyDuration {
 
 impl fmt::Display for PolicyDuration {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let total = crate::time::whole_ms(self.0);
+        let total = quartermaster_kit::time::whole_ms(self.0);
         let (unit, millis) =
             UNITS.into_iter().find(|(_, millis)| total.is_multiple_of(*millis)).unwrap_or(("ms", 1));
         write!(out, "{}{unit}", total / millis)

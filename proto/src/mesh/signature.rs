@@ -11,13 +11,10 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use quartermaster_kit::json::{self, Limits};
+use quartermaster_kit::time::WallClock;
 use serde_json::value::RawValue;
 use sha2::{Digest as _, Sha256};
-
-use crate::{
-    json::{self, Limits},
-    time::WallClock,
-};
 
 /// The header that contains the signature.
 pub const HEADER: &str = "Mesh-Sig";

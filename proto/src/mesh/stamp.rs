@@ -1,9 +1,8 @@
 //! Times in messages of the mesh: RFC 3339 in UTC.
 
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
-
-use crate::time::WallClock;
 
 /// Formats a time with milliseconds. Years that don't have four digits are written as 1970.
 pub fn text(moment: WallClock) -> String {
@@ -34,7 +33,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<WallClo
 pub(super) mod optional {
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    use crate::time::WallClock;
+    use quartermaster_kit::time::WallClock;
 
     #[expect(clippy::ref_option, reason = "the form that serde's `with` asks for")]
     pub fn serialize<S: Serializer>(moment: &Option<WallClock>, out: S) -> Result<S::Ok, S::Error> {

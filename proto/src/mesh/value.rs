@@ -2,10 +2,9 @@
 
 use std::{borrow::Cow, fmt};
 
+use quartermaster_kit::json::{self, Limits, type_name};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
-
-use crate::json::{self, Limits, type_name};
 
 /// A JSON value, exactly as stored. Don't use it for secrets, because it isn't wiped.
 #[derive(Clone)]

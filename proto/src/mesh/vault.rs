@@ -3,15 +3,13 @@
 use std::{fmt, str::FromStr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::{self, Limits, to_secret_bytes};
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{FieldError, key::is_name, message::Fields, stamp};
-use crate::{
-    json::{self, Limits, to_secret_bytes},
-    text::escape_bounded,
-    time::WallClock,
-};
 
 /// Maximum length of a value, in bytes.
 pub const MAX_VALUE: usize = 512 * 1024;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::{
     ChainError, ChainIssuer, ISSUER_TEXT, IssueError, IssueWarning, IssuedServerToken, NOT_BEFORE_SLACK,
@@ -15,7 +16,6 @@ use quartermaster_proto::choria::token::{
     parse_server, verify_server,
 };
 use quartermaster_proto::helper::ServerClaimsOrder;
-use quartermaster_proto::time::WallClock;
 use secrecy::ExposeSecret as _;
 use svix_ksuid::KsuidLike as _;
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token, verify_chain};
 use quartermaster_proto::choria::csr::{CheckedCsr, CsrError, CsrPolicy, check};
@@ -15,7 +16,6 @@ use quartermaster_proto::choria::token::{
     StandardClaims, VerifyKey, parse_client, parse_provisioning, parse_server, verify_provisioning,
     verify_server,
 };
-use quartermaster_proto::time::WallClock;
 use secrecy::ExposeSecret as _;
 
 use crate::recorded::{self, RECORDED};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 use serde_json::Value;
 
 /// A time at which the recorded tokens are valid.

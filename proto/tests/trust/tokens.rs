@@ -3,12 +3,12 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::chain::sign_claims;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{
     MAX_TOKEN, ProvisioningClaims, TokenError, VerifyKey, parse_client, verify_provisioning, verify_server,
 };
-use quartermaster_proto::time::WallClock;
 use serde_json::{Value, json};
 
 use crate::recorded::{self, RECORDED, claims_text};

@@ -7,7 +7,7 @@ use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderReques
 use quartermaster_actors::steps::{
     EntryState, Ledger, LedgerRecord, PartialValue, StepContext, StepSpec, StepTemplate, StepsOutcome,
 };
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path, Segment, UndoRequest, ValidationError, Value,
 };
 

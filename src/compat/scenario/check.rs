@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_proto::provider::ActionSchema;
+use quartermaster_kit::provider::ActionSchema;
 
 use super::document::Action;
 use super::expression::Expression;

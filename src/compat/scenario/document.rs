@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_actors::steps::StepRetry;
-use quartermaster_proto::provider::{Members, Type};
+use quartermaster_kit::provider::{Members, Type};
 
 use super::expression::Expression;
 

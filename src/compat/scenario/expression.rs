@@ -11,7 +11,7 @@ use hcl_edit::expr::{
 use hcl_edit::structure::Body;
 use hcl_edit::template::{Element, Strip};
 use quartermaster_actors::steps::{BinaryOperator, StepReference, StepTemplate};
-use quartermaster_proto::provider::{Number, Segment, Value};
+use quartermaster_kit::provider::{Number, Segment, Value};
 
 use super::faults::LineFaults;
 

@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
-use quartermaster_proto::provider::Value;
+use quartermaster_kit::provider::Value;
 use zeroize::Zeroizing;
 
 use super::ScenarioArgs;

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use quartermaster_actors::steps::PartialValue;
-use quartermaster_proto::provider::Value;
+use quartermaster_kit::provider::Value;
 
 use super::PlanArgs;
 use super::check::{Plan, PlannedAction, check};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use hcl_edit::structure::{Attribute, Block, BlockLabel, Body};
-use quartermaster_proto::provider::{Type, Value, is_name};
+use quartermaster_kit::provider::{Type, Value, is_name};
 
 use super::document::{Attributes, Output, Provider, Scenario, Variable};
 use super::expression::{Expression, Source};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hcl_edit::structure::{Attribute, Block, Body};
 use quartermaster_actors::steps::{StepRetry, StepTemplate};
-use quartermaster_proto::provider::{ErrorCode, Value, is_name};
+use quartermaster_kit::provider::{ErrorCode, Value, is_name};
 
 use super::document::{Action, Attributes, Teardown};
 use super::expression::name_of;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_actors::steps::{EntryState, Ledger};
-use quartermaster_proto::provider::{Invocation, Members};
+use quartermaster_kit::provider::{Invocation, Members};
 
 use super::check::declared;
 use super::document::Teardown;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quartermaster_actors::provider::absolute_paths;
 use quartermaster_actors::steps::{PartialValue, Scope};
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     AttrSchema, Attrs, Declared as _, Members, Segment, Type, ValidationError, Value,
 };
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quartermaster_actors::steps::PartialValue;
-use quartermaster_proto::provider::{Limits, Type, ValidationError, Value, validate};
+use quartermaster_kit::provider::{Limits, Type, ValidationError, Value, validate};
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 

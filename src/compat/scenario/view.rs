@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use quartermaster_actors::provider::CallError;
 use quartermaster_actors::steps::{EntryState, Ledger, LedgerRecord, StepEntry};
-use quartermaster_proto::provider::{Progress, Value};
-use quartermaster_proto::time::whole_ms;
+use quartermaster_kit::provider::{Progress, Value};
+use quartermaster_kit::time::whole_ms;
 
 use crate::steps::output::{RunEvent, RunOutput, RunView};
 use crate::steps::undo::NOTHING_TO_UNDO;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quartermaster_actors::child::{Launch, Orphans};
 use quartermaster_actors::provider::Probed;
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, Invocation, LookupResult,
     Members, OldForm, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value, Warning,
     encode, encode_cancel, encode_with_boolean_undo,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quartermaster_actors::child::{Launch, Orphans};
 use quartermaster_actors::provider::{ProviderSettings, command, probe};
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
 };
 use serde::Serialize;

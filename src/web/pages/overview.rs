@@ -2,7 +2,7 @@
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostState, RetriedHosts};
 use quartermaster_actors::rollout::RolloutView;
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 
 use super::chart::{bar, ranges, share_of_bar};
 use super::hosts::failures;

@@ -11,9 +11,9 @@ use quartermaster_actors::link::{
     LinkSettings, Login, NatsBroker, ServerAddress, Servers,
 };
 use quartermaster_actors::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::{Generation, Identity};
-use quartermaster_proto::time::WallClock;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use secrecy::SecretString;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::time::rounded;
 
 use super::queue::Priority;
 use super::{Roster, RosterEvent, SETTLED_FOR, ServerState, UNFINISHED_GRACE};

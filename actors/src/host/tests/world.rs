@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use actix::{Actor as _, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
+use quartermaster_kit::provider::{
+    ErrorCode, Executed, HostCode, Invocation, Limits, LookupResult, Members, ProviderError, UndoRequest,
+    Value as Attributes,
+};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};
 use quartermaster_proto::helper::{HelperReply, decode_reply};
-use quartermaster_proto::provider::{
-    ErrorCode, Executed, HostCode, Invocation, Limits, LookupResult, Members, ProviderError, UndoRequest,
-    Value as Attributes,
-};
 use secrecy::SecretString;
 use serde_json::{Value, json};
 use tokio::sync::watch;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use quartermaster_kit::provider::{Invocation, Members};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::provider::{Invocation, Members};
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 
 use super::formats::folder;

@@ -1,8 +1,8 @@
 use std::time::{Duration, Instant};
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{Reply, seal_reply};
 use quartermaster_proto::choria::{Generation, Identity};
-use quartermaster_proto::time::WallClock;
 
 use super::support::HOST;
 use crate::link::pending::{Expected, MAX_EXAMINED, PendingRequests, ReplyVerdict};

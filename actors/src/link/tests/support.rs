@@ -2,8 +2,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::{Generation, Identity};
-use quartermaster_proto::time::WallClock;
 use zeroize::Zeroizing;
 
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};

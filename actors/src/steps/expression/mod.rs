@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Members, Number, Path, Segment, Type, ValidationError, Value, is_name, validate,
 };
 

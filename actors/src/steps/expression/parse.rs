@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::provider::{Number, Segment, Value};
-use quartermaster_proto::text::escape_bounded;
+use quartermaster_kit::provider::{Number, Segment, Value};
+use quartermaster_kit::text::escape_bounded;
 
 use super::text::{Piece, dedent, join, push_literal};
 use super::{BinaryOperator, REPEATED_NAME, StepReference, StepTemplate};

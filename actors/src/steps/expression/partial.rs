@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::provider::{Field, Members, Segment, Type, Value, validate};
+use quartermaster_kit::provider::{Field, Members, Segment, Type, Value, validate};
 
 use super::{Checked, collect, complain, map_items, map_members};
 

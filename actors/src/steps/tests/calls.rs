@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     DoneState, ErrorCode, Executed, HostCode, Invocation, LookupResult, Members, ProviderError, UndoRequest,
 };
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! Tests of parsing and evaluating values with references.
 
-use quartermaster_proto::provider::{Limits, Type, Value};
+use quartermaster_kit::provider::{Limits, Type, Value};
 
 use super::super::*;
 
@@ -206,7 +206,7 @@ fn all_references_are_found_in_order() {
 
 #[test]
 fn every_invalid_text_is_reported_with_its_path() {
-    let told = |complaints: Vec<quartermaster_proto::provider::ValidationError>| -> Vec<String> {
+    let told = |complaints: Vec<quartermaster_kit::provider::ValidationError>| -> Vec<String> {
         complaints.iter().map(ToString::to_string).collect()
     };
     let found = StepTemplate::read(&json(r#"{"a":["${x.y}"],"b":{"c":"${1 - 2}"}}"#)).unwrap_err();

@@ -1,6 +1,6 @@
 //! Tests that records can be restored, and that their public part contains no secrets.
 
-use quartermaster_proto::provider::{Invocation, Members, Value};
+use quartermaster_kit::provider::{Invocation, Members, Value};
 
 use super::super::*;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quartermaster_proto::provider::{Members, Value};
+use quartermaster_kit::provider::{Members, Value};
 
 use super::super::*;
 use super::world::{Cut, Skill, World, context, specs};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::{Future, pending, ready};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     ErrorCode, Executed, HostCode, Invocation, LookupResult, Members, ProviderError, UndoRequest, Value,
 };
 use tokio::sync::Notify;

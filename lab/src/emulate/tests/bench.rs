@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{
     Proof, Request, open_reply, open_request, request_body, seal_request, v1_id,
 };
 use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::{Generation, Identity, ksuid::Ksuid, rpc};
-use quartermaster_proto::time::WallClock;
 use serde_json::{Value, json};
 
 use crate::emulate::fault::FaultPlan;

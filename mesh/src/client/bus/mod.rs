@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event};
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::text::escape_bounded;
 use tokio::sync::watch;
 
 use crate::lock;

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::Kind;
 use quartermaster_proto::mesh::fill::Write;
 use quartermaster_proto::mesh::plan::{Plan, Planned, Templates as TemplatesPlan};
 use quartermaster_proto::mesh::records::CollectionItem;
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::report::{Action, MissingReason, MissingValue, Outcome, Report};
-use quartermaster_proto::time::WallClock;
 
 use self::debounce::Debounce;
 use self::values::{Skipped, Values};

@@ -38,7 +38,7 @@ impl Gap {
         self.missing.insert((kind.to_owned(), name.to_owned(), why));
     }
 
-    fn refuse(&mut self, reason: String, retry_at: Option<quartermaster_proto::time::WallClock>) {
+    fn refuse(&mut self, reason: String, retry_at: Option<quartermaster_kit::time::WallClock>) {
         self.refused.get_or_insert(Blocked::Failed { reason, retry_at });
     }
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::fill::{FillFile, RequestCode, Written};
 use quartermaster_proto::mesh::plan::Digest;
 use quartermaster_proto::mesh::report::{
     Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
 };
-use quartermaster_proto::text::escape_bounded;
 use zeroize::Zeroizing;
 
 use super::Blocked;

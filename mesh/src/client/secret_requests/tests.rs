@@ -1,4 +1,4 @@
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 use zeroize::Zeroizing;
 
 use super::*;

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quartermaster_kit::named_enum;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::plan::Plan;
 use quartermaster_proto::mesh::registry::ValueSource;
 use quartermaster_proto::mesh::report::{Action, MissingValue, Outcome, Report};
 use quartermaster_proto::mesh::{Kind, key, stamp};
-use quartermaster_proto::named_enum;
-use quartermaster_proto::time::WallClock;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -327,10 +327,10 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use quartermaster_kit::time::WallClock;
     use quartermaster_proto::mesh::plan::read_assignment;
     use quartermaster_proto::mesh::registry::RegistryEntry;
     use quartermaster_proto::mesh::report::MissingReason;
-    use quartermaster_proto::time::WallClock;
 
     use super::*;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 
 use super::operations::VaultService;
 use crate::vault::kv::wire::VersionOrder;

@@ -15,8 +15,8 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::signature::next_serial;
-use quartermaster_proto::time::WallClock;
 use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
     TableDefinition, WriteTransaction,

@@ -1,11 +1,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quartermaster_proto::time::WallClock;
+use quartermaster_kit::time::WallClock;
 use redb::ReadableDatabase as _;
 
-use super::*;
-use super::{UNREADABLE, VALUES};
+use super::{UNREADABLE, VALUES, *};
 use crate::vault::key::StoreKey;
 
 /// Early enough that changes are numbered from 1.

@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
 use super::{Generation, Layer, WireError};
-use crate::{choria::subject, json};
+use crate::choria::subject;
 
 const V1: &str = "choria:transport:1";
 const V2: &str = "io.choria.protocol.v2.transport";

@@ -3,16 +3,14 @@
 use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::{self, Object};
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::{Generation, Layer, Proof, Reply, Request, WireError, transport::decode};
-use crate::{
-    choria::filter::Filter,
-    json::{self, Object},
-    time::WallClock,
-};
+use crate::choria::filter::Filter;
 
 const SECURE_REQUEST: &str = "choria:secure:request:1";
 const REQUEST: &str = "choria:request:1";

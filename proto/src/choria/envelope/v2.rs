@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quartermaster_kit::json::{self, Object};
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
@@ -11,15 +13,9 @@ use super::{
     Generation, Layer, Proof, Reply, Request, WireError,
     transport::{decode, encode},
 };
-use crate::{
-    choria::{
-        filter::Filter,
-        sign::{SigningKey, bytes_from_hex, ed25519_verifies},
-        token::parse_server,
-    },
-    json::{self, Object},
-    time::WallClock,
-};
+use crate::choria::filter::Filter;
+use crate::choria::sign::{SigningKey, bytes_from_hex, ed25519_verifies};
+use crate::choria::token::parse_server;
 
 const SECURE_REQUEST: &str = "io.choria.protocol.v2.secure_request";
 const REQUEST: &str = "io.choria.protocol.v2.request";

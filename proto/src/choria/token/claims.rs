@@ -6,14 +6,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
+use quartermaster_kit::json::{self, Limits};
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{TokenError, VerifyKey};
 use crate::choria::chain::CHAIN_PREFIX;
 use crate::choria::token::shown;
-use crate::json::{self, Limits};
-use crate::time::WallClock;
 
 /// Maximum length of a token, in bytes.
 pub const MAX_TOKEN: usize = 64 * 1024;

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -12,7 +13,6 @@ use super::{
 };
 use crate::choria::chain::{self, ChainError};
 use crate::choria::token::shown;
-use crate::time::WallClock;
 
 /// The claims of a provisioning token, with the names and the order of the Choria Provisioner. `Debug` shows neither the token
 /// nor the password.

@@ -17,13 +17,13 @@ pub use kinds::{
 pub(crate) use claims::{Claims, check_times, decode, decode_unverified};
 
 use jsonwebtoken::{Algorithm, DecodingKey};
+use quartermaster_kit::text::escape_bounded;
 use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::choria::chain::ChainError;
 use crate::choria::sign::MAX_KEY_TEXT;
-use crate::text::escape_bounded;
 
 /// A public key that verifies tokens. Only its type decides which algorithms are accepted, not the token.
 #[derive(Debug, Clone, PartialEq, Eq)]

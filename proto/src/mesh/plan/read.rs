@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use quartermaster_kit::json::Limits;
+
 use super::shape::{
     Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
     MarkerPlace, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
 };
 use super::{Digest, Reference};
-use crate::json::Limits;
 use crate::mesh::key::{is_bucket_name, is_name};
 use crate::mesh::message::{Fields, ensure};
 use crate::mesh::registry::Kind;

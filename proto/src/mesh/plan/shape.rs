@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use quartermaster_kit::{json, named_enum};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::{Digest, Reference, write};
-use crate::{
-    json,
-    mesh::{FieldError, registry::Kind, rollout::RolloutPolicy, value::Json},
-    named_enum,
-};
+use crate::mesh::FieldError;
+use crate::mesh::registry::Kind;
+use crate::mesh::rollout::RolloutPolicy;
+use crate::mesh::value::Json;
 
 /// An entry of the assignments bucket: a module that is assigned to a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_kit::json::to_secret_bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
 use super::shape::{
     Assignment, Contents, FilePlan, Format, MarkerPlace, OnChange, Plan, Templates, WriteMode,
 };
-use crate::{json::to_secret_bytes, mesh::value::Json};
+use crate::mesh::value::Json;
 
 impl Assignment {
     /// Encodes the entry of the assignments bucket. An invalid plan is omitted.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use bytes::Bytes;
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::fill::{Failure, FileCode, FileReply, RequestCode, Write, Written};
 use quartermaster_proto::mesh::plan::{Digest, Planned, read_assignment};
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::report::{Action, Outcome, ProgramReport, Report};
 use quartermaster_proto::mesh::vault::SecretName;
 use quartermaster_proto::mesh::{Kind, key};
-use quartermaster_proto::time::WallClock;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;

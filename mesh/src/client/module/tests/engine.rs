@@ -1,11 +1,10 @@
 use std::time::Duration;
 
+use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::{
     fill::{FileCode, RequestCode},
     report::{Action, Outcome, Program, ProgramReport, ProgramResult},
 };
-
-use quartermaster_proto::time::WallClock;
 
 use super::drive::{ModuleDriver, START};
 

@@ -1,9 +1,7 @@
 use std::time::Duration;
 
-use quartermaster_proto::{
-    mesh::report::{Action, Outcome, Program, ProgramReport, ProgramResult},
-    time::WallClock,
-};
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::mesh::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 use super::{
     drive::{ModuleDriver, START},

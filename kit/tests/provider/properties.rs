@@ -1,7 +1,7 @@
 //! Property tests of the provider protocol.
 
 use proptest::prelude::*;
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     ActionSchema, AttrSchema, Attrs, Call, CallId, Declared as _, Execute, Field, Incoming, Limits, Members,
     Number, Request, Schema, Type, UndoRequest, Value, decode_incoming, encode, validate,
 };
@@ -181,7 +181,7 @@ let text = value.to_json();
         let actions = [("do".to_owned(), ActionSchema::default())].into();
         let schema = Schema { name: "a".to_owned(), version: "1".to_owned(), config, actions, ..Schema::default() };
         let again = Schema::from_value(&reads(&schema.to_value().to_json())).unwrap().value;
-        prop_assert_eq!(again.digest(), schema.digest());
+        prop_assert_eq!(again.to_value().to_canonical(), schema.to_value().to_canonical());
         prop_assert_eq!(again, schema);
     }
 

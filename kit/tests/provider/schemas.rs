@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::provider::{HostCode, ProviderError, Schema, SchemaError, Value, Warning};
+use quartermaster_kit::provider::{HostCode, ProviderError, Schema, SchemaError, Value, Warning};
 
 use super::support::{json, reply, schema_text, ty};
 
@@ -128,7 +128,7 @@ fn paths_are_marked_in_the_configuration_and_named_in_actions() {
         r#""config":{"db":{"path":true},"file":{},"x":{"x_path":true}},
         "actions":{"a":{"attrs":{"file":{},"key":{"x_path":true},"path":{"path":true}}}}"#,
     );
-    let paths = |attrs: &quartermaster_proto::provider::Attrs| -> Vec<String> {
+    let paths = |attrs: &quartermaster_kit::provider::Attrs| -> Vec<String> {
         attrs.iter().filter(|(_, attr)| attr.is_path).map(|(name, _)| name.clone()).collect()
     };
     assert_eq!(paths(&schema.config), ["db", "x"]);
@@ -291,10 +291,10 @@ fn documents_that_mean_the_same_have_the_same_digest() {
     let same = with(
         r#""config":{"x":{"required":false,"default":{"b":"","a":1},"type":"object({ a = number\n b = string })"}},"other":1"#,
     );
-    assert_eq!(one.digest(), same.digest());
+    assert_eq!(one.to_value().to_canonical(), same.to_value().to_canonical());
     assert!(one.differences(&same).is_empty());
     let other = with(r#""config":{"x":{"type":"object({b=string,a=number})"}}"#);
-    assert_ne!(one.digest(), other.digest());
+    assert_ne!(one.to_value().to_canonical(), other.to_value().to_canonical());
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Tests of splitting bytes into lines of limited length.
 
-use quartermaster_proto::provider::{Frame, FrameError, HostCode, Limits, Lines, Overlong, decode};
+use quartermaster_kit::provider::{Frame, FrameError, HostCode, Limits, Lines, Overlong, decode};
 
 /// Pushes the pieces one by one and reads each line as soon as it is complete. Then ends the input.
 fn cut<'a>(

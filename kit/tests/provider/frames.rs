@@ -1,6 +1,6 @@
 //! Tests of parsing the lines of a provider.
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, CallId, ErrorCode, Frame, FrameError, HostCode, Limits, Mask, Number, Progress, ProviderError,
     Value, decode, excerpt,
 };

@@ -7,11 +7,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use quartermaster_testkit::repository;
 use sha2::{Digest as _, Sha256};
-
-fn package() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-}
 
 /// All Rust files in `folder` except tests, sorted.
 fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
@@ -57,15 +54,20 @@ fn shapes(source: &str) -> String {
 
 /// The fingerprints by module; `none` for modules without a wire format.
 fn modules() -> BTreeMap<String, String> {
-    let root = package().join("src");
-    let mut found = Vec::new();
-    for folder in ["choria", "helper", "mesh", "provider"] {
-        sources(&root.join(folder), &mut found);
-    }
-    found
-        .into_iter()
-        .map(|path| {
-            let name = path.strip_prefix(&root).unwrap().with_extension("");
+    let folders = [
+        ("choria", "proto/src/choria"),
+        ("helper", "proto/src/helper"),
+        ("mesh", "proto/src/mesh"),
+        ("provider", "kit/src/provider"),
+    ];
+    let files = folders.into_iter().flat_map(|(subject, folder)| {
+        let (root, mut found) = (repository().join(folder), Vec::new());
+        sources(&root, &mut found);
+        found.into_iter().map(move |path| (Path::new(subject).join(path.strip_prefix(&root).unwrap()), path))
+    });
+    files
+        .map(|(name, path)| {
+            let name = name.with_extension("");
             let name = name.iter().map(|part| part.to_str().unwrap()).collect::<Vec<_>>().join("::");
             let shapes = shapes(&fs::read_to_string(&path).unwrap());
             let fingerprint = match shapes.as_str() {
@@ -80,7 +82,7 @@ fn modules() -> BTreeMap<String, String> {
 
 /// The fingerprints in the page, by module.
 fn listed() -> BTreeMap<String, String> {
-    let page = fs::read_to_string(package().join("../docs/protocols.md")).unwrap();
+    let page = fs::read_to_string(repository().join("docs/protocols.md")).unwrap();
     page.lines()
         .filter_map(|line| line.strip_prefix("| `"))
         .map(|line| {

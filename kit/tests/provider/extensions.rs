@@ -1,6 +1,6 @@
 //! Tests of declaring and accepting extensions of the protocol.
 
-use quartermaster_proto::provider::{Extension, HostHello, HostOffer, ProviderError, Schema};
+use quartermaster_kit::provider::{Extension, HostHello, HostOffer, ProviderError, Schema};
 
 use super::support::{json, schema_text};
 

@@ -56,7 +56,7 @@ pub enum JsonError {
 }
 
 impl JsonError {
-    pub(crate) fn invalid(error: &serde_json::Error) -> Self {
+    pub fn invalid(error: &serde_json::Error) -> Self {
         Self::Invalid { detail: describe(error) }
     }
 }
@@ -144,7 +144,7 @@ fn write_sorted(text: &str, out: &mut String) -> Result<(), JsonError> {
 }
 
 /// Decodes a JSON object within `limits`. Unlike serde, it doesn't accept a list for a struct.
-pub(crate) fn object<'de, T: Deserialize<'de>>(bytes: &'de [u8], limits: &Limits) -> Result<T, JsonError> {
+pub fn object<'de, T: Deserialize<'de>>(bytes: &'de [u8], limits: &Limits) -> Result<T, JsonError> {
     check(bytes, limits)?;
     serde_json::from_slice::<Object<T>>(bytes)
         .map(|object| object.0)
@@ -153,7 +153,7 @@ pub(crate) fn object<'de, T: Deserialize<'de>>(bytes: &'de [u8], limits: &Limits
 
 /// Encodes compact JSON into a buffer that is wiped when dropped. Its length is calculated first: if the buffer had to grow,
 /// copies of secrets would remain in memory.
-pub(crate) fn to_secret_bytes<T: Serialize + ?Sized>(value: &T) -> Zeroizing<Vec<u8>> {
+pub fn to_secret_bytes<T: Serialize + ?Sized>(value: &T) -> Zeroizing<Vec<u8>> {
     let mut length = Count(0);
     write(&mut length, value);
     let mut out = Zeroizing::new(Vec::with_capacity(length.0));
@@ -162,18 +162,18 @@ pub(crate) fn to_secret_bytes<T: Serialize + ?Sized>(value: &T) -> Zeroizing<Vec
 }
 
 /// Like [`to_secret_bytes`], but returns a string.
-pub(crate) fn to_secret_text<T: Serialize + ?Sized>(value: &T) -> Zeroizing<String> {
+pub fn to_secret_text<T: Serialize + ?Sized>(value: &T) -> Zeroizing<String> {
     let mut bytes = to_secret_bytes(value);
     Zeroizing::new(String::from_utf8(std::mem::take(&mut *bytes)).unwrap_or_default())
 }
 
 /// For `serialize_with`: encodes bytes as base64 while writing, without another copy in memory.
-pub(crate) fn as_base64<T: AsRef<[u8]>, S: Serializer>(bytes: &T, out: S) -> Result<S::Ok, S::Error> {
+pub fn as_base64<T: AsRef<[u8]>, S: Serializer>(bytes: &T, out: S) -> Result<S::Ok, S::Error> {
     out.collect_str(&Base64Display::new(bytes.as_ref(), &STANDARD))
 }
 
 /// For `serialize_with`: writes the text of `Display`.
-pub(crate) fn as_text<T: fmt::Display, S: Serializer>(value: &T, out: S) -> Result<S::Ok, S::Error> {
+pub fn as_text<T: fmt::Display, S: Serializer>(value: &T, out: S) -> Result<S::Ok, S::Error> {
     out.collect_str(value)
 }
 
@@ -198,7 +198,7 @@ impl io::Write for Count {
 
 /// A `T` that must be a JSON object. Derived `Deserialize` implementations also accept a list of the fields.
 #[derive(Default)]
-pub(crate) struct Object<T>(pub T);
+pub struct Object<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -225,7 +225,7 @@ impl<T: Serialize> Serialize for Object<T> {
 }
 
 /// The type of a JSON value, determined by its first character: `string`, `number`, `bool`, `null`, `object` or `list`.
-pub(crate) fn type_name(text: &str) -> &'static str {
+pub fn type_name(text: &str) -> &'static str {
     match text.trim_ascii_start().as_bytes().first() {
         Some(b'"') => "string",
         Some(b'{') => "object",

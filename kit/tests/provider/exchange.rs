@@ -1,6 +1,6 @@
 //! Tests a whole exchange between Orchard and a provider, byte for byte (vectors/provider-exchange.txt).
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     ActionSchema, AttrSchema, Body, Call, CallId, Configure, Declared as _, ErrorCode, Execute, Executed,
     Incoming, Invocation, Limits, Members, Reply, Request, Schema, Type, UndoRequest, Value, decode_incoming,
     encode, encode_reply,
@@ -8,7 +8,7 @@ use quartermaster_proto::provider::{
 
 use super::support::{members, reply, ty};
 
-const EXCHANGE: &str = include_str!("../vectors/provider-exchange.txt");
+const EXCHANGE: &str = include_str!("../../../proto/tests/vectors/provider-exchange.txt");
 
 fn lines(whose: &'static str) -> [&'static str; 6] {
     let lines: Vec<_> = EXCHANGE.lines().filter_map(|line| line.strip_prefix(whose)).collect();

@@ -1,7 +1,5 @@
 //! Writes schemas as JSON and as text for people, and describes the differences between two.
 
-use sha2::{Digest as _, Sha256};
-
 use crate::provider::{ActionSchema, AttrSchema, Attrs, Extensions, PROTOCOL, Path, Schema, Segment, Value};
 use crate::text::escape_bounded;
 use crate::time::whole_ms;
@@ -25,11 +23,6 @@ impl Schema {
             ("x_protocols", texts(&self.protocols)),
             ("x_extensions", self.extensions.as_ref().map(Extensions::to_value)),
         ])
-    }
-
-    /// SHA-256 of the schema's canonical JSON. Equivalent schemas have the same digest.
-    pub fn digest(&self) -> [u8; 32] {
-        Sha256::digest(self.to_value().to_canonical().as_bytes()).into()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of converting values to their declared types, with all errors.
 
-use quartermaster_proto::provider::{Value, validate};
+use quartermaster_kit::provider::{Value, validate};
 
 use super::support::{json, ty};
 

@@ -1,6 +1,6 @@
 //! Tests that numbers keep all digits.
 
-use quartermaster_proto::provider::{Number, NumberError};
+use quartermaster_kit::provider::{Number, NumberError};
 
 use super::support::json;
 

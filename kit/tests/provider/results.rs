@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, CallId, DiagnosticSeverity, DoneState, ErrorCode, HostCode, Invocation, Limits, LookupResult,
     OldForm, Path, ProviderError, Reply, Segment, Value, Warning, encode_reply,
 };
@@ -179,7 +179,7 @@ fn what_an_error_lacks_is_empty_and_another_type_is_a_bad_frame() {
         (r#"{"detail":[]}"#, "detail"),
     ] {
         let line = format!("{{\"id\":4,\"error\":{error}}}");
-        let refused = quartermaster_proto::provider::decode(line.as_bytes(), &Limits::PROVIDER).unwrap_err();
+        let refused = quartermaster_kit::provider::decode(line.as_bytes(), &Limits::PROVIDER).unwrap_err();
         assert_eq!(refused.to_string(), format!("in the error of call 4, `{member}` has the wrong type"));
     }
 }
@@ -222,7 +222,7 @@ fn an_error_is_written_as_it_was_read() {
 #[test]
 fn members_of_ours_that_are_not_understood_are_ignored_and_said() {
     let line = r#"{"id":1,"error":{"code":"execute_failed","message":"m","x_retry_after_ms":"soon","x_state":"half","x_undo":7,"x_diagnostics":[{"path":"ttl","message":"x"}],"x_new":1}}"#;
-    let decoded = quartermaster_proto::provider::decode(line.as_bytes(), &Limits::PROVIDER).unwrap();
+    let decoded = quartermaster_kit::provider::decode(line.as_bytes(), &Limits::PROVIDER).unwrap();
     let names: Vec<String> = decoded.warnings.iter().map(ToString::to_string).collect();
     let expected = ["x_retry_after_ms", "x_state", "x_undo", "x_diagnostics"];
     assert_eq!(names, expected.map(|name| format!("`{name}` has an unknown format and was ignored")));

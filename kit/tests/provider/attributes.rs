@@ -1,6 +1,6 @@
 //! Tests of checking attributes, defaults and outputs against their declaration.
 
-use quartermaster_proto::provider::{Attrs, Declared as _, Invocation, Schema, Value};
+use quartermaster_kit::provider::{Attrs, Declared as _, Invocation, Schema, Value};
 
 use super::support::{json, members, schema_text};
 
@@ -101,7 +101,7 @@ fn an_attribute_without_a_type_may_be_anything() {
 }
 
 /// An action with this declaration of its outputs.
-fn action(outputs: &str) -> quartermaster_proto::provider::ActionSchema {
+fn action(outputs: &str) -> quartermaster_kit::provider::ActionSchema {
     let document = schema_text(&format!("\"actions\":{{\"a\":{{{outputs}}}}}"));
     Schema::from_value(&json(&document)).unwrap().value.actions["a"].clone()
 }

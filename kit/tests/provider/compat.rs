@@ -1,7 +1,7 @@
 //! Tests of the forms and names of 929d29f.
 
-use quartermaster_proto::provider::kit::{HostMessage, Responder};
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::kit::{HostMessage, Responder};
+use quartermaster_kit::provider::{
     AnyEncoding, CallId, DoneState, ErrorCode, Executed, Frame, Invocation, Limits, OldForm, Progress,
     ProviderError, Schema, UndoRequest, ValueRules, decode, encode_progress,
 };

@@ -1,6 +1,6 @@
 //! Tests of encoding requests, byte for byte, and of decoding them in a provider.
 
-use quartermaster_proto::provider::{
+use quartermaster_kit::provider::{
     Body, Call, CallContext, CallId, Cancel, Configure, Execute, HostHello, Incoming, Limits, Members, Path,
     Reply, Request, RequestError, UndoRequest, Validate, Value, decode_incoming, encode, encode_cancel,
     encode_reply,
@@ -156,7 +156,7 @@ fn a_frame_over_the_limit_is_not_made() {
             error.to_string(),
             format!("the frame has {} bytes, more than the limit of {limit}; it was not sent", limit + 1)
         );
-        let error = quartermaster_proto::provider::ProviderError::from(error);
+        let error = quartermaster_kit::provider::ProviderError::from(error);
         assert_eq!(error.code.as_str(), "host.frame_too_large");
     }
 }

@@ -1,13 +1,13 @@
 //! Short functions to create values.
 
-use quartermaster_proto::provider::{Decoded, Frame, Limits, Members, Reply, Type, Value, decode};
+use quartermaster_kit::provider::{Decoded, Frame, Limits, Members, Reply, Type, Value, decode};
 
 /// Parses JSON like the result of a provider.
 pub fn json(text: &str) -> Value {
     let line = format!("{{\"id\":1,\"result\":{text}}}");
     match decode(line.as_bytes(), &Limits::PROVIDER) {
         Ok(Decoded {
-            value: Frame::Reply(Reply { body: quartermaster_proto::provider::Body::Result(value), .. }),
+            value: Frame::Reply(Reply { body: quartermaster_kit::provider::Body::Result(value), .. }),
             ..
         }) => value,
         other => panic!("{text}: {other:?}"),

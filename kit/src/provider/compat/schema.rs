@@ -1,6 +1,6 @@
-//! Earlier forms of schemas, and the digests that earlier releases computed for them.
+//! Earlier forms of schemas, and the texts of which earlier releases computed their digests.
 
-use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
 
 use super::{AnyEncoding, OldForm, ValueRules};
 use crate::provider::convert::{unwrap_any, unwrap_every_any, wrap_any, wrap_every_any};
@@ -98,15 +98,13 @@ impl Schema {
         self
     }
 
-    /// Whether this or an earlier release computes this digest, in hexadecimal, for the schema. Lock files and run records
-    /// contain such digests.
-    pub fn has_digest(&self, digest: &str) -> bool {
-        let digests = [Self::digest, Self::digest_313d80b9, Self::digest_929d29f];
-        digests.iter().any(|compute| hex::encode(compute(self)) == digest)
+    /// The canonical JSON of the schema, as this and each earlier release writes it.
+    pub fn canonical_forms(&self) -> [Zeroizing<String>; 3] {
+        [self.to_value().to_canonical(), self.canonical_313d80b9(), self.canonical_929d29f()]
     }
 
     /// This release kept defaults as they were written, and ignored `x_path` in the configuration.
-    fn digest_313d80b9(&self) -> [u8; 32] {
+    fn canonical_313d80b9(&self) -> Zeroizing<String> {
         let mut schema = self.clone();
         for attr in schema.all_attrs() {
             attr.default.clone_from(&attr.compat.default);
@@ -117,11 +115,11 @@ impl Schema {
         for (name, attr) in schema.actions.values_mut().flat_map(|action| &mut action.attrs) {
             attr.is_path = attr.compat.has_x_path || name == "file";
         }
-        schema.digest()
+        schema.to_value().to_canonical()
     }
 
     /// This release only knew `x_path`, and put a default into a string if it would otherwise be read as another value.
-    fn digest_929d29f(&self) -> [u8; 32] {
+    fn canonical_929d29f(&self) -> Zeroizing<String> {
         let mut schema = self.clone();
         for attr in schema.all_attrs() {
             attr.make_legacy();
@@ -131,7 +129,7 @@ impl Schema {
                 attr.default = Some(default.to_json().into());
             }
         }
-        Sha256::digest(schema.to_value_with("x_path").to_canonical().as_bytes()).into()
+        schema.to_value_with("x_path").to_canonical()
     }
 
     fn all_attrs(&mut self) -> impl Iterator<Item = &mut AttrSchema> {

@@ -1,6 +1,6 @@
 //! Tests of parsing and printing type expressions.
 
-use quartermaster_proto::provider::{MAX_TYPE_DEPTH, Type};
+use quartermaster_kit::provider::{MAX_TYPE_DEPTH, Type};
 
 use super::support::ty;
 

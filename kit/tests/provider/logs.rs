@@ -1,6 +1,6 @@
 //! Tests of parsing stderr lines and masking secrets.
 
-use quartermaster_proto::provider::{Level, LogReader, Mask, Value};
+use quartermaster_kit::provider::{Level, LogReader, Mask, Value};
 
 use super::support::json;
 
