@@ -11,10 +11,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use quartermaster_actors::child::{Launch, Orphans, RunLimits, execute};
 use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
 use quartermaster_actors::host::CycleOutcome;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::child::{Launch, Orphans, RunLimits, execute};
 
 const HOSTS: usize = 50_000;
 

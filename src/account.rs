@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-pub use quartermaster_actors::child::{AccountError, UnixAccount};
+pub use quartermaster_runtime::child::{AccountError, UnixAccount};
 use rustix::fs::{Access, access};
 use rustix::process::{getegid, geteuid};
 

@@ -4,19 +4,13 @@ pub mod account;
 pub mod app;
 pub mod check;
 pub mod cli;
-pub mod clock;
 pub mod compat;
 pub mod config;
 pub mod control;
-pub mod exit;
 pub mod machine;
-pub mod notify;
 pub mod operate;
-pub mod telemetry;
 pub mod web;
 
 pub mod helper_test;
 pub mod provider;
 pub mod steps;
-
-mod init;

@@ -1,13 +1,14 @@
 //! What the configuration depends on besides its files: environment variables, working directory, host names (from DNS and facter),
 //! CPUs and user. Tests replace these to simulate a machine.
 
-use quartermaster_actors::child::system_tool;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
+
+use quartermaster_runtime::child::system_tool;
 
 pub fn system_context() -> SystemContext<'static> {
     SystemContext {

@@ -6,5 +6,5 @@ fn main() -> ExitCode {
     if let Some(exit) = quartermaster::compat::commands::run_moved() {
         return exit.into();
     }
-    quartermaster::cli::start::<quartermaster::cli::Command>()
+    quartermaster_runtime::cli::start::<quartermaster::cli::Command>()
 }

@@ -15,8 +15,6 @@
 
 pub mod steps;
 mod stored;
-pub mod supervise;
-pub mod text;
 
 pub mod control;
 pub mod journal;
@@ -30,7 +28,6 @@ pub mod election;
 pub mod service;
 
 pub mod builtin;
-pub mod child;
 pub mod helper;
 pub mod provider;
 

@@ -13,9 +13,9 @@ use quartermaster_actors::fleet::{
 use quartermaster_actors::host::{HelperFailure, RetryRule};
 use quartermaster_actors::journal::AttemptResult;
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -5,18 +5,19 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::helper_support::{Script, alive_in, eventually, script};
 use quartermaster_actors::control::{PausedBy, RunState};
 use quartermaster_actors::helper::{
     FailedRun, HelperError, HelperHandle, HelperParts, HelperRun, Orphans, PanicInRun, RunHelper,
 };
 use quartermaster_actors::metrics::{EventLog, Recorder};
-use quartermaster_actors::supervise::{
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, release_blocked_threads,
 };
-use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+
+use crate::helper_support::{Script, alive_in, eventually, script};
 
 const ANSWER: &str = r#"echo '{"defer":true,"msg":"not yet"}'"#;
 /// A short time limit that a fast helper can still meet on a busy machine.

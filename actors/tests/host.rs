@@ -14,12 +14,12 @@ use quartermaster_actors::host::{
 };
 use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::{ChildExited, ChildId, Ending, ExitCause, ExitNotice, Force};
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_actors::vault::SealedKey;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_runtime::supervise::{ChildExited, ChildId, Ending, ExitCause, ExitNotice, Force};
 use secrecy::SecretString;
 use serde_json::{Value, json};
 use tokio::sync::watch;

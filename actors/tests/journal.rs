@@ -9,10 +9,10 @@ use quartermaster_actors::journal::{
     CycleStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, Unfinished,
 };
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::{
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, release_blocked_threads,
 };
-use quartermaster_proto::choria::Identity;
 use tempfile::TempDir;
 
 const SOON: Duration = Duration::from_secs(20);

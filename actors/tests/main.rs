@@ -1,7 +1,6 @@
 //! Tests the actors through their handles. One program for all files is much faster to build.
 #![cfg(test)]
 
-mod actix_facts;
 mod control;
 mod fleet;
 mod helper_contract;
@@ -9,4 +8,3 @@ mod helper_runner;
 mod helper_support;
 mod host;
 mod journal;
-mod supervise;

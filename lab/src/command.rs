@@ -2,9 +2,9 @@
 
 use std::ffi::OsString;
 
-use quartermaster::cli::out::say;
-use quartermaster::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
-use quartermaster::exit::Exit;
+use quartermaster_runtime::cli::out::say;
+use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
+use quartermaster_runtime::exit::Exit;
 
 #[cfg(feature = "mesh")]
 use crate::mesh;

@@ -4,13 +4,13 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use crate::bench::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures};
 use crate::program;
 use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
-use quartermaster::config::parse_cfg_duration;
-use quartermaster::exit::Exit;
 
 /// Maximum number of the provisioner's error messages to show.
 const REASONS: usize = 5;

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    quartermaster::cli::start::<quartermaster_mesh::command::MeshCommand>()
+    quartermaster_runtime::cli::start::<quartermaster_mesh::command::MeshCommand>()
 }

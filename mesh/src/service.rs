@@ -7,8 +7,6 @@ use std::time::Duration;
 
 use async_nats::Message;
 use futures::StreamExt as _;
-use quartermaster_actors::supervise::Heartbeat;
-use quartermaster_actors::text::causes;
 use quartermaster_proto::choria::subject::is_inbox;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::join::{
@@ -20,6 +18,8 @@ use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::plan::read_assignment;
 use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest};
 use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_runtime::supervise::Heartbeat;
+use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use crate::support::{Broker, vault_site::machine_key};
 use async_nats::{Client, jetstream};
 use base64::Engine as _;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use quartermaster::clock::now;
 use quartermaster_mesh::{
     client::{
         bus::{StreamEvent, StreamFilter, watch},
@@ -25,7 +23,10 @@ use quartermaster_proto::mesh::{
     signature::next_serial,
     vault::{GetReply, GetRequest},
 };
+use quartermaster_runtime::clock::now;
 use tokio::sync::mpsc;
+
+use crate::support::{Broker, vault_site::machine_key};
 
 /// Time limit for expected messages.
 const LIMIT: Duration = Duration::from_mins(1);

@@ -9,18 +9,19 @@ use std::{
     time::Duration,
 };
 
+use quartermaster_mesh::vault::{
+    SecretValue,
+    service::{AdminReply, AdminRequest, run},
+};
+use quartermaster_runtime::clock::now;
+use quartermaster_testkit::require;
+use rustix::process::Signal;
+
 use crate::support::{
     child,
     engine::{Engine, count_in_memory},
     vault_site::{NAME, Site},
 };
-use quartermaster::clock::now;
-use quartermaster_mesh::vault::{
-    SecretValue,
-    service::{AdminReply, AdminRequest, run},
-};
-use quartermaster_testkit::require;
-use rustix::process::Signal;
 
 /// Set in the child process that runs a vault: its directory and the broker's port.
 const SITE: &str = "QM_TEST_VAULT";

@@ -11,17 +11,18 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{
-    kv::FakeKv,
-    vault_site::{CANARY, NAME, Site},
-};
-use quartermaster::clock::now;
 use quartermaster_mesh::vault::{
     kv::KvSettings,
     service::{AdminReply, AdminRequest, run},
 };
 use quartermaster_proto::mesh::{key, vault::GetReply};
+use quartermaster_runtime::clock::now;
 use serde_json::json;
+
+use crate::support::{
+    kv::FakeKv,
+    vault_site::{CANARY, NAME, Site},
+};
 
 /// A change that couldn't be published is published after a restart.
 #[actix::test]

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::control::{ControlHandle, LeadingUntil, PausedBy, RunState};
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenSink};
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
@@ -13,10 +12,12 @@ use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkEvent, LinkH
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::provider::ProviderHandle;
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
-use quartermaster_actors::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::clock::unix_ms;
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot, SupervisedChild};
 use tokio::sync::watch;
 
 use super::cluster::{self, ClusterActors};
@@ -24,7 +25,6 @@ use super::providers::ProviderFactory;
 use super::service::ControlService;
 use super::steps::{site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
-use crate::clock::unix_ms;
 use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
 use crate::helper_test::redact;
 
@@ -129,7 +129,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         control: control.clone(),
         journal: journal.clone(),
         recorder: recorder.clone(),
-        clock: Arc::new(crate::clock::now),
+        clock: Arc::new(quartermaster_runtime::clock::now),
     });
 
     let cycles = CycleContext {
@@ -282,7 +282,10 @@ pub(super) fn build_link(
     settings.events = subscriptions(events, discovery);
     let (credentials, recorder) = (Arc::new(vault.clone()), recorder.clone());
     let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
-    LinkHandle::new(settings, LinkParts::real(credentials, Arc::new(crate::clock::now), observer))
+    LinkHandle::new(
+        settings,
+        LinkParts::real(credentials, Arc::new(quartermaster_runtime::clock::now), observer),
+    )
 }
 
 /// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the server.

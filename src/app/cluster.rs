@@ -11,7 +11,7 @@ use quartermaster_actors::fleet::FleetHandle;
 use quartermaster_actors::host::ClaimPort;
 use quartermaster_actors::link::{BucketSpec, LinkHandle};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 
 use crate::config::{ClusterMode, Config};
 use crate::operate::{ClusterView, claims_view, election_view};

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkParts, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::{
-    Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
-};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 use quartermaster_kit::time::rounded;
+use quartermaster_runtime::supervise::{
+    Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
+};
 
 use super::build::build_link;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
@@ -43,7 +43,7 @@ pub fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
     actix_rt::System::new().block_on(async {
         let recorder = Recorder::new(&config.site).map_err(|error| ConnectError {
             key: "site",
-            what: quartermaster_actors::text::chain(&error),
+            what: quartermaster_runtime::text::chain(&error),
             help: String::new(),
         })?;
         let vault = VaultKeeper::start_alone(settings::vault(config), VaultEnvironment::system());
@@ -148,7 +148,8 @@ impl ControlClient {
         };
         link.connect_timeout = link.connect_timeout.min(limit);
         let vault = VaultKeeper::start_alone(vault, VaultEnvironment::system());
-        let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), Arc::new(|_| ()));
+        let parts =
+            LinkParts::real(Arc::new(vault), Arc::new(quartermaster_runtime::clock::now), Arc::new(|_| ()));
         let link = LinkHandle::new(link, parts);
         let child = link.child(RestartPolicy::standard());
         let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));

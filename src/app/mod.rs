@@ -19,19 +19,21 @@ use actix_rt::Arbiter;
 use futures::future::join_all;
 use quartermaster_actors::fleet::{FleetHandle, HOST_PING_EVERY};
 use quartermaster_actors::link::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
-use quartermaster_actors::supervise::{Overseer, OverseerHandle, OverseerSettings, Watchdog};
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
+use quartermaster_runtime::signals::Signals;
+use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, Watchdog};
 
 pub use self::build::ActorSlots;
 use self::build::AppParts;
 pub use self::connect::{ConnectError, ConnectReport, ControlClient, Route, connect_check};
-pub use self::shutdown::Signals;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::notify;
+use quartermaster_runtime::notify::StatusReporter;
+use quartermaster_runtime::telemetry::LogTarget;
+
 use self::shutdown::{Shutdown, ShutdownMode, fatal};
-use crate::config::{Config, LogTarget};
-use crate::exit::Exit;
-use crate::notify;
-use crate::notify::StatusReporter;
+use crate::config::Config;
 use crate::operate::Operator;
 use crate::web::{BoundWeb, WebError};
 
@@ -79,7 +81,7 @@ pub fn run(config: &Config, options: &RunOptions) -> Exit {
         match App::start(config, options) {
             Ok(app) => app.serve().await,
             Err(error) => {
-                let why = quartermaster_actors::text::chain(&error);
+                let why = quartermaster_runtime::text::chain(&error);
                 let help = match error {
                     AppError::Web(_) => "; `quartermaster check` shows what to change",
                     _ => "",
@@ -252,7 +254,7 @@ fn announce(identity: &str, link: &LinkHandle) {
             id: uuid::Uuid::new_v4().to_string(),
             identity,
             component: COMPONENT.to_owned(),
-            timestamp: crate::clock::now().seconds(),
+            timestamp: quartermaster_runtime::clock::now().seconds(),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             new_version: None,
         };

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use actix::Actor as _;
 use actix_rt::Arbiter;
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::metrics::{MetricsError, Recorder};
 use quartermaster_actors::provider::{
     Compat, EnvironmentRules, ProviderHandle, ProviderParts, ProviderRunner, ProviderSettings, Trust,
     environment,
 };
-use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use secrecy::ExposeSecret as _;
 use serde_json::Value;
 

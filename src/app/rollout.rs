@@ -8,9 +8,9 @@ use std::time::Duration;
 use aws_lc_rs::digest::{Context, SHA256};
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle, LinkParts};
 use quartermaster_actors::rollout::{SharedStore, SignerExpiry};
-use quartermaster_actors::supervise::{RestartPolicy, SupervisedChild};
-use quartermaster_actors::text::chain;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
+use quartermaster_runtime::text::chain;
 
 use super::{service, settings};
 use crate::config::{Config, HelperCommand};
@@ -30,7 +30,11 @@ pub(super) fn fleet_links(
     let (vault, keeper) =
         VaultKeeper::owned(settings::fleet_vault(config, fleet), VaultEnvironment::system());
     children.push(Box::new(keeper));
-    let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), service::log_changes("fleet"));
+    let parts = LinkParts::real(
+        Arc::new(vault),
+        Arc::new(quartermaster_runtime::clock::now),
+        service::log_changes("fleet"),
+    );
     let link = |collective: &String| {
         let mut settings = settings::fleet_link(config, fleet, collective);
         settings.events = std::mem::take(&mut events);
@@ -117,7 +121,7 @@ fn helper_file(helper: &HelperCommand) -> PathBuf {
         return script.into();
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    quartermaster_actors::child::find_program(Path::new(&helper.program), &path)
+    quartermaster_runtime::child::find_program(Path::new(&helper.program), &path)
         .unwrap_or_else(|| helper.program.clone().into())
 }
 

@@ -8,14 +8,15 @@ use std::time::Instant;
 use quartermaster_actors::discovery::StartDiscovery;
 use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkObserver, LinkParts};
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
-use quartermaster_actors::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
+use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 
 use super::build::AppParts;
 use super::settings;
 use crate::config::{Choice as _, Config};
 use crate::control::{self, ControlResponder};
-use crate::operate::{Audit, AuditPublisher, Operator, rfc3339};
+use crate::operate::{Audit, AuditPublisher, Operator};
 
 /// The control service of one instance.
 pub(super) struct ControlService {
@@ -51,7 +52,8 @@ pub(super) fn link(
         return daemon.clone();
     }
     let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
-    let parts = LinkParts::real(Arc::new(vault), Arc::new(crate::clock::now), log_changes("control"));
+    let parts =
+        LinkParts::real(Arc::new(vault), Arc::new(quartermaster_runtime::clock::now), log_changes("control"));
     let link = LinkHandle::new(settings::control_link(config), parts);
     children.push(Box::new(keeper));
     children.push(Box::new(link.child(RestartPolicy::standard())));
@@ -67,7 +69,7 @@ fn service(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> 
         description: "Provisions Choria servers",
         metadata: BTreeMap::from(metadata.map(|(key, value)| (key.to_owned(), value))),
         endpoints: control::endpoints(&prefix, &instance),
-        started: rfc3339(crate::clock::now().seconds()),
+        started: rfc3339(quartermaster_runtime::clock::now().seconds()),
         handler: responder.handler(),
         busy: responder.busy(),
         link: link.clone(),

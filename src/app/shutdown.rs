@@ -3,40 +3,21 @@
 use std::time::Duration;
 
 use quartermaster_actors::fleet::FleetSnapshot;
-use quartermaster_actors::supervise::OverseerHandle;
+use quartermaster_runtime::cli::out::{same_file, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::notify;
+use quartermaster_runtime::signals::Signals;
+use quartermaster_runtime::supervise::OverseerHandle;
+use quartermaster_runtime::telemetry::LogTarget;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::build::AppParts;
-use crate::cli::out::{same_file, say};
-use crate::config::LogTarget;
-use crate::exit::Exit;
-use crate::notify;
 use crate::operate::Operator;
 
 /// After a signal, running cycles have this long to finish; then they end at their next safe point.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
 /// Time between two log lines about an operator's drain.
 const DRAIN_LOG_EVERY: Duration = Duration::from_secs(30);
-
-/// The signals that stop the instance: SIGINT and SIGTERM.
-pub struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl Signals {
-    pub fn listen() -> std::io::Result<Self> {
-        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
-    }
-
-    /// Waits for the next signal and returns its name.
-    pub async fn next(&mut self) -> &'static str {
-        tokio::select! {
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = self.terminate.recv() => "SIGTERM",
-        }
-    }
-}
 
 /// Logs why the process ends. If the log doesn't go to standard error, the message is also printed there, for whoever started the
 /// service.

@@ -160,7 +160,7 @@ impl ReloadingCertificate {
                         tracing::info!(component = "web", "Loaded the new certificate of the web listener");
                     }
                     Err(error) => {
-                        let error = quartermaster_actors::text::chain(&error);
+                        let error = quartermaster_runtime::text::chain(&error);
                         tracing::error!(
                             component = "web",
                             "The new certificate cannot be used, keeping the old one: {error}"

@@ -8,11 +8,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::child::{SETPRIV, find_program, missing_interpreter};
 use quartermaster_actors::journal::StateDirError;
 use quartermaster_actors::vault::Security;
-use quartermaster_actors::{journal, text, vault};
+use quartermaster_actors::{journal, vault};
 use quartermaster_kit::provider::Schema;
+use quartermaster_runtime::child::{SETPRIV, find_program, missing_interpreter};
+use quartermaster_runtime::telemetry::LogTarget;
+use quartermaster_runtime::{clock, text};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::net::sockopt::set_socket_reuseaddr;
@@ -24,10 +26,9 @@ use super::steps;
 use crate::account::{UnixAccount, how_to_read, user_name};
 use crate::app::web::{read_certificate, read_token};
 use crate::app::{providers, settings};
-use crate::clock;
 use crate::config::{
-    Config, FaultKind, Faults, FleetConfig, ListenAddress, LogTarget, ProviderConfig, ProviderSource,
-    SECRET_KEYS, Severity, SystemContext,
+    Config, FaultKind, Faults, FleetConfig, ListenAddress, ProviderConfig, ProviderSource, SECRET_KEYS,
+    Severity, SystemContext,
 };
 
 /// Checks everything the configuration refers to without changing or connecting to anything; providers are only asked for their

@@ -16,15 +16,17 @@ use serde::Serialize;
 
 pub use self::examine::examine;
 pub use self::render::{Style, render};
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::telemetry::LogTarget;
+
 use self::service::InstalledService;
 use crate::account::user_name;
 use crate::app::{ConnectError, ConnectReport, connect_check};
-use crate::cli::out::{Out, say};
 use crate::config::{
-    Config, FaultKind, Faults, ListenAddress, Loaded, LogTarget, PACKAGED_CHORIA_FILE, PACKAGED_FILE,
-    SystemContext, default_file, load,
+    Config, FaultKind, Faults, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext,
+    default_file, load,
 };
-use crate::exit::Exit;
 use crate::machine;
 
 #[derive(Debug, Clone, clap::Args)]

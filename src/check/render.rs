@@ -3,10 +3,11 @@
 use std::fmt::Write as _;
 
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteDiagnostic, NamedSource, Report};
+use quartermaster_runtime::cli::out::allows_color;
+use quartermaster_runtime::telemetry::plain_text;
 
 use crate::config::{Fault, Faults, Severity};
 use crate::machine::Environment;
-use crate::telemetry::plain_text;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
@@ -19,13 +20,7 @@ pub enum Style {
 impl Style {
     /// Source lines on a terminal, in colour unless `NO_COLOR` is set or the terminal is dumb; single lines elsewhere.
     pub fn of_terminal(is_terminal: bool, env: &dyn Environment) -> Self {
-        if is_terminal {
-            let no_color = env.get("NO_COLOR").is_some_and(|value| !value.is_empty());
-            let dumb = env.get("TERM").is_some_and(|term| term == "dumb");
-            Self::Excerpts { color: !no_color && !dumb }
-        } else {
-            Self::Lines
-        }
+        if is_terminal { Self::Excerpts { color: allows_color(|name| env.get(name)) } } else { Self::Lines }
     }
 }
 

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quartermaster_actors::child::system_tool;
+use quartermaster_runtime::child::system_tool;
+use quartermaster_runtime::shell::split;
+use quartermaster_runtime::telemetry::LogTarget;
 use rustix::thread::CapabilitySet;
 
 use crate::account::{AccountError, UnixAccount};
-use crate::config::{Config, Faults, LogTarget, split};
+use crate::config::{Config, Faults};
 use crate::machine::Environment;
 
 const UNIT: &str = "quartermaster.service";

@@ -1,7 +1,5 @@
 //! The commands of `quartermaster` and, under the name `choria-provisioner`, the command line of the Choria Provisioner.
 
-pub mod out;
-mod program;
 #[cfg(test)]
 mod tests;
 
@@ -10,22 +8,20 @@ use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand, ValueEnum};
-use quartermaster_actors::text::causes;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::{AnyCommand, CommandLine, LogArgs, Program, log_to_stderr, parse};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::telemetry;
+use quartermaster_runtime::telemetry::{LogConfig, LogLevel};
+use quartermaster_runtime::text::causes;
 
-use self::out::{Out, say};
-pub use self::out::{list, table};
-pub use self::program::{
-    AnyCommand, CommandLine, CompletionsArgs, LogArgs, ManArgs, Program, definition, log_to_stderr, parse,
-    start,
-};
 use crate::app::RunOptions;
 use crate::check::{CheckArgs, Style, load_and_examine, render};
-use crate::config::{Faults, LogConfig, LogLevel};
-use crate::exit::Exit;
+use crate::config::Faults;
 use crate::helper_test::HelperTestArgs;
 use crate::provider::ProviderCommand;
 use crate::steps::StepsCommand;
-use crate::{app, check, control, helper_test, machine, provider, steps, telemetry};
+use crate::{app, check, control, helper_test, machine, provider, steps};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
 pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
@@ -116,7 +112,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
     fn parse(arguments: &[OsString]) -> Result<CommandLine<Self>, clap::Error> {
         let name = arguments.first().map(Path::new).and_then(Path::file_name);
         if name.is_none_or(|name| name != CHORIA_NAME) {
-            return program::parse(arguments);
+            return parse(arguments);
         }
         let ChoriaCli { command: ChoriaCommand::Run, run, log } = ChoriaCli::try_parse_from(arguments)?;
         Ok(CommandLine { command: AnyCommand::Own(Self::Run(run)), log })

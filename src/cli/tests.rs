@@ -1,7 +1,7 @@
 use clap::CommandFactory as _;
+use quartermaster_runtime::telemetry::LogFormat;
 
 use super::*;
-use crate::telemetry::LogFormat;
 
 fn parsed(line: &str) -> Result<CommandLine<Command>, clap::Error> {
     Command::parse(&line.split(' ').map(OsString::from).collect::<Vec<_>>())

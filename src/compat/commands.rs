@@ -9,9 +9,11 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quartermaster_runtime::cli::out::say;
+use quartermaster_runtime::cli::skip_global_flags;
+use quartermaster_runtime::exit::Exit;
+
 use crate::cli::CHORIA_NAME;
-use crate::cli::out::say;
-use crate::exit::Exit;
 
 const MESH: &str = "quartermaster-mesh";
 const LAB: &str = "quartermaster-lab";
@@ -60,18 +62,6 @@ pub fn run_moved() -> Option<Exit> {
     };
     say(&format!("error: `quartermaster {old}` needs the program `{program}`, {problem}\n"));
     Some(Exit::Failure)
-}
-
-/// The position of the first argument from `at` on that is neither a global flag nor its value.
-pub fn skip_global_flags(arguments: &[OsString], mut at: usize) -> Option<usize> {
-    loop {
-        at += match arguments.get(at)?.to_str() {
-            Some("--debug" | "--no-debug") => 1,
-            Some("--log-format") => 2,
-            Some(flag) if flag.starts_with("--log-format=") => 1,
-            _ => return Some(at),
-        };
-    }
 }
 
 /// The program in the folder of this one, or else its bare name, which is looked up in the PATH.

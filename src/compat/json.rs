@@ -1,10 +1,10 @@
 //! Members of the first release in the responses of instances, in their schemas, and in the output of control commands. Each is
 //! derived from today's members.
 
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Map, Value, json};
 
 use super::states;
-use crate::exit::Exit;
 use crate::operate::TypeSchema;
 
 /// An old count, and today's counts of which it is the sum.

@@ -11,6 +11,7 @@ use quartermaster_actors::host::Features;
 use quartermaster_actors::provider::ProgramDigest;
 use quartermaster_actors::rollout::{RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::Security;
+use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use regex::Regex;
 use secrecy::SecretString;
 use serde_json::Value as Json;
@@ -20,8 +21,8 @@ use super::network::BrokerConfig;
 use super::providers::ProviderConfig;
 use super::rollout::FleetConfig;
 use super::sections::{
-    ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, LogLevel,
-    LogTarget, RetryConfig, WebConfig, default_deny_list,
+    ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, RetryConfig,
+    WebConfig, default_deny_list,
 };
 use super::setting::{KeyDefinition, SettingType as _, section};
 use super::steps::StepsConfig;

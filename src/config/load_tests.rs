@@ -5,10 +5,11 @@ use std::time::Duration;
 use quartermaster_actors::link::Servers;
 use quartermaster_actors::vault::Security;
 use quartermaster_proto::choria::Generation;
+use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::*;
-use crate::config::{ClusterMode, HelperProtocol, ListenAddress, LogLevel, LogTarget, default_file};
+use crate::config::{ClusterMode, HelperProtocol, ListenAddress, default_file};
 use crate::machine::HostNames;
 
 /// A machine with the short name `hostname` and the full name `full`.

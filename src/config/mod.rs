@@ -5,7 +5,6 @@
 //! its values. [`load`] does all of this.
 
 pub mod choria_cfg;
-mod duration;
 pub mod fault;
 pub mod keys;
 mod network;
@@ -16,7 +15,6 @@ mod rollout;
 mod rules;
 mod sections;
 mod setting;
-mod shell;
 mod steps;
 #[cfg(test)]
 #[path = "load_tests.rs"]
@@ -28,7 +26,6 @@ use std::path::Path;
 
 use serde_json::json;
 
-pub use self::duration::{DurationError, parse_cfg_duration, parse_duration, show_duration};
 pub use self::fault::{Fault, FaultKind, Faults, SECRET_KEYS, Severity, TextPosition};
 use self::keys::KEYS;
 pub use self::keys::{Config, default_file};
@@ -40,11 +37,10 @@ pub use self::providers::{
 pub use self::rollout::FleetConfig;
 pub use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, DEFAULT_DENY_LIST, HelperCommand, HelperProtocol,
-    ListenAddress, ListenTls, LogConfig, LogLevel, LogTarget, WebConfig,
+    ListenAddress, ListenTls, WebConfig,
 };
 use self::setting::SettingType as _;
 pub use self::setting::{Choice, KeyDefinition};
-pub use self::shell::{SplitError, split};
 pub use self::steps::{OnFailure, StepConfig, StepsConfig};
 use self::yaml::{YamlNode, YamlValue};
 use crate::account::how_to_read;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::builtin::Builtin;
-use quartermaster_actors::child::{WITHHELD_VARIABLES, is_listed};
 use quartermaster_actors::provider::{
     DEFAULT_MAX_FRAME, Inherit, ProgramDigest, Restart, Timeouts, UndoForm,
 };
 use quartermaster_kit::provider::{AnyEncoding, Schema, ValueRules, is_name};
+use quartermaster_runtime::child::{WITHHELD_VARIABLES, is_listed};
 use secrecy::SecretString;
 use serde_json::Value as Json;
 

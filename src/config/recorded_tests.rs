@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 
+use quartermaster_runtime::shell::split;
 use serde_json::{Value as Json, json};
 
 use super::setting::{SettingType as _, section};
-use super::{Faults, choria_cfg, split, yaml};
-use crate::machine::MachineNames;
-use crate::machine::SystemContext;
+use super::{Faults, choria_cfg, yaml};
+use crate::machine::{MachineNames, SystemContext};
 
 fn cases(text: &str) -> Vec<Json> {
     let cases: Vec<Json> = serde_json::from_str(text).unwrap();

@@ -8,13 +8,14 @@ use quartermaster_actors::link::{ServerAddress, ServerAddressError};
 use quartermaster_actors::provider::ProgramDigest;
 use quartermaster_actors::vault::ClientTls;
 use quartermaster_proto::choria::csr::deny_pattern;
+use quartermaster_runtime::shell;
+use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use regex::Regex;
 use secrecy::SecretString;
 use serde_json::Value as Json;
 
 use super::fault::Faults;
 use super::setting::{SettingType, choices, section, text};
-use super::shell;
 use super::yaml::{YamlNode, YamlValue};
 
 section! {
@@ -213,24 +214,6 @@ impl SettingType for ListenAddress {
     }
 }
 
-/// Log target (`logfile`) and level (`loglevel`, `--debug`).
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogConfig {
-    pub target: LogTarget,
-    /// Less important messages are not logged.
-    pub level: LogLevel,
-}
-
-/// Where the log is written.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LogTarget {
-    Stdout,
-    Stderr,
-    Discard,
-    /// JSON lines, appended to this file. It is created with mode 0640 and reopened on SIGHUP.
-    File(PathBuf),
-}
-
 impl SettingType for LogTarget {
     const KIND: &'static str = "text";
 
@@ -252,19 +235,6 @@ impl SettingType for LogTarget {
             Self::File(path) => path.show(),
         }
     }
-}
-
-/// The Choria Provisioner's log levels. Its `fatal` is `Error` here, because nothing is logged above that.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum LogLevel {
-    /// Details for troubleshooting.
-    Debug,
-    /// One line per event (default).
-    Info,
-    /// Something an operator should check.
-    Warn,
-    /// A failure.
-    Error,
 }
 
 impl SettingType for LogLevel {

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{Members, Number, Value as ProviderValue};
+use quartermaster_runtime::duration::{parse_duration, show_duration};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value as Json;
 
-use super::duration::{parse_duration, show_duration};
 use super::fault::{Faults, TextPosition};
 use super::setting::{KeyDefinition, SettingType, join, text, wrong};
 use super::yaml::{YamlNode, YamlValue};

@@ -10,15 +10,15 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::duration::parse_duration;
+use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use super::ask::Instances;
 use super::route;
 use crate::compat::states::hidden_values;
-use crate::config::parse_duration;
 use crate::machine;
 use crate::operate::{FieldKind, RequestField, RequestFields, VERBS, Verb, find_verb};
-use crate::telemetry::plain_text;
 
 /// Options of all these commands.
 #[derive(Debug, Clone, clap::Args)]

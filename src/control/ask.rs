@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
+use quartermaster_runtime::exit::Exit;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
 use super::service::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
-use crate::exit::Exit;
 use crate::operate::RequestFields;
 
 /// Hosts per request, few enough for the default message size limit of brokers.
@@ -87,7 +87,7 @@ pub enum AskFault {
 
 impl AskFault {
     fn broker(error: impl std::error::Error) -> Self {
-        Self::Broker(quartermaster_actors::text::chain(&error))
+        Self::Broker(quartermaster_runtime::text::chain(&error))
     }
 }
 

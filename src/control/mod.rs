@@ -23,11 +23,12 @@ use self::args::similar_host;
 pub use self::args::{AccessArgs, VerbCommand, WatchArgs};
 use self::ask::{InstanceReplies, InstanceReply, Instances};
 pub use self::service::{ControlResponder, ErrorBody, ErrorReply, SERVICE, endpoints};
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+
 use crate::app::Route;
 use crate::check::{Style, render};
-use crate::cli::out::{Out, say};
 use crate::config::{Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, load};
-use crate::exit::Exit;
 use crate::operate::RequestFields;
 
 /// Connects, runs `action`, and closes the connection.
@@ -230,7 +231,7 @@ async fn print_replies(
         }
         Err(fault) => format!("{fault}\n"),
     };
-    let now = crate::operate::rfc3339(crate::clock::now().seconds());
+    let now = quartermaster_runtime::clock::rfc3339(quartermaster_runtime::clock::now().seconds());
     out.text(&match (args.access.json, redraws) {
         (true, _) => format!("{shown}\n"),
         (false, true) => format!("{REDRAW}{now}   Ctrl-C ends\n{shown}"),

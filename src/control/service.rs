@@ -41,7 +41,7 @@ impl From<&OperateError> for ErrorBody {
         Self {
             code: error.code().to_owned(),
             status: error.status(),
-            message: quartermaster_actors::text::chain(error),
+            message: quartermaster_runtime::text::chain(error),
             at: error.at().map(str::to_owned),
         }
     }

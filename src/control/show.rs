@@ -6,17 +6,16 @@ use comfy_table::{Cell, Color, ColumnConstraint};
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostState, HostView};
 use quartermaster_actors::journal::AttemptRecord;
 use quartermaster_actors::rollout::{CredentialView, ReprovisionPlan, RolloutView};
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::ask::{InstanceReplies, InstanceReply};
-use crate::cli::{list, table};
 use crate::compat::json::with_exit;
-use crate::exit::Exit;
-use crate::operate::{
-    ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, retry_summary, rfc3339,
-};
-use crate::telemetry::plain_text;
+use crate::operate::{ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, retry_summary};
 
 /// All replies as one JSON object, for scripts.
 pub fn json(replies: &InstanceReplies) -> String {
@@ -165,7 +164,7 @@ fn servers(count: usize) -> String {
 
 /// `in 29d04h` or `expired 3h04m ago`.
 fn expiry(credential: &CredentialView) -> String {
-    let left = credential.expires.saturating_sub(crate::clock::now().seconds());
+    let left = credential.expires.saturating_sub(quartermaster_runtime::clock::now().seconds());
     let time = span(left.unsigned_abs().saturating_mul(1000));
     if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
 }

@@ -15,17 +15,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::helper::{HelperSettings, execute};
 use quartermaster_actors::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply,
     ProviderRequest,
 };
-use quartermaster_actors::text::causes;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, PROVISION, reply_of_outputs, schema_problems};
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::text::causes;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
@@ -33,9 +35,7 @@ use self::outcome::{ReplyContext, ServerInput};
 use self::report::HelperReport;
 use crate::app::settings;
 use crate::check::{Style, render};
-use crate::cli::out::{Out, say};
 use crate::config::{Config, Faults, HelperProtocol, PACKAGED_FILE, load};
-use crate::exit::Exit;
 
 /// Maximum size of the recorded input, in bytes.
 const MAX_INPUT: u64 = 64 * 1024 * 1024;
@@ -121,7 +121,7 @@ fn configuration(args: &HelperTestArgs) -> Option<Config> {
 }
 
 fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestError> {
-    let (input, server) = input(args, config, crate::clock::now().seconds())?;
+    let (input, server) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     let reply = match config.helper_protocol {
@@ -143,7 +143,7 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
                 upgrades_optional: config.upgrades_optional,
                 token: config.token.expose_secret(),
                 // After the helper has run: a certificate is valid from the moment when it was signed.
-                now: crate::clock::now().seconds(),
+                now: quartermaster_runtime::clock::now().seconds(),
             };
             let mut outcome = outcome::outcome(&reply, &server, &site);
             outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
@@ -177,7 +177,7 @@ async fn execute_once(
     report.took = started.elapsed();
     let execution = execution.map_err(|error| error.chain())?;
     report.ended(&execution);
-    execution.reply(settings).map_err(|error| error.chain())
+    settings.reply_of(&execution).map_err(|error| error.chain())
 }
 
 fn input(

@@ -7,11 +7,11 @@ use std::time::Duration;
 use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
 use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::exit::Exit;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::outcome::{HelperDecision, HelperOutcome};
-use crate::exit::Exit;
 
 /// How the process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

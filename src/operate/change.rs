@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::ReprovisionPlan;
+use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -20,7 +21,7 @@ use utoipa::ToSchema;
 
 use super::report::{RunStateView, run_state_view};
 use super::verb::bad;
-use super::{OperateError, Operator, RequestFields, rfc3339};
+use super::{OperateError, Operator, RequestFields};
 
 /// Maximum length of the requester's name, in characters.
 pub const MAX_WHO: usize = 200;
@@ -152,7 +153,7 @@ impl Operator {
             "{who} requested {verb}: {outcome}; now {run_state}"
         );
         let (instance, site) = (self.instance.clone(), self.site.clone());
-        let time = rfc3339(crate::clock::now().seconds());
+        let time = rfc3339(quartermaster_runtime::clock::now().seconds());
         let record = AuditRecord {
             format: FORMAT,
             time,

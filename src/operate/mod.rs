@@ -17,13 +17,13 @@ use quartermaster_actors::fleet::FleetHandle;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
 use quartermaster_actors::rollout::Rollout;
-use quartermaster_actors::supervise::{AskError, OverseerHandle, SendRefused};
+use quartermaster_runtime::supervise::{AskError, OverseerHandle, SendRefused};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
-pub use self::report::{ClusterView, StatusReport, claims_view, election_view, rfc3339};
+pub use self::report::{ClusterView, StatusReport, claims_view, election_view};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub use self::schema::{FieldKind, RequestField, TypeSchema};
 pub use self::verb::{Button, ButtonPlace, RequestFields, Verb, VerbFuture, read_fields};

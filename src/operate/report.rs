@@ -6,11 +6,11 @@ use quartermaster_actors::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::fleet::{Counts, FleetSnapshot};
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::rollout::RolloutView;
-use quartermaster_actors::supervise::{ChildSnapshot, ExitCause};
+use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::supervise::{ChildSnapshot, ExitCause};
+use quartermaster_runtime::telemetry::plain_text;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::telemetry::plain_text;
 
 /// Liveness of the process, as returned by `/healthz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
@@ -262,13 +262,6 @@ fn sentence(state: &RunState) -> String {
         parts.push("working".to_owned());
     }
     parts.join("; ")
-}
-
-/// Formats Unix seconds as RFC 3339 in UTC.
-pub fn rfc3339(seconds: i64) -> String {
-    let known = time::OffsetDateTime::from_unix_timestamp(seconds).ok();
-    let shown = known.and_then(|at| at.format(&time::format_description::well_known::Rfc3339).ok());
-    shown.unwrap_or_else(|| format!("second {seconds}"))
 }
 
 pub fn election_view(election: ElectionSnapshot) -> ElectionView {

@@ -266,8 +266,8 @@ async fn hosts(
 }
 
 fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
-    let within =
-        crate::config::parse_duration(time).or_else(|error| bad("/expires_within", error.to_string()))?;
+    let within = quartermaster_runtime::duration::parse_duration(time)
+        .or_else(|error| bad("/expires_within", error.to_string()))?;
     Ok(operator.rollout.expiring(within))
 }
 
@@ -301,7 +301,7 @@ async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<b
     if operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why) {
         return Ok(false);
     }
-    operator.control.pause(who, why, crate::clock::now().seconds()).await;
+    operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
     Ok(true)
 }
 

@@ -5,12 +5,12 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
+use quartermaster_runtime::exit::Exit;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups};
 
 use super::CommandResult;
 use crate::config::ProviderConfine;
-use crate::exit::Exit;
 
 /// This program, even if its file has been replaced or deleted.
 const SELF: &str = "/proc/self/exe";

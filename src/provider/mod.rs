@@ -14,13 +14,12 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Subcommand;
-use quartermaster_actors::child::printable;
 use quartermaster_actors::provider::{CallError, EnvironmentRules, Inherit, ProviderSettings, environment};
 use quartermaster_kit::provider::{Limits, Members, Value};
+use quartermaster_runtime::child::printable;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
 use tokio::task::LocalSet;
-
-use crate::cli::out::{Out, say};
-use crate::exit::Exit;
 
 #[derive(Debug, Subcommand)]
 pub enum ProviderCommand {

@@ -8,17 +8,17 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{
     CallError, Probed, ProviderSettings, digest, has_schema_digest, probe, probe_by_describe, schema_digest,
 };
-use quartermaster_actors::text::causes;
 use quartermaster_kit::provider::{Schema, Warning};
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 
 use super::{CommandResult, explained, settings};
-use crate::cli::out::{Out, say};
-use crate::exit::Exit;
 use crate::machine::user_folder;
 
 #[derive(Debug, Clone, clap::Args)]

@@ -6,18 +6,18 @@ use std::io::IsTerminal as _;
 use std::num::NonZeroU32;
 
 use quartermaster_actors::builtin::{AsyncProvider, Builtin, Surroundings, serve};
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
-use quartermaster_actors::text::causes;
 use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use quartermaster_proto::helper::{ATTRS, PROVISION};
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::duration::parse_duration;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
 use super::{CommandResult, inherited_environment, json_object};
-use crate::cli::out::{Out, say};
-use crate::config::parse_duration;
-use crate::exit::Exit;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "In a configuration, use `source: builtin/NAME` instead of this command.")]
@@ -142,7 +142,7 @@ async fn provision(
     let run = execute(helper, orphans, &input, |line| forward_log(identity, &line));
     let execution = run.await.map_err(|error| failed(&error))?;
     // Validate the reply like the daemon does, so that error messages are the same.
-    execution.reply(helper).map_err(|error| failed(&error))?;
+    helper.reply_of(&execution).map_err(|error| failed(&error))?;
     let text = String::from_utf8_lossy(&execution.stdout);
     let invalid =
         |_| ProviderError::new(ErrorCode::ExecuteFailed, "the reply of the helper is not a JSON object");

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quartermaster_actors::provider::{TraceLine, TraceSink};
+use quartermaster_runtime::exit::Exit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CommandResult;
-use crate::exit::Exit;
 use crate::helper_test::REDACTED;
 
 /// The trace file can't be opened.

@@ -24,10 +24,13 @@ use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderReques
 use quartermaster_actors::steps::{
     Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
 };
-use quartermaster_actors::text::causes;
 use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, Segment, ValidationError, Value,
 };
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::signals::Signals;
+use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
@@ -35,13 +38,10 @@ use self::output::{RunOutput, StepsView, to_json, to_text};
 use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::{UndoOptions, undo};
-use crate::app::Signals;
 use crate::app::steps::site;
 use crate::check::steps::{PlannedSteps, complain, plan};
 use crate::check::{Style, render};
-use crate::cli::out::{Out, say};
 use crate::config::{Config, Faults, load_steps};
-use crate::exit::Exit;
 use crate::machine::system_context;
 use crate::provider::{TraceError, TraceFile, explained, json_object};
 
@@ -383,7 +383,7 @@ async fn validate(
 
 /// The start time and a random number, so that run ids sort by time.
 pub(crate) fn run_id() -> String {
-    let now = time::OffsetDateTime::from_unix_timestamp(crate::clock::now().seconds());
+    let now = time::OffsetDateTime::from_unix_timestamp(quartermaster_runtime::clock::now().seconds());
     let format = time::macros::format_description!("[year][month][day]T[hour][minute][second]Z");
     let now = now.ok().and_then(|now| now.format(&format).ok()).unwrap_or_default();
     format!("{now}_{:08x}", rand::random::<u32>())

@@ -3,15 +3,15 @@
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
 
-use quartermaster_actors::child::printable;
 use quartermaster_actors::provider::CallError;
 use quartermaster_actors::steps::{Ledger, LedgerRecord, PartialValue, StepEntry, UnresolvedStep};
 use quartermaster_kit::provider::{Progress, UndoRequest, Value};
+use quartermaster_runtime::child::printable;
+use quartermaster_runtime::cli::out::{Out, say};
 
 use super::record::RunSecrets;
 use super::undo::NOTHING_TO_UNDO;
 use crate::check::steps::PlannedStep;
-use crate::cli::out::{Out, say};
 use crate::provider::explained;
 
 /// The steps as text, in order, with their attributes and how they are undone.

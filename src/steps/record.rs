@@ -13,12 +13,12 @@ use quartermaster_actors::journal::Seal;
 use quartermaster_actors::provider::schema_digest;
 use quartermaster_actors::steps::{Ledger, LedgerRecord};
 use quartermaster_kit::provider::{Limits, Mask, Members, Value};
+use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::migrate;
 use super::session::Schemas;
-use crate::operate::rfc3339;
 
 /// The format that is written. It is in the first line, or in a line `format` if a record of an earlier format was continued.
 pub const FORMAT: u64 = 2;
@@ -412,7 +412,7 @@ fn joined(objects: &[&str]) -> String {
 
 /// The current time as a JSON object.
 fn now() -> String {
-    format!("{{\"at\":\"{}\"}}", rfc3339(crate::clock::now().seconds()))
+    format!("{{\"at\":\"{}\"}}", rfc3339(quartermaster_runtime::clock::now().seconds()))
 }
 
 fn lock(file: &File, path: &Path) -> Result<(), RecordError> {

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use actix_rt::Arbiter;
 use futures::future::join_all;
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{CallError, ProviderEvent, ProviderHandle, ProviderParts};
 use quartermaster_actors::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
@@ -14,13 +13,14 @@ use quartermaster_actors::steps::{
 use quartermaster_kit::provider::{
     Declared as _, ErrorCode, Executed, Invocation, LookupResult, Members, Schema,
 };
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::cli::out::say;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::output::{RunEvent, RunOutput};
 use super::record::{RecordError, RunRecord, RunSecrets};
 use crate::app::providers;
-use crate::cli::out::say;
 use crate::config::Config;
 use crate::provider::{TraceFile, explained};
 
@@ -161,7 +161,7 @@ impl StepsSession {
                 });
             }),
             mask: Arc::new(move |text| secrets.mask(text)),
-            wall_ms: crate::clock::unix_ms,
+            wall_ms: quartermaster_runtime::clock::unix_ms,
         }
     }
 

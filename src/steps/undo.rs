@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use quartermaster_actors::provider::has_schema_digest;
 use quartermaster_actors::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
+use quartermaster_runtime::exit::Exit;
 
 use super::output::{RunEvent, RunOutput, RunView, StepsView};
 use super::record::{OpenedRecord, RecordedProvider, RunHeader, RunRecord, RunSecrets};
@@ -13,7 +14,6 @@ use super::session::{RunProviders, Schemas, StepsSession};
 use super::{Interrupts, StepsError, UndoArgs, key, load, print};
 use crate::compat::scenario::{self, VariableArgs};
 use crate::config::Config;
-use crate::exit::Exit;
 use crate::provider::TraceFile;
 
 /// The status of an undo that had nothing to do.

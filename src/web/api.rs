@@ -52,7 +52,7 @@ async fn handle(
     match response {
         Ok(json) => uncached(StatusCode::OK).content_type("application/json").body(json),
         Err(fault) => {
-            error(StatusCode::from(&fault), fault.code(), &quartermaster_actors::text::chain(&fault))
+            error(StatusCode::from(&fault), fault.code(), &quartermaster_runtime::text::chain(&fault))
         }
     }
 }

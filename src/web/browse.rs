@@ -4,7 +4,7 @@ use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
 use quartermaster_actors::fleet::RetriedHosts;
-use quartermaster_actors::text;
+use quartermaster_runtime::text;
 use serde::Deserialize;
 use serde_json::json;
 

@@ -14,17 +14,16 @@ use bytes::Bytes;
 use futures::Stream;
 use quartermaster_actors::control::RunStateReceiver;
 use quartermaster_actors::fleet::{FleetOverview, HostQuery, HostState, RetriedHosts};
+use quartermaster_runtime::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::connections::CONNECTION_LIMIT;
 use super::html::Html;
-use super::pages;
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
-use super::{WebSite, lock};
+use super::{WebSite, lock, pages};
 use crate::compat;
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
@@ -78,7 +77,7 @@ impl WebSite {
             rate: lock(&self.live.rates).now(),
             overview: lock(&self.live.overview).view.clone(),
             overview_is_fresh: fresh,
-            now: crate::clock::now(),
+            now: quartermaster_runtime::clock::now(),
         }
     }
 
@@ -102,7 +101,7 @@ impl WebSite {
 
     fn sample(&self) {
         let fleet = self.state.operator.status().fleet;
-        let (now, wall) = (Instant::now(), crate::clock::now());
+        let (now, wall) = (Instant::now(), quartermaster_runtime::clock::now());
         lock(&self.live.rates).sample(fleet.provisioned_total, fleet.failed_total, now, wall);
     }
 

@@ -4,7 +4,6 @@
 mod access;
 mod api;
 mod browse;
-mod connections;
 pub(crate) mod html;
 mod live;
 pub(crate) mod pages;
@@ -27,7 +26,8 @@ use serde_json::Value;
 
 use self::access::AccessControl;
 pub use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
-pub use self::connections::serve_http;
+use quartermaster_runtime::http::serve_http;
+
 use self::live::LivePages;
 pub use self::routes::ErrorView;
 use crate::config::ListenAddress;

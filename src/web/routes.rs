@@ -111,12 +111,6 @@ async fn unknown(request: HttpRequest) -> HttpResponse {
     plain(StatusCode::NOT_FOUND, "page not found; / lists the pages")
 }
 
-/// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup through one Trusted
-/// Types policy.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
-                      trusted-types quartermaster";
-
 /// Error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ErrorView {
@@ -124,17 +118,6 @@ pub struct ErrorView {
     pub code: String,
     /// Error message.
     pub error: String,
-}
-
-pub(super) fn headers() -> DefaultHeaders {
-    DefaultHeaders::new()
-        .add((X_CONTENT_TYPE_OPTIONS, "nosniff"))
-        .add((CONTENT_SECURITY_POLICY, POLICY))
-        .add((REFERRER_POLICY, "same-origin"))
-        .add(("x-frame-options", "DENY"))
-        .add(("cross-origin-opener-policy", "same-origin"))
-        .add(("cross-origin-resource-policy", "same-origin"))
-        .add(("permissions-policy", "camera=(), geolocation=(), microphone=(), payment=(), usb=()"))
 }
 
 /// A response that must not be cached.

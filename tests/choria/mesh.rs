@@ -67,7 +67,7 @@ async fn joins(is_x509: bool) {
         OwnBroker::open(&MeshSite::open(&dir.path().join("mesh")).unwrap()).unwrap().unwrap().settings.trust;
     let honest = JoinSettings::from_choria(&config).unwrap();
     let (keys, pins, now) =
-        ([(); 3].map(|()| SigningNkey::generate()), [honest.mesh.pin], quartermaster::clock::now());
+        ([(); 3].map(|()| SigningNkey::generate()), [honest.mesh.pin], quartermaster_runtime::clock::now());
     let request = honest.request(&keys).unwrap();
     assert_eq!(trust.verify(&request, &pins, now), Ok(()));
     let identity = MachineIdentity::Ed25519(request.proof.document.clone(), SigningNkey::generate());

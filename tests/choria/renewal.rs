@@ -4,9 +4,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use quartermaster::clock;
 use quartermaster_proto::choria::certificate::expiry_dates;
 use quartermaster_proto::choria::token::parse_server;
+use quartermaster_runtime::clock;
 use serde_json::{Value, json};
 
 use super::control::answered;

@@ -1,6 +1,6 @@
 //! Tests the command lines of all programs: every command has a help text, and its examples are valid.
 
-use quartermaster::cli::{Program, definition};
+use quartermaster_runtime::cli::{Program, definition};
 
 fn check<P: Program>() {
     definition::<P>().debug_assert();

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster::clock::now;
 use quartermaster_mesh::mesh::SigningNkey;
 use quartermaster_mesh::vault::service::{AdminReply, AdminRequest};
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest};
+use quartermaster_runtime::clock::now;
 use zeroize::Zeroizing;
 
 use crate::support::{Site, eventually};

@@ -7,10 +7,9 @@ use std::backtrace::Backtrace;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use quartermaster::config::{LogConfig, LogLevel, LogTarget};
-use quartermaster::telemetry::{self, LogFormat};
 use quartermaster_mesh::client::service::{self, NodeMetrics, Settings};
 use quartermaster_proto::mesh::vault::GetRequest;
+use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -44,7 +43,7 @@ fn process_whose_client_panics() {
             drop(aim);
             panic!("a trap of this test");
         }
-        quartermaster::clock::now()
+        quartermaster_runtime::clock::now()
     };
     let settings = Settings {
         node: value(&arguments, "--node"),

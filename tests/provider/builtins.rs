@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::builtin::Builtin;
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::provider::{
     ProviderCall, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest, ProviderSettings, probe,
 };
 use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_runtime::child::Orphans;
 use tempfile::TempDir;
 
 use super::support::program;

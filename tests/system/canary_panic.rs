@@ -5,11 +5,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use quartermaster::app::{App, RunOptions};
-use quartermaster::config::{LogConfig, LogLevel, LogTarget};
-use quartermaster::telemetry::{self, LogFormat};
 use quartermaster_actors::fleet::ForceHosts;
-use quartermaster_actors::supervise::{Ending, Force};
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
+use quartermaster_runtime::supervise::{Ending, Force};
+use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::canary_forms::Canaries;

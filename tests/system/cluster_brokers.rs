@@ -91,7 +91,7 @@ async fn a_standby_leads_after_its_leader_died_though_three_brokers_keep_the_key
     };
     let fleet = site.servers("web", 60, login).await;
     fleet.wait_until(PATIENCE, |stats| stats.configures >= 5).await.unwrap();
-    let killed = quartermaster::clock::now().nanos() / 1_000_000;
+    let killed = quartermaster_runtime::clock::now().nanos() / 1_000_000;
     others[0].stop();
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
     assert_eq!(repeated(&fleet, &[("p2.example.net".to_owned(), killed)]), Vec::<String>::new());
@@ -128,7 +128,7 @@ async fn shared_work_goes_on_when_one_of_three_brokers_dies() {
     let all = urls(&site, &others);
     let fleet = site.servers("web", servers, |settings| settings.brokers = all).await;
     fleet.wait_until(PATIENCE, |stats| stats.configures >= 30).await.unwrap();
-    let killed = quartermaster::clock::now().nanos() / 1_000_000;
+    let killed = quartermaster_runtime::clock::now().nanos() / 1_000_000;
     others[0].stop();
     fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
     // Replies on their way through the killed broker are lost.

@@ -10,7 +10,6 @@ use tempfile::TempDir;
 
 use super::cluster_site::{Member, members};
 use super::fault_record;
-
 use super::prove_site::{PATIENCE, Site};
 use super::support::{BrokerOptions, eventually, eventually_within, sized};
 
@@ -88,7 +87,7 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
         fleet.wait_until(2 * PATIENCE, |stats| stats.provisioned >= goal).await.unwrap();
         let next = kills.len() % members.len();
         members[next].kill();
-        kills.push((members[next].identity.clone(), quartermaster::clock::now().nanos() / 1_000_000));
+        kills.push((members[next].identity.clone(), quartermaster_runtime::clock::now().nanos() / 1_000_000));
         members[next].start();
     }
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use actix::dev::ToEnvelope;
 use actix::{Actor, Handler};
 use quartermaster::app::{ActorSlots, App, NetworkTimeouts, RunOptions};
-use quartermaster::config::{LogConfig, LogLevel, LogTarget, load};
+use quartermaster::config::load;
 use quartermaster::machine::system_context;
-use quartermaster::telemetry::{self, LogFormat};
 use quartermaster_actors::fleet::ForceHosts;
 use quartermaster_actors::link::AgentDeadlines;
-use quartermaster_actors::supervise::{Ending, Force, Slot};
+use quartermaster_runtime::supervise::{Ending, Force, Slot};
+use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 

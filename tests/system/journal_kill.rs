@@ -93,7 +93,7 @@ impl Bench {
         // The test is about this exact moment, so a fixed delay is right here.
         tokio::time::sleep(after).await;
         process.signal(Signal::KILL);
-        let at_ms = quartermaster::clock::now().nanos() / 1_000_000;
+        let at_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
         process.wait(PATIENCE).await;
         *process = self.provisioner().await;
         fleet
@@ -234,7 +234,7 @@ async fn what_happened_is_told_across_a_kill() {
     process.wait(PATIENCE).await;
     let path = bench.site.path("state");
     let limits = quartermaster_actors::journal::HistoryLimits::STANDARD;
-    let now_ms = quartermaster::clock::now().nanos() / 1_000_000;
+    let now_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
     let (journal, _) = quartermaster_actors::journal::JournalHandle::open(&path, limits, now_ms).unwrap();
     let identity = quartermaster_proto::choria::Identity::parse(&server).unwrap();
     let history = journal.history(&identity);

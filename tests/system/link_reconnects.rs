@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quartermaster_actors::link::{ConflictFlag, EventSubscription, LinkError};
-use quartermaster_actors::supervise::{Ending, Force, OverseerSettings, release_blocked_threads};
+use quartermaster_runtime::supervise::{Ending, Force, OverseerSettings, release_blocked_threads};
 
 use super::support::link::{Host, Link, TestCredentials, at, call};
 use super::support::{Broker, BrokerOptions, eventually};

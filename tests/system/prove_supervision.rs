@@ -7,9 +7,9 @@ use std::time::Duration;
 use actix::dev::ToEnvelope;
 use actix::{Actor, Handler};
 use quartermaster::app::{ActorSlots, App, HeartbeatSettings, RunOptions};
-use quartermaster::config::LogTarget;
 use quartermaster_actors::fleet::ForceHosts;
-use quartermaster_actors::supervise::{ChildState, Ending, ExitCause, Force, Slot, SupervisionSnapshot};
+use quartermaster_runtime::supervise::{ChildState, Ending, ExitCause, Force, Slot, SupervisionSnapshot};
+use quartermaster_runtime::telemetry::LogTarget;
 
 use super::prove_site::{Inside, PATIENCE, Site, watched_closely};
 use super::support::sized;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use quartermaster_kit::provider::{
     DoneState, ErrorCode, Execute, Executed, Invocation, Members, ProviderError, Value,
 };
+use quartermaster_runtime::child::{Execution, Launch, RunEnding, RunError, RunLimits, execute};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{AsyncProvider, Surroundings};
-use crate::child::{Execution, Launch, RunEnding, RunError, RunLimits, execute};
 
 pub const SCHEMA: &str = r#"{"name":"exec","version":"1.0.0","protocol":"1","config":{},"actions":{
 "run":{"description":"run a program and wait for its end; a status other than 0 is a failure",

@@ -21,13 +21,13 @@ use quartermaster_kit::provider::{
     CallId, Execute, Executed, FrameError, Limits, Lines, Members, Overlong, ProviderError, SchemaError,
     UndoRequest,
 };
+use quartermaster_runtime::child::Orphans;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use self::exec::Exec;
 use self::file::Files;
-use crate::child::Orphans;
 
 /// Maximum number of queued log lines. Further ones are dropped.
 const MAX_LOG_LINES: usize = 256;

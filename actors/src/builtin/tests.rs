@@ -8,12 +8,12 @@ use quartermaster_kit::provider::{
     Body, Call, CallContext, CallId, Cancel, Configure, Execute, Executed, Frame, Limits, Members,
     ProviderError, Reply, Request, Schema, UndoRequest, Value, decode, encode, encode_cancel,
 };
+use quartermaster_runtime::child::Orphans;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines, duplex};
 use tokio::sync::{Mutex, oneshot};
 
 use super::{Builtin, Surroundings};
-use crate::child::Orphans;
 
 fn members(json: &str) -> Members {
     Value::from_json(json, &Limits::PROVIDER).unwrap().as_object().unwrap().clone()

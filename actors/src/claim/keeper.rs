@@ -8,6 +8,7 @@ use std::time::Duration;
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, WrapFuture};
 use futures::StreamExt as _;
 use quartermaster_kit::time::rounded;
+use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, sleep};
 
@@ -17,7 +18,6 @@ use super::lease::{
 use super::{ClaimSettings, ClaimShared, ClaimSnapshot};
 use crate::discovery::SeenHost;
 use crate::link::{BucketFault, BucketFound, KvSeen, watch_rebuilding};
-use crate::supervise::ExitNotice;
 
 /// Maximum number of waiting messages about ended claims. If one doesn't fit, its claim expires.
 const MAILBOX: usize = 16_384;
@@ -313,4 +313,4 @@ impl Handler<LeaveCluster> for ClaimKeeper {
     }
 }
 
-crate::supervised!(ClaimKeeper);
+quartermaster_runtime::supervised!(ClaimKeeper);

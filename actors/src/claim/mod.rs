@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -26,7 +27,6 @@ use crate::discovery::{SeenHost, SeenSink};
 use crate::host::{Boxed, ClaimEnd, ClaimPort, ClaimedHost};
 use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
-use crate::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
 
 /// Only a shutdown sends requests.
 const MAX_ASKS: usize = 16;

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use quartermaster_proto::choria::event;
 use quartermaster_proto::choria::event::{EventError, EventKind};
 use quartermaster_proto::choria::identity::{Identity, IdentityError};
+use quartermaster_runtime::supervise::{ExitNotice, SendRefused};
+use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
@@ -21,8 +23,6 @@ use crate::control::RunStateReceiver;
 use crate::host::Boxed;
 use crate::link::LinkHandle;
 use crate::metrics::Recorder;
-use crate::supervise::{ExitNotice, SendRefused};
-use crate::text::chain;
 
 /// The component name in events of ordinary servers.
 const SERVER: &str = "server";
@@ -213,7 +213,7 @@ impl Handler<EventArrived> for Discoverer {
     }
 }
 
-crate::supervised!(Discoverer);
+quartermaster_runtime::supervised!(Discoverer);
 
 /// Why an event was rejected.
 #[derive(Debug, thiserror::Error)]

@@ -12,13 +12,13 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::control::{ControlHandle, LeadingUntil};
 use crate::link::{CasKey, LinkHandle};
 use crate::metrics::Recorder;
-use crate::supervise::{ChildSpec, RestartPolicy, Task, task};
 
 /// The longest value that the election bucket of a Choria broker accepts, in bytes.
 const MAX_VALUE: usize = 1024;

@@ -9,6 +9,7 @@ use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler};
 use actix_rt::Arbiter;
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
@@ -18,7 +19,6 @@ use crate::host::{
     CycleError, CycleEvent, CycleOutcome, CycleProgress, CycleReport, CycleStart, HostProvisioner,
 };
 use crate::journal::{AttemptRecord, Clocks, CycleStarted};
-use crate::supervise::{ChildExited, ChildId, ExitCause, ExitNotice, Ping};
 
 /// An actor or thread that has missed this many pings is considered blocked.
 const MISSED_PINGS: u32 = 3;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use actix::{Context, Handler, Message, MessageResult};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::{AskError, SendRefused, Slot};
 use tokio::sync::watch;
 
 use super::{
@@ -13,7 +14,6 @@ use super::{
 };
 use crate::discovery::SeenHost;
 use crate::journal::AttemptRecord;
-use crate::supervise::{AskError, SendRefused, Slot};
 
 /// Timeout for a query to the keeper.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);

@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, WrapFuture};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::ExitNotice;
 use rand::RngExt;
 use tokio::sync::watch;
 
@@ -42,7 +43,6 @@ use crate::host::{
     CommitPort, CycleContext, CycleError, CycleOutcome, CycleProgress, HostProvisioner, StopCycle,
 };
 use crate::journal::{Clocks, RestoredState};
-use crate::supervise::ExitNotice;
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
 const MAILBOX: usize = 65_536;
@@ -404,7 +404,7 @@ impl Drop for FleetKeeper {
 #[derive(Debug, actix::Message)]
 #[rtype(result = "usize")]
 pub struct ForceHosts {
-    pub ending: crate::supervise::Ending,
+    pub ending: quartermaster_runtime::supervise::Ending,
     pub most: usize,
 }
 
@@ -415,13 +415,13 @@ impl actix::Handler<ForceHosts> for FleetKeeper {
     fn handle(&mut self, force: ForceHosts, _: &mut Self::Context) -> usize {
         let forced: Vec<_> = self.running.values().take(force.most).collect();
         for running in &forced {
-            running.addr.do_send(crate::supervise::Force(force.ending));
+            running.addr.do_send(quartermaster_runtime::supervise::Force(force.ending));
         }
         forced.len()
     }
 }
 
-crate::supervised!(FleetKeeper);
+quartermaster_runtime::supervised!(FleetKeeper);
 
 /// The time on tokio's clock, which tests can pause.
 fn now() -> Instant {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_kit::provider::{Invocation, Members};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
 use super::tests::{MINUTE, configure, settings};
@@ -17,7 +18,6 @@ use crate::journal::{
     ServerHistory,
 };
 use crate::steps::{Ledger, LedgerRecord};
-use crate::supervise::ExitCause;
 
 const RESTART_MS: i64 = 1_000_000;
 

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
 use super::{
     AfterCycle, HostQuery, RetryPolicy, Roster, RosterEvent, RosterSettings, Sighting, SightingOutcome,
 };
 use crate::host::{CallFailure, CycleError, CycleOutcome, Material, Resume, RetryRule, Step};
-use crate::supervise::ExitCause;
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
 

@@ -1,13 +1,13 @@
 //! Runs the site's helper once per host. Each run is a process that reads its input from standard input and writes the reply to
 //! standard output, or a call to a provider that keeps running.
 //!
-//! [`HelperRunner`] manages the slots and the queue, [`execute()`] is one run, and [`crate::child`] handles the process. The
+//! [`HelperRunner`] manages the slots and the queue, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
 //! content of the reply is not interpreted here.
 
 mod run;
 mod runner;
 
-pub use crate::child::{Execution, Orphans, RunEnding, allowed_environment};
+pub use quartermaster_runtime::child::{Execution, Orphans, RunEnding, allowed_environment};
 pub use run::{HelperError, execute, longest};
 #[cfg(feature = "testing")]
 pub use runner::PanicInRun;
@@ -22,12 +22,12 @@ use std::time::Duration;
 use actix::Actor as _;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use self::runner::QueueRun;
-use crate::supervise::{ChildSpec, RestartPolicy, Slot};
 
 #[derive(Debug, Clone)]
 pub struct HelperSettings {

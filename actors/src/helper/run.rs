@@ -7,11 +7,13 @@ use std::time::Duration;
 use quartermaster_kit::provider::{CallContext, HostCode, Value};
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::helper::{HelperReply, HelperReplyError, PROVISION, decode_reply, reply_of_outputs};
+use quartermaster_runtime::child;
+use quartermaster_runtime::child::{
+    Execution, KILL_WAIT, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV,
+};
 use zeroize::Zeroizing;
 
 use super::HelperSettings;
-use crate::child;
-use crate::child::{Execution, KILL_WAIT, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV};
 use crate::control::RunStateReceiver;
 use crate::provider::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderHandle, ProviderRequest};
 
@@ -49,27 +51,27 @@ pub async fn execute(
     })
 }
 
-impl Execution {
+impl HelperSettings {
     /// Returns the reply if the run was successful: the helper exited with status 0 and wrote exactly one JSON object.
-    pub fn reply(&self, settings: &HelperSettings) -> Result<HelperReply, HelperError> {
-        let program = settings.program.clone();
-        let stderr = self.stderr.clone();
-        match self.ending {
+    pub fn reply_of(&self, run: &Execution) -> Result<HelperReply, HelperError> {
+        let program = self.program.clone();
+        let stderr = run.stderr.clone();
+        match run.ending {
             RunEnding::TimedOut => {
-                return Err(HelperError::TimedOut { program, after: settings.timeout, stderr });
+                return Err(HelperError::TimedOut { program, after: self.timeout, stderr });
             }
             RunEnding::Overflowed => {
-                return Err(HelperError::TooMuchOutput { program, limit: settings.max_stdout, stderr });
+                return Err(HelperError::TooMuchOutput { program, limit: self.max_stdout, stderr });
             }
             RunEnding::Ended => {}
         }
-        if settings.user.is_some()
-            && self.stdout.is_empty()
+        if self.user.is_some()
+            && run.stdout.is_empty()
             && let Some(reason) = stderr.last().filter(|line| line.starts_with(SETPRIV))
         {
             return Err(HelperError::Start { program, source: io::Error::other(reason.clone()) });
         }
-        match self.status.map(|status| (status.code(), status.signal())) {
+        match run.status.map(|status| (status.code(), status.signal())) {
             Some((Some(0), _)) => {}
             Some((Some(code), _)) => return Err(HelperError::Exited { program, code, stderr }),
             Some((None, signal)) => {
@@ -80,10 +82,10 @@ impl Execution {
                 return Err(HelperError::Follow { program, source });
             }
         }
-        if self.stdout.is_empty() {
+        if run.stdout.is_empty() {
             return Err(HelperError::Silent { program, stderr });
         }
-        decode_reply(&self.stdout).map_err(|source| HelperError::Reply { program, source, stderr })
+        decode_reply(&run.stdout).map_err(|source| HelperError::Reply { program, source, stderr })
     }
 }
 
@@ -203,7 +205,7 @@ pub enum HelperError {
 impl HelperError {
     /// The error and its causes in one line.
     pub fn chain(&self) -> String {
-        crate::text::causes(self)
+        quartermaster_runtime::text::causes(self)
     }
 
     /// The helper's last lines on standard error, oldest first; escaped and limited in length.

@@ -7,6 +7,8 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -15,11 +17,9 @@ use zeroize::Zeroizing;
 
 use super::run::{HelperError, execute, provision};
 use super::{FailedRun, HelperRun, HelperSettings};
-use crate::child::Orphans;
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
 use crate::provider::ProviderHandle;
-use crate::supervise::ExitNotice;
 
 /// How long to retry if a helper can't be started, since its file may be being replaced.
 const START_RETRY_LIMIT: Duration = Duration::from_secs(5);
@@ -102,7 +102,7 @@ impl Actor for HelperRunner {
     type Context = Context<Self>;
 }
 
-crate::supervised!(HelperRunner);
+quartermaster_runtime::supervised!(HelperRunner);
 
 impl Handler<QueueRun> for HelperRunner {
     type Result = ();
@@ -186,7 +186,7 @@ async fn perform(
             parts.recorder.helper_said(host, &line);
         };
         let run = execute(settings, &parts.orphans, &input, log).await;
-        let result = run.and_then(|run| Ok((run.reply(settings)?, run.stderr)));
+        let result = run.and_then(|run| Ok((settings.reply_of(&run)?, run.stderr)));
         if !matches!(result, Err(HelperError::Start { .. })) || Instant::now() >= retry_until {
             return result;
         }

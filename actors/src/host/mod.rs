@@ -30,6 +30,7 @@ use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler,
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_runtime::supervise::ExitNotice;
 use secrecy::SecretString;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
@@ -42,7 +43,6 @@ use crate::link::ReservedNames;
 use crate::metrics::Recorder;
 use crate::rollout::Rollout;
 use crate::steps::{StepLog, StepPort, StepSpec};
-use crate::supervise::ExitNotice;
 
 pub use quartermaster_proto::helper::Features;
 
@@ -151,7 +151,7 @@ impl Handler<StopCycle> for HostProvisioner {
     }
 }
 
-crate::supervised!(HostProvisioner);
+quartermaster_runtime::supervised!(HostProvisioner);
 
 /// A report of a cycle to its owner.
 #[derive(Debug, actix::Message)]

@@ -1,10 +1,10 @@
 //! How a cycle can end, what each outcome is called, and whether the server is retried.
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_runtime::supervise::ExitCause;
 
 use super::provision::Step;
 use crate::journal::AttemptResult;
-use crate::supervise::ExitCause;
 
 /// Maximum length of an error message, in characters.
 const MAX_ERROR: usize = 500;

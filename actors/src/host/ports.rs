@@ -16,7 +16,8 @@ use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
 use crate::provider::CallOutcome;
 pub use crate::steps::Boxed;
-use crate::text::chain;
+use quartermaster_runtime::text::chain;
+
 use crate::vault::{SealedKey, VaultHandle};
 
 pub trait LinkPort: Send + Sync {

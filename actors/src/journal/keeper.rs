@@ -4,13 +4,13 @@ use std::sync::MutexGuard;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext as _, Context, Handler};
+use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy};
+use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
 use super::store::{JournalFile, StoreError};
 use super::{JournalHandle, JournalState};
 use crate::metrics::Recorder;
-use crate::supervise::{ChildSpec, ExitNotice, RestartPolicy};
-use crate::text::chain;
 
 /// Mailbox capacity. One wake-up is enough, however many entries there are.
 const MAILBOX: usize = 4;
@@ -207,4 +207,4 @@ impl Handler<WritesDue> for JournalKeeper {
     }
 }
 
-crate::supervised!(JournalKeeper);
+quartermaster_runtime::supervised!(JournalKeeper);

@@ -36,6 +36,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::supervise::Slot;
+use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
@@ -46,8 +48,6 @@ use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
 use crate::control::PausedBy;
 use crate::steps::{Ledger, LedgerRecord};
-use crate::supervise::Slot;
-use crate::text::chain;
 
 /// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;

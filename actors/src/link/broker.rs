@@ -13,10 +13,10 @@ use futures::stream::BoxStream;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::envelope::Proof;
+use quartermaster_runtime::text::chain;
 use zeroize::Zeroizing;
 
 use super::servers::ServerAddress;
-use crate::text::chain;
 use crate::vault::{Login, VaultError, VaultHandle};
 
 /// Escapes unprintable characters of text from the network and truncates it, so that it can be logged.

@@ -119,7 +119,7 @@ async fn open(
         Err(error) => match error.kind() {
             GetStreamErrorKind::JetStream(reason) if reason.code() == 404 => {
                 let made = context.create_key_value(spec.config(replicas)).await;
-                let made = made.map_err(|error| missing(&crate::text::chain(&error)))?;
+                let made = made.map_err(|error| missing(&quartermaster_runtime::text::chain(&error)))?;
                 (made.stream.cached_info().config.clone(), true)
             }
             GetStreamErrorKind::JetStream(reason)
@@ -128,7 +128,7 @@ async fn open(
                 return Err(missing(&reason));
             }
             _ => {
-                let reason = crate::text::chain(&error);
+                let reason = quartermaster_runtime::text::chain(&error);
                 // The broker has no responder for the JetStream API if JetStream is disabled for the account.
                 let nobody = reason.contains("no responders");
                 return Err(if nobody { missing(&reason) } else { BucketFault::Asking(printable(&reason)) });

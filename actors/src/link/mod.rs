@@ -54,11 +54,11 @@ use actix::{
 };
 use bytes::Bytes;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::instance::LinkInstance;
-use crate::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 
 /// Added to the operation's own deadline when waiting for the actor.
 const MARGIN: Duration = Duration::from_secs(15);
@@ -278,7 +278,7 @@ impl Drop for BrokerLink {
     }
 }
 
-crate::supervised!(BrokerLink);
+quartermaster_runtime::supervised!(BrokerLink);
 
 type LinkWork<T> = Box<dyn FnOnce(Rc<LinkInstance>) -> ResponseFuture<Result<T, LinkError>> + Send>;
 

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt};
+use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret;
 use tokio::sync::mpsc;
 
@@ -24,7 +25,6 @@ use super::broker::{
     Attempt, Broker, ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture, printable,
 };
 use super::servers::ServerAddress;
-use crate::text::chain;
 use crate::vault::Login;
 
 /// Nothing can listen on port 0, so connecting to it fails at once.

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::{Generation, Identity, envelope};
+use quartermaster_runtime::text::chain;
 
 use super::broker::printable;
 use super::messages::{AgentReply, ConflictFlag, LinkError, WeakConflictFlag};
-use crate::text::chain;
 
 /// Maximum number of replies per request that are decoded. A host sends one; many more are an attack.
 pub const MAX_EXAMINED: u8 = 16;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
+use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 
 use super::{MetricsError, Recorder};
-use crate::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 
 const MAILBOX: usize = 64;
 
@@ -35,7 +35,7 @@ impl Actor for MetricsKeeper {
     }
 }
 
-crate::supervised!(MetricsKeeper);
+quartermaster_runtime::supervised!(MetricsKeeper);
 
 impl Handler<RenderMetrics> for MetricsKeeper {
     type Result = Result<Vec<u8>, MetricsError>;

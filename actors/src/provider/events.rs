@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use quartermaster_kit::provider::{Level, Lines, LogReader, Overlong, Value};
 use quartermaster_kit::time::rounded;
+use quartermaster_runtime::child::printable;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::call::CallError;
 use super::session::Masks;
-use crate::child::printable;
 
 /// The number of a process, counted from 1 for each runner.
 pub type ProcessId = u64;

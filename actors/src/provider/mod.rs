@@ -42,13 +42,13 @@ use actix::{Actor, AsyncContext as _, Context, Handler, Message};
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quartermaster_kit::provider::{Executed, HostCode, Members, Schema};
+use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy, Slot};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use self::pool::{Pool, QueuedCall};
 use self::session::Masks;
-use crate::child::Orphans;
-use crate::supervise::{ChildSpec, ExitNotice, RestartPolicy, Slot};
 
 /// A handle to a provider. Cheap to clone; stays valid when the runner is restarted.
 #[derive(Debug, Clone)]
@@ -289,7 +289,7 @@ async fn run_all(mut tasks: mpsc::UnboundedReceiver<LocalBoxFuture<'static, ()>>
     }
 }
 
-crate::supervised!(ProviderRunner);
+quartermaster_runtime::supervised!(ProviderRunner);
 
 /// What a handle asks of the runner. `do_send` ignores the mailbox capacity; the queue of the pool limits the calls.
 #[derive(Message)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use quartermaster_kit::provider::{Body, Decoded, HostCode, Limits, ProviderError, Schema, Value, Warning};
 use quartermaster_kit::time::rounded;
+use quartermaster_runtime::child::{Execution, Orphans, RunEnding, RunError, RunLimits, execute};
 
 use super::call::{CallError, CallOutcome};
 use super::program::{command, verify};
 use super::settings::ProviderSettings;
-use crate::child::{Execution, Orphans, RunEnding, RunError, RunLimits, execute};
 
 const LIMITS: Limits = Limits::PROVIDER_SCHEMA;
 /// Time between SIGTERM and SIGKILL, and for the output of a process that has exited.

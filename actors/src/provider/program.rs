@@ -11,6 +11,8 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{Context, SHA256};
 use futures::future::LocalBoxFuture;
 use quartermaster_kit::provider::{HostCode, Schema};
+use quartermaster_runtime::child::{GroupLeader, Launch, Orphans, RunMark};
+use quartermaster_runtime::text::causes;
 use rustix::process::Signal;
 use tokio::io::{AsyncRead, AsyncWrite, duplex};
 use tokio::time::Instant;
@@ -19,8 +21,6 @@ use tokio_util::sync::CancellationToken;
 use super::call::{CallError, CallOutcome};
 use super::settings::ProviderSettings;
 use crate::builtin::{Builtin, Surroundings};
-use crate::child::{GroupLeader, Launch, Orphans, RunMark};
-use crate::text::causes;
 
 /// The buffer of a builtin's stream, in bytes. The same as a Linux pipe.
 const PIPE: usize = 64 * 1024;

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{HostCode, Limits, Members, Schema, ValueRules};
+use quartermaster_runtime::child::{WITHHELD_VARIABLES, is_listed};
 use tokio::time::Instant;
 
 use super::call::{CallError, CallOutcome};
 use super::compat::UndoForm;
 use super::program::Trust;
 use crate::builtin::Builtin;
-use crate::child::{WITHHELD_VARIABLES, is_listed};
 
 /// The largest frame in either direction, in bytes.
 pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quartermaster_kit::provider::{Members, Value};
+use quartermaster_runtime::child::Orphans;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines, duplex};
 use tokio::sync::{mpsc, oneshot};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::program::Process;
 use super::{ProviderCall, ProviderHandle, ProviderParts, ProviderSettings};
-use crate::child::Orphans;
 
 /// The buffer of each stream, in bytes. Larger frames block until they are read.
 const PIPE: usize = 4096;

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::Notify;
 
 use self::confirm::{ChangePhase, PendingChange};
@@ -41,7 +42,6 @@ use crate::discovery::SeenSink;
 use crate::journal::JournalHandle;
 use crate::link::Clock;
 use crate::metrics::Recorder;
-use crate::supervise::{ChildSpec, RestartPolicy, Task, task};
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
 const STAGES: &str = "staging";

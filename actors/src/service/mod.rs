@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::watch;
 
 use self::serve::{EndpointStats, serve};
 use crate::link::LinkHandle;
-use crate::supervise::{ChildSpec, RestartPolicy, Task, task};
 
 /// What survives a restart of the task.
 struct ServiceShared {

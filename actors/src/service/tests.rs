@@ -5,15 +5,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
+use quartermaster_runtime::supervise::{
+    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
+};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::*;
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};
 use crate::link::{LinkHandle, LinkParts, LinkSettings, RawMessage, ServerAddress, Servers};
-use crate::supervise::{
-    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
-};
 
 /// A service with a fake broker. The endpoints `echo` (a query) and `change` (a command) respond at once, `slow` and `hold` when
 /// permitted, `fail` responds with an error, and `panic` never responds.
@@ -109,7 +109,7 @@ impl Rig {
         });
         let child = service.child(RestartPolicy::standard().at_once());
         let task = child.slot().clone();
-        let children: Vec<Box<dyn crate::supervise::SupervisedChild>> =
+        let children: Vec<Box<dyn quartermaster_runtime::supervise::SupervisedChild>> =
             vec![Box::new(link.child(RestartPolicy::standard().at_once())), Box::new(child)];
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
         let rig = Self { broker, service, task, overseer, gate };

@@ -8,9 +8,9 @@ use quartermaster_proto::choria::ecdh::EcdhError;
 use quartermaster_proto::choria::pem::PemError;
 use quartermaster_proto::choria::sign::SignError;
 use quartermaster_proto::choria::token::TokenError;
+use quartermaster_runtime::supervise::AskError;
 
 use super::settings::NoRandomness;
-use crate::supervise::AskError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {

@@ -9,10 +9,10 @@ use quartermaster_proto::choria::certificate;
 use quartermaster_proto::choria::chain::TokenIssuer;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey};
+use quartermaster_runtime::text::causes;
 
 use super::files::{NatsCredentials, Token, belongs, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, Security, TlsMode, VaultError, VaultSettings, files, tls};
-use crate::text::causes;
 
 /// Permission bits that private files should not have. Group read access is allowed: services read files owned by root this way.
 const OPEN_TO_OTHERS: u32 = 0o027;

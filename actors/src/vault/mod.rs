@@ -23,7 +23,6 @@ pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet};
 pub use settings::{
     ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
 };
-pub use tls::Unverified;
 
 use std::cell::Cell;
 use std::fmt;
@@ -36,13 +35,13 @@ use actix::{Actor, Addr, Context, Handler, Message, ResponseFuture, SyncArbiter,
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
+use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 use secrecy::SecretString;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use self::store::Store;
-use crate::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 
 /// How long callers wait for a response. Many times what a full queue needs.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
@@ -249,7 +248,7 @@ impl Actor for VaultKeeper {
     }
 }
 
-crate::supervised!(VaultKeeper, |me| me.liveness());
+quartermaster_runtime::supervised!(VaultKeeper, |me| me.liveness());
 
 /// A function that runs on a signing thread. It may read files and compute signatures.
 type VaultWork<T> = Box<dyn FnOnce(&Store) -> Result<T, VaultError> + Send>;

@@ -69,7 +69,7 @@ impl Script {
         let took = start.elapsed();
         let (execution, result) = match execution {
             Ok(execution) => {
-                let result = execution.reply(&self.settings);
+                let result = self.settings.reply_of(&execution);
                 (Ok(execution), result)
             }
             Err(error) => (Err(HelperError::Lost), Err(error)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quartermaster_actors::host::{CycleError, CycleOutcome};
 use quartermaster_actors::link::LinkEvent;
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::supervise::ExitCause;
+use quartermaster_runtime::supervise::ExitCause;
 
 use super::SOON;
 

@@ -12,7 +12,7 @@ use quartermaster_actors::fleet::Counts;
 use quartermaster_actors::host::{CycleError, CycleOutcome, Step};
 use quartermaster_actors::link::LinkEvent;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
-use quartermaster_actors::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
+use quartermaster_runtime::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
 
 /// The operators' documentation.
 const PAGE: &str = include_str!("../../../docs/troubleshooting.md");
@@ -41,7 +41,7 @@ const SUMMARIES: [&str; 2] = ["rpc_time", "helper_time"];
 struct Scraper {
     recorder: Recorder,
     handle: MetricsHandle,
-    overseer: quartermaster_actors::supervise::OverseerHandle,
+    overseer: quartermaster_runtime::supervise::OverseerHandle,
 }
 
 impl Scraper {
@@ -432,7 +432,7 @@ async fn check_numbers_survive(ending: Ending) {
     scraper.until_generation(2).await;
     let after = scraper.scrape().await;
     assert!((after.value(r#"choria_provisioner_event_discovered{site="lab"}"#) - 1.0).abs() < 1e-9);
-    quartermaster_actors::supervise::release_blocked_threads();
+    quartermaster_runtime::supervise::release_blocked_threads();
     scraper.end().await;
 }
 

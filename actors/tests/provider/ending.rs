@@ -57,7 +57,7 @@ async fn a_runner_that_ends_kills_its_processes_and_fails_open_calls() {
     let pids = bench.file("pids");
     let stop = async {
         eventually("sent", || bench.received().len() == 3).await;
-        bench.handle.slot().addr().unwrap().do_send(quartermaster_actors::supervise::Stop);
+        bench.handle.slot().addr().unwrap().do_send(quartermaster_runtime::supervise::Stop);
     };
     let (end, ()) = tokio::join!(bench.act("1"), stop);
     let error = end.unwrap_err();

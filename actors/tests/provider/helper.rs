@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::child::Orphans;
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{
     HelperError, HelperHandle, HelperParts, HelperRun, HelperSettings, RunHelper,
 };
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::child::Orphans;
 use tokio::sync::watch;
 
 use super::support::{Bench, Site, eventually, limited, provider};

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quartermaster_actors::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use quartermaster_actors::vault::{
     NoRandomness, VaultEnvironment, VaultError, VaultHandle, VaultKeeper, VaultSettings,
 };
 use quartermaster_proto::choria::ecdh::KeyPair;
+use quartermaster_runtime::supervise::{Ending, Force, Overseer, OverseerSettings, release_blocked_threads};
 use secrecy::SecretString;
 
 use crate::site::{RSA, Site, chain, environment};

@@ -3,9 +3,9 @@
 use std::io::{IsTerminal as _, Write as _, stdin, stdout};
 use std::path::Path;
 
-use quartermaster::exit::Exit;
 use quartermaster_kit::provider::kit::{self, Provider};
 use quartermaster_kit::provider::{ErrorCode, Execute, Executed, Members, ProviderError, Value};
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value as Json, json};
 
 use crate::emulate::{Certified, sign_request};

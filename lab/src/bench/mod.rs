@@ -16,9 +16,10 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster::config::{parse_cfg_duration, split};
-use quartermaster::exit::Exit;
 use quartermaster_kit::time::whole_ms;
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::shell::split;
 use serde::{Serialize, Serializer};
 
 use self::report::{BenchReport, MachineInfo, StagingRuns, Versions};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use comfy_table::{Cell, CellAlignment, Table};
-use quartermaster::cli::table;
+use quartermaster_runtime::cli::table;
 use serde::Serialize;
 
 use super::figures::{Ratio, RunFigures, Spread, ratios, spreads};

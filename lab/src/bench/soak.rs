@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quartermaster::cli::table;
+use quartermaster_runtime::cli::table;
 use serde::Serialize;
 use tokio::time::Instant;
 

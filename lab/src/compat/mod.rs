@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use quartermaster::compat::commands::skip_global_flags;
+use quartermaster_runtime::cli::skip_global_flags;
 
 /// The name under which `quartermaster` starts this program for one of its former commands.
 const OLD_PROGRAM: &str = "quartermaster";

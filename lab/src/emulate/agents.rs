@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ed25519_dalek::{Signer as _, SigningKey};
-use quartermaster_actors::text::causes;
 use quartermaster_kit::time::{WallClock, whole_ms};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::ecdh::KeyPair;
@@ -13,6 +12,7 @@ use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::pem::decrypt_private_key;
 use quartermaster_proto::choria::rpc::RpcRequest;
 use quartermaster_proto::choria::token::{VerifyKey, parse_server, verify_server};
+use quartermaster_runtime::text::causes;
 use rand::RngExt as _;
 use serde::Deserialize;
 use serde_json::value::RawValue;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_nats::{Auth, Client, ConnectOptions, Event};
 use ed25519_dalek::{Signer as _, SigningKey};
-use quartermaster_actors::vault::Unverified;
+use quartermaster_runtime::tls::Unverified;
 use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use clap::ValueEnum as _;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::duration::parse_cfg_duration;
 use rand::RngExt as _;
 
 use super::network::seeded;
 use super::reply::Malformation;
-use quartermaster::config::parse_cfg_duration;
 
 /// A fault of one server, with its argument.
 #[derive(Debug, Clone, PartialEq)]

@@ -10,13 +10,13 @@ use futures::StreamExt as _;
 use futures::stream::SelectAll;
 use quartermaster_proto::choria::envelope::{OpenRequest, open_request};
 use quartermaster_proto::choria::subject;
+use quartermaster_runtime::clock;
 use tokio::sync::{Barrier, mpsc};
 use tokio::time::Instant;
 
 use super::connection::{BrokerLogin, Connector, FleetConnectError};
 use super::record::{FleetEvent, Totals};
 use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction, Serving};
-use quartermaster::clock;
 
 /// Number of servers handled before the task yields and releases the lock.
 const BATCH: usize = 256;

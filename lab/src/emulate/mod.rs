@@ -34,9 +34,9 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use quartermaster::config::parse_cfg_duration;
-use quartermaster::exit::Exit;
 use quartermaster_proto::choria::Generation;
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
 use serde::{Deserialize, Serialize};
 
 use self::connection::restart_without_roots;

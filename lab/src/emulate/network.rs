@@ -6,11 +6,11 @@ use std::sync::{Mutex, PoisonError};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ed25519_dalek::{Signer as _, SigningKey};
-use quartermaster::clock;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError, VerifyKey, parse_provisioning};
+use quartermaster_runtime::clock;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use rcgen::{

@@ -4,13 +4,13 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use ed25519_dalek::{Signer as _, SigningKey};
+use quartermaster_runtime::clock;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::network::{CertificateError, create_authority, issued, provisioning_claims, seeded, sign};
-use quartermaster::clock;
 
 #[derive(Debug, Clone)]
 pub struct PrepareSettings {

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use quartermaster::exit::Exit;
-use quartermaster_actors::text::causes;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::text::causes;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster::cli::LogArgs;
-use quartermaster::cli::out::Out;
-use quartermaster::config::parse_cfg_duration;
-use quartermaster::exit::Exit;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::stamp;
+use quartermaster_runtime::cli::LogArgs;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
 
 use super::serve::{MetricsServer, failed, serve, systemd_credential, watched};
 use super::site::{escaped, fail};
@@ -149,7 +149,8 @@ fn run(args: &NodeArgs, log: &LogArgs) -> Exit {
         }
     };
     let host = settings.node.clone();
-    let work = |stop| service::run(settings, metrics, Arc::new(quartermaster::clock::now), begun, stop);
+    let work =
+        |stop| service::run(settings, metrics, Arc::new(quartermaster_runtime::clock::now), begun, stop);
     let exit = serve(log, Some(&host), work, exit);
     drop(reporter);
     exit

@@ -1,10 +1,10 @@
 //! `quartermaster-mesh group …`, and how other commands change what is declared for groups and machines.
 
-use quartermaster::cli::out::Out;
-use quartermaster::cli::{list, table};
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::is_bucket_name;
 use quartermaster_proto::mesh::join::NamePattern;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print};

@@ -1,9 +1,9 @@
 //! `quartermaster-mesh init` creates keys, buckets, streams, the registry and the configuration of the broker.
 //! `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
 
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print};

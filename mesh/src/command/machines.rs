@@ -6,16 +6,16 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster::cli::out::{Out, say};
-use quartermaster::cli::{LogArgs, list, log_to_stderr, table};
-use quartermaster::config::parse_cfg_duration;
-use quartermaster::exit::Exit;
-use quartermaster_actors::child::system_tool;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::join::{Invitation, NamePattern, purpose};
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::{is_bucket_name, is_name};
+use quartermaster_runtime::child::system_tool;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::{LogArgs, list, log_to_stderr, table};
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 

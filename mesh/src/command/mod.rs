@@ -22,9 +22,9 @@ pub use reports::summarize;
 use std::ffi::OsString;
 
 use clap::FromArgMatches as _;
-use quartermaster::cli::out::{Out, say};
-use quartermaster::cli::{CommandLine, LogArgs, Program, definition, log_to_stderr};
-use quartermaster::exit::Exit;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, definition, log_to_stderr};
+use quartermaster_runtime::exit::Exit;
 
 use self::client::{NodeArgs, node};
 use self::engine::{EngineArgs, engine};

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::{Kind, key};
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::groups::{ChangeArgs, change_value, is_declared};

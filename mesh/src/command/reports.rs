@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
-use quartermaster::cli::out::Out;
-use quartermaster::cli::{list, table};
-use quartermaster::exit::Exit;
-use quartermaster::operate::rfc3339;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::report::{MissingValue, Outcome, ProgramResult, Report};
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json};

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::join::{JoinReply, RenewRequest};
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::rollout::MaxParallel;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, print};

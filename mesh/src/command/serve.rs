@@ -6,17 +6,16 @@ use std::path::{Path, PathBuf};
 
 use actix_web::{HttpResponse, web};
 use prometheus::{Registry, TextEncoder};
-use quartermaster::app::Signals;
-use quartermaster::cli::LogArgs;
-use quartermaster::cli::out::say;
-use quartermaster::config::{LogConfig, LogLevel, LogTarget};
-use quartermaster::exit::Exit;
-use quartermaster::notify::StatusReporter;
-use quartermaster::telemetry::plain_text;
-use quartermaster::web::serve_http;
-use quartermaster::{notify, telemetry};
-use quartermaster_actors::supervise::Heartbeat;
-use quartermaster_actors::text::causes;
+use quartermaster_runtime::cli::LogArgs;
+use quartermaster_runtime::cli::out::say;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::http::serve_http;
+use quartermaster_runtime::notify::StatusReporter;
+use quartermaster_runtime::signals::Signals;
+use quartermaster_runtime::supervise::Heartbeat;
+use quartermaster_runtime::telemetry::{LogConfig, LogLevel, LogTarget, plain_text};
+use quartermaster_runtime::text::causes;
+use quartermaster_runtime::{notify, telemetry};
 
 use super::site::fail;
 

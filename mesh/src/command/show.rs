@@ -1,13 +1,13 @@
 //! `quartermaster-mesh show`: lists the assignments and their state, or the details of one module.
 
-use quartermaster::cli::out::{Out, say};
-use quartermaster::cli::{list, table};
-use quartermaster::exit::Exit;
-use quartermaster::operate::rfc3339;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::plan::Assignment;
 use quartermaster_proto::mesh::records::Need;
 use quartermaster_proto::mesh::report::Outcome;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::reports::summarize;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
-use quartermaster::telemetry::plain_text;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::key;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use super::serve::failed;

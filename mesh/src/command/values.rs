@@ -1,12 +1,12 @@
 //! `quartermaster-mesh config …` and `bind`: set config values, and the values of a provider that has no helper.
 
-use quartermaster::cli::out::{Out, say};
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::plan::ProvisionPlan;
 use quartermaster_proto::mesh::records::Bound;
 use quartermaster_proto::mesh::value::Json;
 use quartermaster_proto::mesh::vault::Binding;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::groups::{ChangeArgs, change_value, is_declared};

@@ -5,11 +5,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster::cli::out::Out;
-use quartermaster::cli::{LogArgs, list, table};
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::vault::MAX_VALUE;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::{LogArgs, list, table};
+use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -299,7 +299,7 @@ fn run(args: &VaultArgs, log: &LogArgs) -> Exit {
         }
         reporter = watched(running.heartbeat.clone(), move || running.status().to_owned());
     };
-    let work = |stop| service::run(settings, Arc::new(quartermaster::clock::now), begun, stop);
+    let work = |stop| service::run(settings, Arc::new(quartermaster_runtime::clock::now), begun, stop);
     let exit = serve(log, None, work, exit);
     drop(reporter);
     exit

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use quartermaster_actors::child::system_tool;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::rollout::ProgramHealth;
+use quartermaster_runtime::child::system_tool;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;

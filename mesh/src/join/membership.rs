@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::text::causes;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::join::{JoinReply, RenewRequest};
 use quartermaster_proto::mesh::key;
+use quartermaster_runtime::text::causes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

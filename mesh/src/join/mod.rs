@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quartermaster_actors::text::causes;
 use quartermaster_proto::choria::certificate::common_name;
 use quartermaster_proto::choria::token::parse_server;
 use quartermaster_proto::mesh::accounts::Account;
@@ -28,6 +27,7 @@ use quartermaster_proto::mesh::join::{
 use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_runtime::text::causes;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,6 @@ use std::{
 };
 
 use async_nats::{HeaderMap, jetstream};
-use quartermaster::clock::now;
 use quartermaster_mesh::{
     client::bus::{Bus, BusSettings},
     mesh::SigningNkey,
@@ -28,6 +27,7 @@ use quartermaster_proto::mesh::{
     signature::{HEADER, next_serial, public_of, sign},
     vault::{GetReply, GetRequest, SecretChanged},
 };
+use quartermaster_runtime::clock::now;
 use tokio::{sync::oneshot, task::JoinHandle};
 use zeroize::Zeroizing;
 

@@ -10,6 +10,7 @@ use quartermaster_actors::steps::{
 use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path, Segment, UndoRequest, ValidationError, Value,
 };
+use quartermaster_runtime::exit::Exit;
 
 use super::check::{Plan, PlannedAction, check};
 use super::faults::LineFaults;
@@ -18,7 +19,6 @@ use super::teardown::Teardowns;
 use super::values::{Values, known_members, line_of};
 use super::view::{SENSITIVE, ScenarioView, emit, emit_step, end};
 use super::{ApplyArgs, OnFailure, OnInterrupt};
-use crate::exit::Exit;
 use crate::provider::{TraceFile, explained};
 use crate::steps::output::{RunEvent, RunOutput};
 use crate::steps::record::{RunHeader, RunRecord, RunSecrets};

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use quartermaster_actors::child::printable;
+use quartermaster_runtime::child::printable;
+use quartermaster_runtime::cli::out::say;
 
-use crate::cli::out::say;
 use crate::steps::StepsError;
 use crate::steps::record::RunSecrets;
 

@@ -26,9 +26,10 @@ use clap::{Subcommand, ValueEnum};
 
 pub(crate) use self::teardown::load_for_undo;
 pub use self::variables::VariableArgs;
+use quartermaster_runtime::cli::out::say;
+use quartermaster_runtime::exit::Exit;
+
 use self::view::ScenarioView;
-use crate::cli::out::say;
-use crate::exit::Exit;
 use crate::steps::record::RunHeader;
 use crate::steps::undo::{UndoOptions, undo};
 use crate::steps::{self, OutputArgs, UndoArgs};

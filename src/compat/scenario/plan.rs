@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 
 use quartermaster_actors::steps::PartialValue;
 use quartermaster_kit::provider::Value;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::exit::Exit;
 
 use super::PlanArgs;
 use super::check::{Plan, PlannedAction, check};
 use super::load::Loaded;
 use super::values::Evaluated;
 use super::view::SENSITIVE;
-use crate::cli::out::Out;
-use crate::exit::Exit;
 use crate::steps::StepsError;
 use crate::steps::record::RunSecrets;
 

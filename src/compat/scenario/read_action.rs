@@ -5,11 +5,11 @@ use std::time::Duration;
 use hcl_edit::structure::{Attribute, Block, Body};
 use quartermaster_actors::steps::{StepRetry, StepTemplate};
 use quartermaster_kit::provider::{ErrorCode, Value, is_name};
+use quartermaster_runtime::duration::parse_duration;
 
 use super::document::{Action, Attributes, Teardown};
 use super::expression::name_of;
 use super::read::Reader;
-use crate::config::parse_duration;
 
 const MAX_ATTEMPTS: u32 = 100;
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 use serde_json::Value as Json;
 
 pub use self::files::{CfgLine, default_path, parse_lines, read};
-use super::duration::{parse_cfg_duration, show_duration};
+use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
+
 use super::fault::SECRET_KEYS;
 use crate::machine::SystemContext;
 

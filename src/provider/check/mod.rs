@@ -8,18 +8,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::child::{Launch, Orphans};
 use quartermaster_actors::provider::{ProviderSettings, command, probe};
 use quartermaster_kit::provider::{
     Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
 };
+use quartermaster_runtime::child::{Launch, Orphans};
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::table;
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
 use serde::Serialize;
 
 use self::process::{LIMITS, TestedProcess};
-use crate::cli::out::{Out, say};
-use crate::cli::table;
-use crate::config::parse_cfg_duration;
-use crate::exit::Exit;
 use crate::provider::{CommandResult, explained, json_object, settings};
 
 /// Maximum number of concurrent calls in a test.

@@ -1,12 +1,11 @@
 //! Tests the pages for monitoring over real sockets.
 
-use std::time::Duration;
-
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
 
 use quartermaster_actors::control::RunState;
-use quartermaster_actors::supervise::{Ending, Force};
+use quartermaster_runtime::supervise::{Ending, Force};
 
 use super::support::*;
 use crate::config::ListenAddress;

@@ -3,9 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use quartermaster_runtime::http::MAX_REQUESTS;
+
 use super::support::*;
 use super::tls;
-use crate::web::connections::MAX_REQUESTS;
 
 /// Opens more connections than the listener allows, and sends an incomplete request on each.
 fn crowd(site: &Site, begun: &str) -> Vec<TcpStream> {

@@ -14,7 +14,7 @@ use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::service::EndpointKind;
-use quartermaster_actors::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
+use quartermaster_runtime::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
 use secrecy::SecretString;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -194,7 +194,7 @@ impl Site {
             OverseerSettings { ping_every: Duration::from_millis(20), ..OverseerSettings::default() };
         let overseer = Overseer::launch(settings, vec![Box::new(keeper)], Arc::new(|_| {}));
         let mut states = overseer.subscribe();
-        let running = states.wait_for(quartermaster_actors::supervise::SupervisionSnapshot::all_running);
+        let running = states.wait_for(quartermaster_runtime::supervise::SupervisionSnapshot::all_running);
         tokio::time::timeout(SOON, running).await.unwrap().unwrap();
 
         let link = Arc::new(Mutex::new(connected()));

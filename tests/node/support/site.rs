@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use ed25519_dalek::SigningKey;
-use quartermaster::clock::now;
 use quartermaster_mesh::client::service::machine_key;
 use quartermaster_mesh::mesh::SigningNkey;
 use quartermaster_mesh::sealed::seal;
@@ -19,6 +18,7 @@ use quartermaster_proto::mesh::key;
 use quartermaster_proto::mesh::registry::RegistryEntry;
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest, PutReply, PutRequest};
+use quartermaster_runtime::clock::now;
 use serde_json::Value;
 use tempfile::TempDir;
 use zeroize::Zeroizing;

@@ -10,10 +10,10 @@ use quartermaster_actors::link::{
     AgentCall, BrokerCredentials, BrokerCredentialsError, ConflictFlag, LinkEvent, LinkHandle, LinkParts,
     LinkSettings, Login, NatsBroker, ServerAddress, Servers,
 };
-use quartermaster_actors::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::{Generation, Identity};
+use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, RestartPolicy};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use secrecy::SecretString;

@@ -14,6 +14,7 @@ use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};
 use quartermaster_proto::helper::{HelperReply, decode_reply};
+use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use secrecy::SecretString;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -31,7 +32,6 @@ use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
 use crate::provider::{CallError, CallOutcome};
 use crate::steps::{Ledger, LedgerRecord, StepCall, StepLog, StepPort, StepSpec, StepTemplate};
-use crate::supervise::{ChildExited, ChildId, ExitNotice};
 use crate::vault::SealedKey;
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";

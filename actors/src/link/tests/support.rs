@@ -4,6 +4,7 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::{Generation, Identity};
+use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use zeroize::Zeroizing;
 
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};
@@ -11,7 +12,6 @@ use crate::link::{
     AgentCall, BrokerLink, ConflictFlag, LinkEvent, LinkHandle, LinkParts, LinkSettings, ServerAddress,
     Servers,
 };
-use crate::supervise::{ChildExited, ChildId, ExitNotice};
 
 pub const HOST: &str = "n1.example.net";
 

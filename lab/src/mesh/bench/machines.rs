@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use quartermaster::cli::out::Out;
-use quartermaster::cli::{list, table};
-use quartermaster::exit::Exit;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use crate::mesh::fleet::{APP, EmulatedMachines, FleetMesh, write_app};

@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
-use quartermaster::cli::out::Out;
-use quartermaster::exit::Exit;
 use quartermaster_mesh::client::service::machine_key;
 use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
 use quartermaster_mesh::mesh::set_config;
 use quartermaster_proto::mesh::registry::{RegistryEntry, ValueSource};
 use quartermaster_proto::mesh::report::{Outcome, Report};
 use quartermaster_proto::mesh::value::Json;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use self::setup::{BenchMesh, BenchSize, NODE, module, secret};
@@ -215,7 +215,7 @@ async fn answers(bench: &BenchMesh) -> Result<f64, StageError> {
                 number = number.wrapping_add(17) % modules;
                 let Ok(name) = secret(number).parse() else { return };
                 if matches!(
-                    client.ask(source, &name, 0, quartermaster::clock::now()).await,
+                    client.ask(source, &name, 0, quartermaster_runtime::clock::now()).await,
                     VaultReply::Value(..)
                 ) {
                     answered.fetch_add(1, Ordering::Relaxed);

@@ -12,9 +12,9 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quartermaster::cli::table;
-use quartermaster::exit::Exit;
 use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_runtime::cli::table;
+use quartermaster_runtime::exit::Exit;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use serde::Serialize;

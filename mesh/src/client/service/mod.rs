@@ -19,9 +19,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::supervise::{Heartbeat, OverseerHandle};
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use tokio::time::timeout;
 
 use self::requests::{serve_health, serve_requests};

@@ -16,10 +16,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_actors::text::causes;
 use quartermaster_proto::mesh::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
 use quartermaster_proto::mesh::plan::OnChange;
 use quartermaster_proto::mesh::report::{Action, Program, ProgramReport, ProgramResult};
+use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 

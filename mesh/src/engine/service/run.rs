@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_actors::supervise::{Heartbeat, OverseerHandle};
 use quartermaster_proto::mesh::fill::FileFailure;
 use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 

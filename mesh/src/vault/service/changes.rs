@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use async_nats::jetstream;
 use futures::TryFutureExt as _;
-use quartermaster_actors::text::causes;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
 use quartermaster_proto::mesh::vault::SecretChanged;
 use quartermaster_proto::mesh::{key, stamp};
+use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
 use crate::assigned::{Assigned, AssignmentWatcher};

@@ -18,8 +18,8 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
-use quartermaster_actors::supervise::Heartbeat;
 use quartermaster_proto::mesh::signature::PublicNkey;
+use quartermaster_runtime::supervise::Heartbeat;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quartermaster_actors::text::causes;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
+use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, RwLock, oneshot, watch};
 
 use super::external::{ExternalStore, ExternalValues};

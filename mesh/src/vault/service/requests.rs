@@ -9,13 +9,13 @@ use async_nats::{Message, Subscriber};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_actors::text::causes;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::subject::is_inbox;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::key::{VAULT_GET, VAULT_PUT};
 use quartermaster_proto::mesh::signature::HEADER;
 use quartermaster_proto::mesh::vault::{GetReply, GetRequest, PutReply, PutRequest};
+use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
 use crate::client::bus::Bus;

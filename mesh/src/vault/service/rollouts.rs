@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use async_nats::Message;
 use futures::StreamExt as _;
-use quartermaster_actors::text::causes;
 use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_proto::mesh::key::VAULT_SERVICE;
 use quartermaster_proto::mesh::message::{decode, encode};
 use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_proto::mesh::vault::MAX_VALUE;
+use quartermaster_runtime::text::causes;
 
 use super::AdminReply;
 use super::operations::VaultService;

@@ -13,3 +13,10 @@ pub fn now() -> WallClock {
 pub fn unix_ms() -> i64 {
     now().nanos().div_euclid(1_000_000)
 }
+
+/// Formats Unix seconds as RFC 3339 in UTC.
+pub fn rfc3339(seconds: i64) -> String {
+    let known = time::OffsetDateTime::from_unix_timestamp(seconds).ok();
+    let shown = known.and_then(|at| at.format(&time::format_description::well_known::Rfc3339).ok());
+    shown.unwrap_or_else(|| format!("second {seconds}"))
+}

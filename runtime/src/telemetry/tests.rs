@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::*;
-use crate::config::LogLevel;
+use crate::telemetry::LogLevel;
 
 /// A sink, and the lines written to it.
 fn sink() -> (Sink, Arc<Mutex<Vec<String>>>) {

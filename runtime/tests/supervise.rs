@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use actix::{Actor, Context, Handler, Message};
-use quartermaster_actors::supervise::{
+use quartermaster_runtime::supervise::{
     ActorEnding, AskError, ChildExited, ChildId, ChildSnapshot, ChildSpec, ChildState, Ending, ExitCause,
     ExitNotice, Force, Liveness, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, SendRefused,
     Slot, SupervisedChild, SupervisionSnapshot, Watchdog, release_blocked_threads, task,
 };
-use quartermaster_actors::supervised;
+use quartermaster_runtime::supervised;
 
 /// Time limit for things that must happen. Only failing tests reach it.
 const SOON: Duration = Duration::from_secs(20);

@@ -19,7 +19,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::LogFormat;
 use super::sink::{Sink, priority_prefix};
-use crate::config::LogLevel;
+use crate::telemetry::LogLevel;
 
 const TIME: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");

@@ -6,6 +6,7 @@
 mod layer;
 #[cfg(feature = "otel")]
 mod otel;
+mod settings;
 mod sink;
 #[cfg(test)]
 mod tests;
@@ -19,9 +20,9 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 pub use self::layer::{LogLayer, json_text, plain_text};
+pub use self::settings::{LogConfig, LogLevel, LogTarget};
 pub use self::sink::{LogFile, Sink, is_journal, with_priorities};
 use crate::cli::out::say;
-use crate::config::{LogConfig, LogTarget};
 use crate::notify;
 
 /// How a line looks.

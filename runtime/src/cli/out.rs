@@ -7,8 +7,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, Width, presets};
 use rustix::fs::fstat;
 
-use crate::check::Style;
-use crate::machine::ProcessEnvironment;
 use crate::telemetry::{is_journal, with_priorities};
 
 /// Writes to standard output until its reader closes it. Later output is discarded; the command continues and its exit code is
@@ -58,6 +56,12 @@ pub fn same_file(one: impl AsFd, other: impl AsFd) -> bool {
     place(one.as_fd()).is_ok_and(|one| place(other.as_fd()) == Ok(one))
 }
 
+/// Whether the environment, given as the values of its variables, allows colour on a terminal.
+pub fn allows_color(variable: impl Fn(&str) -> Option<String>) -> bool {
+    variable("NO_COLOR").is_none_or(|value| value.is_empty())
+        && variable("TERM").is_none_or(|term| term != "dumb")
+}
+
 /// Creates an empty table with these columns. On a terminal it is limited to the terminal's width.
 pub fn table(columns: &[&str]) -> Table {
     let mut table = Table::new();
@@ -69,7 +73,7 @@ pub fn table(columns: &[&str]) -> Table {
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    if Style::of_terminal(true, &ProcessEnvironment) != (Style::Excerpts { color: true })
+    if !allows_color(|name| std::env::var(name).ok())
         && let Some(width) = table.width()
     {
         table.set_width(width).force_no_tty();

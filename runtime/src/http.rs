@@ -17,6 +17,8 @@ use actix_service::map_config;
 use actix_web::body::MessageBody;
 use actix_web::dev::{AppConfig, Service, ServiceFactory as _, ServiceRequest, ServiceResponse};
 use actix_web::error::ErrorRequestTimeout;
+use actix_web::http::header::{CONTENT_SECURITY_POLICY, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
+use actix_web::middleware::DefaultHeaders;
 use actix_web::middleware::{Next, from_fn};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, Error};
@@ -28,16 +30,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::routes::headers;
-
 /// Maximum number of concurrent requests per listener. The next one replaces the oldest.
-pub(super) const MAX_REQUESTS: usize = 256;
+pub const MAX_REQUESTS: usize = 256;
 /// Timeout for the TLS handshake, and again for the request head.
 const HEAD_LIMIT: Duration = Duration::from_secs(10);
 /// Timeout for receiving the body and preparing the response.
 const BODY_LIMIT: Duration = Duration::from_secs(20);
 /// Maximum duration of a connection, for clients that read the response slowly.
-pub(super) const CONNECTION_LIMIT: Duration = Duration::from_mins(2);
+pub const CONNECTION_LIMIT: Duration = Duration::from_mins(2);
 /// How long to read the rest of a refused body, so that the client gets the response instead of a connection reset.
 const LINGER: Duration = Duration::from_secs(1);
 /// Delay after a connection could not be accepted, usually because too many files are open.
@@ -130,4 +130,21 @@ where
         },
     };
     drop(http.call((stream, Some(client))).await);
+}
+
+/// Only allows content from this origin, no inline scripts and no frames. Scripts can only insert markup through one Trusted
+/// Types policy.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
+                      trusted-types quartermaster";
+
+fn headers() -> DefaultHeaders {
+    DefaultHeaders::new()
+        .add((X_CONTENT_TYPE_OPTIONS, "nosniff"))
+        .add((CONTENT_SECURITY_POLICY, POLICY))
+        .add((REFERRER_POLICY, "same-origin"))
+        .add(("x-frame-options", "DENY"))
+        .add(("cross-origin-opener-policy", "same-origin"))
+        .add(("cross-origin-resource-policy", "same-origin"))
+        .add(("permissions-policy", "camera=(), geolocation=(), microphone=(), payment=(), usb=()"))
 }

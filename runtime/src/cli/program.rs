@@ -11,11 +11,10 @@ use clap_complete::{CompleteEnv, Shell};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 
 use super::out::{Out, say};
-use crate::config::{LogConfig, LogLevel, LogTarget};
 use crate::exit::Exit;
 use crate::init::if_first_process;
 use crate::telemetry;
-use crate::telemetry::LogFormat;
+use crate::telemetry::{LogConfig, LogFormat, LogLevel, LogTarget};
 
 /// A program, defined by its commands.
 pub trait Program: Subcommand {
@@ -264,4 +263,16 @@ fn markdown(command: &mut clap::Command, level: usize) -> String {
         let _ = write!(text, "{}", markdown(sub, level + 1));
     }
     text
+}
+
+/// The position of the first argument from `at` on that is neither a global flag nor its value.
+pub fn skip_global_flags(arguments: &[OsString], mut at: usize) -> Option<usize> {
+    loop {
+        at += match arguments.get(at)?.to_str() {
+            Some("--debug" | "--no-debug") => 1,
+            Some("--log-format") => 2,
+            Some(flag) if flag.starts_with("--log-format=") => 1,
+            _ => return Some(at),
+        };
+    }
 }

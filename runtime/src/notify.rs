@@ -4,8 +4,9 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quartermaster_actors::supervise::Heartbeat;
 use sd_notify::NotifyState;
+
+use crate::supervise::Heartbeat;
 
 /// Longest time between two checks of the status.
 const STATUS_EVERY: Duration = Duration::from_secs(5);

@@ -1,0 +1,10 @@
+//! The command line and the output of every program.
+
+pub mod out;
+mod program;
+
+pub use self::out::{list, table};
+pub use self::program::{
+    AnyCommand, CommandLine, CompletionsArgs, LogArgs, ManArgs, Program, definition, log_to_stderr, parse,
+    skip_global_flags, start,
+};

@@ -1,0 +1,17 @@
+//! What every program needs: supervision, child processes, logging, the command line, exit codes and the HTTP listener.
+//! It knows nothing of servers, providers or the mesh.
+
+pub mod child;
+pub mod cli;
+pub mod clock;
+pub mod duration;
+pub mod exit;
+pub mod http;
+mod init;
+pub mod notify;
+pub mod shell;
+pub mod signals;
+pub mod supervise;
+pub mod telemetry;
+pub mod text;
+pub mod tls;
