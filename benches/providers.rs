@@ -12,10 +12,10 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use quartermaster_actors::provider::{
+use quartermaster_kit::provider::{Limits, Members, Value};
+use quartermaster_providers::provider::{
     JsonAction, ProviderCall, ProviderHandle, ProviderParts, ProviderRequest, ProviderSettings,
 };
-use quartermaster_kit::provider::{Limits, Members, Value};
 use quartermaster_runtime::child::Orphans;
 use zeroize::Zeroizing;
 

@@ -13,7 +13,6 @@
 //!           └─ HostProvisioner ×N
 //! ```
 
-pub mod steps;
 mod stored;
 
 pub mod control;
@@ -27,9 +26,7 @@ pub mod claim;
 pub mod election;
 pub mod service;
 
-pub mod builtin;
 pub mod helper;
-pub mod provider;
 
 pub mod discovery;
 pub mod fleet;

@@ -121,7 +121,7 @@ impl Bench {
                 is_mine.load(Ordering::SeqCst)
             }),
             progress: CycleProgress::default(),
-            steps: quartermaster_actors::steps::StepLog::default(),
+            steps: quartermaster_providers::steps::StepLog::default(),
             owner: owner.clone().recipient(),
             span: tracing::info_span!("cycle", host = NAME, attempt = 1),
         };

@@ -6,7 +6,7 @@ use std::path::Path;
 use actix::Actor as _;
 use actix_rt::Arbiter;
 use quartermaster_actors::metrics::{MetricsError, Recorder};
-use quartermaster_actors::provider::{
+use quartermaster_providers::provider::{
     Compat, EnvironmentRules, ProviderHandle, ProviderParts, ProviderRunner, ProviderSettings, Trust,
     environment,
 };

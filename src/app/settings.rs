@@ -9,10 +9,10 @@ use quartermaster_actors::host::{CycleSettings, SiteSteps};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
-use quartermaster_actors::provider::ProviderSettings;
 use quartermaster_actors::vault::{PROVISIONER_USER, Security, TlsMode, VaultSettings};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
+use quartermaster_providers::provider::ProviderSettings;
 
 use super::providers;
 use crate::config::{Config, ControlConfig, FleetConfig, HELPER_PROVIDER, HELPER_WINDOW};

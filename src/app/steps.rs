@@ -6,8 +6,8 @@ use std::sync::Arc;
 use quartermaster_actors::host::SiteSteps;
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
-use quartermaster_actors::steps::{Ledger, Providers, StepEntry, StepRetry, StepSpec, StepTemplate};
 use quartermaster_kit::provider::ValidationError;
+use quartermaster_providers::steps::{Ledger, Providers, StepEntry, StepRetry, StepSpec, StepTemplate};
 use serde_json::Value;
 
 use super::providers::{self, ProviderFactory};

@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quartermaster_actors::provider::{CallError, ProviderSettings};
-use quartermaster_actors::steps::{PartialValue, Scope, StepTemplate};
 use quartermaster_kit::provider::{
     ActionSchema, AttrSchema, Declared as _, Field, Limits, Members, Path, Schema, Type, ValidationError,
     Value, validate,
 };
 use quartermaster_proto::helper::{HelperInput, schema_problems};
+use quartermaster_providers::provider::{CallError, ProviderSettings};
+use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 
 use crate::app::{providers, settings};
 use crate::config::{Config, FaultKind, Faults, HELPER_PROVIDER, HelperProtocol, ProviderConfig, StepConfig};

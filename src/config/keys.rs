@@ -8,9 +8,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use quartermaster_actors::host::Features;
-use quartermaster_actors::provider::ProgramDigest;
 use quartermaster_actors::rollout::{RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::Security;
+use quartermaster_providers::provider::ProgramDigest;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use regex::Regex;
 use secrecy::SecretString;

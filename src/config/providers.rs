@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::builtin::Builtin;
-use quartermaster_actors::provider::{
+use quartermaster_kit::provider::{AnyEncoding, Schema, ValueRules, is_name};
+use quartermaster_providers::builtin::Builtin;
+use quartermaster_providers::provider::{
     DEFAULT_MAX_FRAME, Inherit, ProgramDigest, Restart, Timeouts, UndoForm,
 };
-use quartermaster_kit::provider::{AnyEncoding, Schema, ValueRules, is_name};
 use quartermaster_runtime::child::{WITHHELD_VARIABLES, is_listed};
 use secrecy::SecretString;
 use serde_json::Value as Json;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quartermaster_actors::link::{ServerAddress, ServerAddressError};
-use quartermaster_actors::provider::ProgramDigest;
 use quartermaster_actors::vault::ClientTls;
 use quartermaster_proto::choria::csr::deny_pattern;
+use quartermaster_providers::provider::ProgramDigest;
 use quartermaster_runtime::shell;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
 use regex::Regex;

@@ -16,14 +16,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::provider::{
-    CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply,
-    ProviderRequest,
-};
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, PROVISION, reply_of_outputs, schema_problems};
+use quartermaster_providers::provider::{
+    CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply,
+    ProviderRequest,
+};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;

@@ -14,8 +14,10 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Subcommand;
-use quartermaster_actors::provider::{CallError, EnvironmentRules, Inherit, ProviderSettings, environment};
 use quartermaster_kit::provider::{Limits, Members, Value};
+use quartermaster_providers::provider::{
+    CallError, EnvironmentRules, Inherit, ProviderSettings, environment,
+};
 use quartermaster_runtime::child::printable;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;

@@ -8,10 +8,10 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::provider::{
+use quartermaster_kit::provider::{Schema, Warning};
+use quartermaster_providers::provider::{
     CallError, Probed, ProviderSettings, digest, has_schema_digest, probe, probe_by_describe, schema_digest,
 };
-use quartermaster_kit::provider::{Schema, Warning};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;

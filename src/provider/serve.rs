@@ -5,10 +5,10 @@ use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::num::NonZeroU32;
 
-use quartermaster_actors::builtin::{AsyncProvider, Builtin, Surroundings, serve};
 use quartermaster_actors::helper::{HelperError, HelperSettings, execute};
 use quartermaster_kit::provider::{DoneState, ErrorCode, Execute, Executed, Members, ProviderError, Value};
 use quartermaster_proto::helper::{ATTRS, PROVISION};
+use quartermaster_providers::builtin::{AsyncProvider, Builtin, Surroundings, serve};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::duration::parse_duration;

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quartermaster_actors::provider::{TraceLine, TraceSink};
+use quartermaster_providers::provider::{TraceLine, TraceSink};
 use quartermaster_runtime::exit::Exit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -20,12 +20,12 @@ use std::sync::{Arc, OnceLock};
 
 use clap::Subcommand;
 use quartermaster_actors::host::SiteSteps;
-use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderRequest};
-use quartermaster_actors::steps::{
-    Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
-};
 use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, Segment, ValidationError, Value,
+};
+use quartermaster_providers::provider::{ProviderCall, ProviderReply, ProviderRequest};
+use quartermaster_providers::steps::{
+    Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
 };
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;

@@ -3,9 +3,9 @@
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
 
-use quartermaster_actors::provider::CallError;
-use quartermaster_actors::steps::{Ledger, LedgerRecord, PartialValue, StepEntry, UnresolvedStep};
 use quartermaster_kit::provider::{Progress, UndoRequest, Value};
+use quartermaster_providers::provider::CallError;
+use quartermaster_providers::steps::{Ledger, LedgerRecord, PartialValue, StepEntry, UnresolvedStep};
 use quartermaster_runtime::child::printable;
 use quartermaster_runtime::cli::out::{Out, say};
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use actix_rt::Arbiter;
 use futures::future::join_all;
-use quartermaster_actors::provider::{CallError, ProviderEvent, ProviderHandle, ProviderParts};
-use quartermaster_actors::steps::{
-    Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
-};
 use quartermaster_kit::provider::{
     Declared as _, ErrorCode, Executed, Invocation, LookupResult, Members, Schema,
+};
+use quartermaster_providers::provider::{CallError, ProviderEvent, ProviderHandle, ProviderParts};
+use quartermaster_providers::steps::{
+    Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::say;

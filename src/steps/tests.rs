@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use quartermaster_actors::journal::Seal;
-use quartermaster_actors::steps::{Ledger, LedgerRecord, UnresolvedReason, UnresolvedStep};
 use quartermaster_kit::provider::{Invocation, Limits, Members, Value};
+use quartermaster_providers::steps::{Ledger, LedgerRecord, UnresolvedReason, UnresolvedStep};
 use tempfile::TempDir;
 
 use super::record::{OpenedRecord, RecordError, RecordedProvider, RunHeader, RunRecord, RunSecrets};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::provider::has_schema_digest;
-use quartermaster_actors::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
+use quartermaster_providers::provider::has_schema_digest;
+use quartermaster_providers::steps::{UndoResult, UnresolvedReason, UnresolvedStep};
 use quartermaster_runtime::exit::Exit;
 
 use super::output::{RunEvent, RunOutput, RunView, StepsView};

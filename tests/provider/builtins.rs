@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::builtin::Builtin;
-use quartermaster_actors::provider::{
+use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_providers::builtin::Builtin;
+use quartermaster_providers::provider::{
     ProviderCall, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest, ProviderSettings, probe,
 };
-use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_runtime::child::Orphans;
 use tempfile::TempDir;
 

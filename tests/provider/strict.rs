@@ -5,11 +5,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quartermaster_actors::builtin::Builtin;
-use quartermaster_actors::provider::{
+use quartermaster_kit::provider::{Execute, Executed, Invocation, UndoRequest};
+use quartermaster_providers::builtin::Builtin;
+use quartermaster_providers::provider::{
     CallError, CallOutcome, ProviderCall, ProviderHandle, ProviderReply, ProviderRequest, ProviderSettings,
 };
-use quartermaster_kit::provider::{Execute, Executed, Invocation, UndoRequest};
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use prometheus::{Registry, TextEncoder};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::provider::{CallEnded, ProviderEvent};
 use quartermaster_mesh::client::service::NodeMetrics;
 use quartermaster_mesh::engine::service::EngineMetrics;
 use quartermaster_mesh::vault::service::VaultMetrics;
+use quartermaster_providers::provider::{CallEnded, ProviderEvent};
 use regex::Regex;
 
 use super::check_page;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_kit::provider::{Invocation, Members};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
@@ -17,7 +18,6 @@ use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
     ServerHistory,
 };
-use crate::steps::{Ledger, LedgerRecord};
 
 const RESTART_MS: i64 = 1_000_000;
 
@@ -278,11 +278,9 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     assert!(roster.get(&id()).is_some(), "it does not age out");
     assert!(roster.admit(much_later).is_none());
     assert!(roster.decide_steps(&id()) && roster.retry(&id(), much_later));
-    assert!(
-        roster
-            .step_log(&id())
-            .look(|ledger| !ledger.left().iter().any(crate::steps::UnresolvedStep::asks_operator))
-    );
+    assert!(roster.step_log(&id()).look(|ledger| {
+        !ledger.left().iter().any(quartermaster_providers::steps::UnresolvedStep::asks_operator)
+    }));
     assert_eq!(roster.admit(much_later).unwrap().resume, Some(Resume::Undo));
 
     let (mut roster, _) = unknown();

@@ -6,6 +6,7 @@ use std::time::Instant;
 use actix::Context;
 use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome, HostPage,
@@ -14,7 +15,6 @@ use super::{
 };
 use crate::host::StopCycle;
 use crate::journal::{AttemptFailure, AttemptRecord, Clocks, LastCommand};
-use crate::steps::{Ledger, LedgerRecord};
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {

@@ -7,6 +7,9 @@ use std::time::Duration;
 use quartermaster_kit::provider::{CallContext, HostCode, Value};
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::helper::{HelperReply, HelperReplyError, PROVISION, decode_reply, reply_of_outputs};
+use quartermaster_providers::provider::{
+    CallError, CallOutcome, JsonAction, ProviderCall, ProviderHandle, ProviderRequest,
+};
 use quartermaster_runtime::child;
 use quartermaster_runtime::child::{
     Execution, KILL_WAIT, Launch, Orphans, RunEnding, RunError, RunLimits, SETPRIV,
@@ -15,7 +18,6 @@ use zeroize::Zeroizing;
 
 use super::HelperSettings;
 use crate::control::RunStateReceiver;
-use crate::provider::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderHandle, ProviderRequest};
 
 /// How often a paused instance checks whether the provider's process is still running.
 const PAUSED_POLL: Duration = Duration::from_millis(500);

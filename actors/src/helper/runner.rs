@@ -7,6 +7,7 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::supervise::ExitNotice;
 use tokio::sync::{Semaphore, oneshot};
@@ -19,7 +20,6 @@ use super::run::{HelperError, execute, provision};
 use super::{FailedRun, HelperRun, HelperSettings};
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
-use crate::provider::ProviderHandle;
 
 /// How long to retry if a helper can't be started, since its file may be being replaced.
 const START_RETRY_LIMIT: Duration = Duration::from_secs(5);

@@ -9,6 +9,7 @@ use quartermaster_proto::choria::agents::{ActionOutput, decode_output};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_providers::steps::{Ledger, StepLog};
 use quartermaster_runtime::text::chain;
 use rand::RngExt as _;
 use tokio::task::AbortHandle;
@@ -24,7 +25,6 @@ use super::provision::{ServerData, Step};
 use super::{CommitPort, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
-use crate::steps::{Ledger, StepLog};
 
 /// How long to wait for the first answer before the roster gives the server's slot to another one.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);

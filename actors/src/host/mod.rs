@@ -30,6 +30,7 @@ use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler,
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_providers::steps::{StepLog, StepPort, StepSpec};
 use quartermaster_runtime::supervise::ExitNotice;
 use secrecy::SecretString;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +43,6 @@ use crate::journal::JournalHandle;
 use crate::link::ReservedNames;
 use crate::metrics::Recorder;
 use crate::rollout::Rollout;
-use crate::steps::{StepLog, StepPort, StepSpec};
 
 pub use quartermaster_proto::helper::Features;
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use quartermaster_kit::time::whole_ms;
+use quartermaster_providers::steps::LedgerRecord;
 
 use super::provision::Step;
 use crate::journal::{AttemptRecord, AttemptResult, Clocks, HelperRecord, StepRecord};
-use crate::steps::LedgerRecord;
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;

@@ -5,6 +5,10 @@ use std::sync::Arc;
 
 use quartermaster_kit::provider::{Limits, Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_providers::steps::{
+    Ledger, LedgerRecord, StepContext, StepReference, StepsOutcome, StopCheck, UndoResult, WriteRecord, mask,
+    pruned,
+};
 use rand::RngExt as _;
 use secrecy::ExposeSecret as _;
 use tokio::time::Instant;
@@ -13,10 +17,6 @@ use tracing::{Instrument as _, info_span};
 use super::cycle::{Cycle, CycleStop};
 use super::outcome::{CycleError, CycleOutcome};
 use super::provision::Step;
-use crate::steps::{
-    Ledger, LedgerRecord, StepContext, StepReference, StepsOutcome, StopCheck, UndoResult, WriteRecord, mask,
-    pruned,
-};
 
 /// Number of attempts for each undo call per cycle.
 const UNDO_TRIES: u32 = 3;

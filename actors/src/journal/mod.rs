@@ -36,6 +36,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use quartermaster_runtime::supervise::Slot;
 use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
@@ -47,7 +48,6 @@ use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
 use crate::control::PausedBy;
-use crate::steps::{Ledger, LedgerRecord};
 
 /// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;

@@ -4,10 +4,9 @@
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
-
-use crate::steps::{Ledger, LedgerRecord};
 
 /// Length of the key, in bytes.
 pub(super) const KEY_BYTES: usize = 32;

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::LedgerRecord;
 
 use super::entry::{AttemptFailure, SavedServer, SavedState, ServerHistory};
 use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
-use crate::steps::LedgerRecord;
 
 /// The cause of failure of a server whose provider steps wait for an operator because of such a row.
 pub const UNREADABLE_CAUSE: &str = "journal";

@@ -24,6 +24,7 @@ use prometheus::{
     IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_providers::provider::{ProviderEvent, ProviderSink};
 
 use self::calls::CallMetrics;
 use self::cluster::{ClaimMetrics, ElectionMetrics};
@@ -33,7 +34,6 @@ use self::rollout::RolloutMetrics;
 use self::servers::ServerMetrics;
 use crate::control::RunState;
 use crate::fleet::Counts;
-use crate::provider::{ProviderEvent, ProviderSink};
 use crate::rollout::RolloutView;
 
 /// Maximum length of a server's name in the log, in characters. Valid names are shorter.

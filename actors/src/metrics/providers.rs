@@ -2,10 +2,10 @@
 //! Their number is limited by the configuration and the actions in the schemas.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
+use quartermaster_providers::provider::ProviderEvent;
+use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::provider::ProviderEvent;
-use crate::steps::{Ledger, LedgerRecord};
 
 const PROVIDER: &[&str] = &["provider"];
 

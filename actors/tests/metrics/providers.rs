@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::provider::{CallEnded, CallError, CallOutcome, Load, LogLine, ProviderEvent};
 use quartermaster_kit::provider::{HostCode, Level};
+use quartermaster_providers::provider::{CallEnded, CallError, CallOutcome, Load, LogLine, ProviderEvent};
 
 use super::Scraper;
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::provider::{ProviderCall, ProviderReply, ProviderRequest};
-use quartermaster_actors::steps::{
-    EntryState, Ledger, LedgerRecord, PartialValue, StepContext, StepSpec, StepTemplate, StepsOutcome,
-};
 use quartermaster_kit::provider::{
     DiagnosticSeverity, Execute, Extension, Members, Path, Segment, UndoRequest, ValidationError, Value,
+};
+use quartermaster_providers::provider::{ProviderCall, ProviderReply, ProviderRequest};
+use quartermaster_providers::steps::{
+    EntryState, Ledger, LedgerRecord, PartialValue, StepContext, StepSpec, StepTemplate, StepsOutcome,
 };
 use quartermaster_runtime::exit::Exit;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_actors::steps::StepRetry;
 use quartermaster_kit::provider::{Members, Type};
+use quartermaster_providers::steps::StepRetry;
 
 use super::expression::Expression;
 

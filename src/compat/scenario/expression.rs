@@ -10,8 +10,8 @@ use hcl_edit::expr::{
 };
 use hcl_edit::structure::Body;
 use hcl_edit::template::{Element, Strip};
-use quartermaster_actors::steps::{BinaryOperator, StepReference, StepTemplate};
 use quartermaster_kit::provider::{Number, Segment, Value};
+use quartermaster_providers::steps::{BinaryOperator, StepReference, StepTemplate};
 
 use super::faults::LineFaults;
 

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use quartermaster_actors::steps::PartialValue;
 use quartermaster_kit::provider::Value;
+use quartermaster_providers::steps::PartialValue;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use hcl_edit::structure::{Attribute, Block, Body};
-use quartermaster_actors::steps::{StepRetry, StepTemplate};
 use quartermaster_kit::provider::{ErrorCode, Value, is_name};
+use quartermaster_providers::steps::{StepRetry, StepTemplate};
 use quartermaster_runtime::duration::parse_duration;
 
 use super::document::{Action, Attributes, Teardown};

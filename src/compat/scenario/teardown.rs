@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_actors::steps::{EntryState, Ledger};
 use quartermaster_kit::provider::{Invocation, Members};
+use quartermaster_providers::steps::{EntryState, Ledger};
 
 use super::check::declared;
 use super::document::Teardown;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use quartermaster_actors::provider::absolute_paths;
-use quartermaster_actors::steps::{PartialValue, Scope};
 use quartermaster_kit::provider::{
     AttrSchema, Attrs, Declared as _, Members, Segment, Type, ValidationError, Value,
 };
+use quartermaster_providers::provider::absolute_paths;
+use quartermaster_providers::steps::{PartialValue, Scope};
 
 use super::document::Attributes;
 use super::expression::{Expression, name_of};

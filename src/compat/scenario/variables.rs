@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use quartermaster_actors::steps::PartialValue;
 use quartermaster_kit::provider::{Limits, Type, ValidationError, Value, validate};
+use quartermaster_providers::steps::PartialValue;
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 

@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use quartermaster_actors::provider::CallError;
-use quartermaster_actors::steps::{EntryState, Ledger, LedgerRecord, StepEntry};
 use quartermaster_kit::provider::{Progress, Value};
 use quartermaster_kit::time::whole_ms;
+use quartermaster_providers::provider::CallError;
+use quartermaster_providers::steps::{EntryState, Ledger, LedgerRecord, StepEntry};
 
 use crate::steps::output::{RunEvent, RunOutput, RunView};
 use crate::steps::undo::NOTHING_TO_UNDO;

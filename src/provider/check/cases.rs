@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::provider::Probed;
 use quartermaster_kit::provider::{
     Body, Call, CallId, Cancel, Declared as _, ErrorCode, Execute, Extension, Invocation, LookupResult,
     Members, OldForm, ProviderError, Request, Schema, UndoRequest, Validate, ValidationError, Value, Warning,
     encode, encode_cancel, encode_with_boolean_undo,
 };
+use quartermaster_providers::provider::Probed;
 use quartermaster_runtime::child::{Launch, Orphans};
 use tokio::time::Instant;
 

@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::provider::{ProviderSettings, command, probe};
 use quartermaster_kit::provider::{
     Call, Configure, Declared as _, HostHello, HostOffer, Members, Schema, ValidationError,
 };
+use quartermaster_providers::provider::{ProviderSettings, command, probe};
 use quartermaster_runtime::child::{Launch, Orphans};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::table;

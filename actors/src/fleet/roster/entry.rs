@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_providers::steps::StepLog;
 
 use super::Sighting;
 use super::queue::QueuePosition;
 use crate::fleet::HostState;
 use crate::host::{CycleError, Resume};
 use crate::journal::{AttemptFailure, AttemptResult, LastCommand, ServerHistory};
-use crate::steps::StepLog;
 
 /// Whether the server in a cycle has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

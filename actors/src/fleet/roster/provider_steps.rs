@@ -4,13 +4,13 @@
 use std::time::Instant;
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::{Ledger, StepLog, UnresolvedStep};
 
 use super::queue::Priority;
 use super::{Roster, RosterEntry, ServerState};
 use crate::fleet::Counts;
 use crate::host::{CycleOutcome, Resume};
 use crate::journal::{LastCommand, SavedState, UNREADABLE_CAUSE};
-use crate::steps::{Ledger, StepLog, UnresolvedStep};
 
 /// Provider steps that won't be undone.
 #[derive(Debug, Clone, PartialEq, Eq)]

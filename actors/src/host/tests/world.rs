@@ -14,6 +14,10 @@ use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning};
 use quartermaster_proto::helper::{HelperReply, decode_reply};
+use quartermaster_providers::provider::{CallError, CallOutcome};
+use quartermaster_providers::steps::{
+    Ledger, LedgerRecord, StepCall, StepLog, StepPort, StepSpec, StepTemplate,
+};
 use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use secrecy::SecretString;
 use serde_json::{Value, json};
@@ -30,8 +34,6 @@ use crate::host::{
 use crate::journal::JournalHandle;
 use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
-use crate::provider::{CallError, CallOutcome};
-use crate::steps::{Ledger, LedgerRecord, StepCall, StepLog, StepPort, StepSpec, StepTemplate};
 use crate::vault::SealedKey;
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";
@@ -409,7 +411,7 @@ fn spec(name: &str, continues: bool) -> StepSpec {
         timeout: None,
         undo: UndoRequest::Auto,
         tries: 1,
-        retry: crate::steps::StepRetry::DEFAULT,
+        retry: quartermaster_providers::steps::StepRetry::DEFAULT,
         ignore_failure: false,
     }
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_kit::provider::{Invocation, Members};
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::LedgerRecord;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 
 use super::formats::folder;
@@ -16,7 +17,6 @@ use crate::journal::store::{CYCLES, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Journal, JournalHandle, SavedServer, SavedState, ServerHistory,
 };
-use crate::steps::LedgerRecord;
 
 const NOW: i64 = 1000;
 const MINUTE: Duration = Duration::from_mins(1);

@@ -2,8 +2,10 @@
 
 use std::ffi::OsString;
 
-use quartermaster_actors::provider::{EnvironmentRules, Inherit, ProviderCall, ProviderRequest, environment};
 use quartermaster_kit::provider::{CallContext, Execute};
+use quartermaster_providers::provider::{
+    EnvironmentRules, Inherit, ProviderCall, ProviderRequest, environment,
+};
 
 use super::support::{json, limited, members, provider};
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_actors::provider::{CallError, CallOutcome, Probed, ProgramDigest, digest, probe};
+use quartermaster_providers::provider::{CallError, CallOutcome, Probed, ProgramDigest, digest, probe};
 use quartermaster_runtime::child::Orphans;
 
 use super::support::{Site, limited, provider, write_program};

@@ -1,6 +1,6 @@
 //! Tests calls and their replies: the complete exchange, errors, undo, values and order.
 
-use quartermaster_actors::provider::CallOutcome;
+use quartermaster_providers::provider::CallOutcome;
 
 use super::support::{executed, json, limited, provider, shown, undoable};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::provider::{CallOutcome, ProviderCall};
+use quartermaster_providers::provider::{CallOutcome, ProviderCall};
 use tokio::sync::mpsc;
 
 use super::support::{alive, eventually, json, limited, members, provider, shown};

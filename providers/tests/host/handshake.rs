@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::provider::CallOutcome;
+use quartermaster_providers::provider::CallOutcome;
 
 use super::support::{Bench, limited, provider, shown};
 
@@ -13,7 +13,7 @@ fn once(text: &str) -> Bench {
 }
 
 #[track_caller]
-fn check_error(error: &quartermaster_actors::provider::CallError, code: &str, parts: &[&str]) {
+fn check_error(error: &quartermaster_providers::provider::CallError, code: &str, parts: &[&str]) {
     assert_eq!((error.code().as_str(), error.outcome), (code, CallOutcome::NotSent), "{error}");
     for part in parts {
         assert!(error.message().contains(part), "{part}: {}", error.message());

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use quartermaster_actors::provider::{CallError, absolute_path};
 use quartermaster_kit::provider::Executed;
+use quartermaster_providers::provider::{CallError, absolute_path};
 
 use super::support::{Bench, Site, executed, json, limited, members, provider, shown, undoable, value};
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::provider::CallOutcome;
+use quartermaster_providers::provider::CallOutcome;
 
 use super::support::{alive, eventually, limited, members, provider, there};
 

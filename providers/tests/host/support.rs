@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::provider::{
+use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
+use quartermaster_providers::provider::{
     CallError, EnvironmentRules, Inherit, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts,
     ProviderReply, ProviderRequest, ProviderSettings, TraceLine, environment,
 };
-use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_runtime::child::Orphans;
 use quartermaster_testkit::require;
 use tempfile::TempDir;

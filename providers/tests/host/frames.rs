@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_actors::provider::CallOutcome;
+use quartermaster_providers::provider::CallOutcome;
 
 use super::support::{json, limited, provider, shown};
 
@@ -155,7 +155,7 @@ serve(declaring(max_in_flight=3), execute)
     bench.act("1").await.unwrap();
     assert!(bench.has_fact("answered call 3 twice"), "{:?}", bench.facts());
     // Another call keeps the process running until the late reply has arrived.
-    let mut late = quartermaster_actors::provider::ProviderCall::execute(
+    let mut late = quartermaster_providers::provider::ProviderCall::execute(
         "do",
         super::support::members(r#"{"x":"late"}"#),
     );

@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quartermaster_actors::provider::{CallOutcome, ProviderCall, ProviderEvent};
+use quartermaster_providers::provider::{CallOutcome, ProviderCall, ProviderEvent};
 
 use super::support::{Bench, eventually, json, limited, members, provider, shown};
 

@@ -1,6 +1,6 @@
 //! Tests attributes given as JSON text: what is passed on unchanged and what isn't.
 
-use quartermaster_actors::provider::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderRequest};
+use quartermaster_providers::provider::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderRequest};
 use zeroize::Zeroizing;
 
 use super::support::{Bench, json, limited, provider};
@@ -18,7 +18,7 @@ async fn relay(bench: &Bench, attrs: &str) -> Result<String, CallError> {
     let relayed = JsonAction { action: "do".to_owned(), attrs, context: None };
     let call = ProviderCall::new(ProviderRequest::ExecuteJson(relayed));
     match limited(bench.handle.call(call, None)).await? {
-        quartermaster_actors::provider::ProviderReply::Executed(done) => Ok(json(&done.outputs)),
+        quartermaster_providers::provider::ProviderReply::Executed(done) => Ok(json(&done.outputs)),
         other => panic!("{other:?}"),
     }
 }
