@@ -57,7 +57,7 @@ test:
 
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long:
-	$(CARGO) check --quiet --locked --manifest-path proto/fuzz/Cargo.toml --target-dir target/fuzz
+	$(CARGO) check --quiet --locked --manifest-path fuzz/Cargo.toml --target-dir target/fuzz
 	@QM_LONG=1 QM_NODE_KILLS=200 $(MAKE) test TEST_ARGS="--profile long --all-targets --run-ignored all $(TEST_ARGS)"
 
 # What a change must pass before it is read: format, lints, documentation, licences and advisories.

@@ -1,13 +1,13 @@
 //! Follows the assignments bucket. If controller keys are pinned, only assignments signed with one of them are accepted.
 
 use bytes::Bytes;
-use quartermaster_proto::mesh::plan::{Assignment, read_assignment};
-use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError};
-use quartermaster_proto::mesh::{esc, key};
 
+use crate::bus::{Bus, StreamEntry};
 use crate::client::bucket::{BucketEvent, BucketWatcher};
-use crate::client::bus::{Bus, StreamEntry};
 use crate::client::seen::{EntryError, Seen};
+use crate::wire::plan::{Assignment, read_assignment};
+use crate::wire::signature::{HEADER, PublicNkey, SignatureError};
+use crate::wire::{esc, key};
 
 /// A change in the assignments bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]

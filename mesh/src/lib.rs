@@ -1,28 +1,28 @@
 //! The node side of Quartermaster: a client that fills the files of every module on a node from NATS KV, and the programs around
 //! it. Secrets are encrypted to a key that exists only in memory.
 //!
-//! It may depend on `proto`, async-nats, the file system and, of `actors`, only on `supervise` and `link`.
-//!
 //! Reading order for the client: [`template`], [`archive`], [`check`] (validates a plan with its templates), and
 //! `client::module`, whose `Module::reconcile` is what happens to a module.
 
 pub mod archive;
 pub mod assigned;
 pub mod backoff;
+pub mod bus;
 pub mod check;
 pub mod client;
 pub mod command;
 pub mod engine;
 pub mod format;
 pub mod join;
-pub mod mesh;
 pub mod near;
 pub mod offline;
+pub mod operator;
 pub mod rollout;
 pub mod sealed;
 pub mod service;
 pub mod template;
 pub mod vault;
+pub mod wire;
 
 mod compat;
 mod files;

@@ -6,16 +6,15 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quartermaster_proto::mesh::plan::{
-    Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,
-};
-use quartermaster_proto::mesh::registry::RegistryEntry;
-use quartermaster_proto::mesh::{FieldError, Kind, key};
-
 use crate::archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates};
 use crate::check;
-use crate::mesh::{plan_faults, plan_for, provision_faults};
+use crate::operator::{plan_faults, plan_for, provision_faults};
 use crate::template::Template;
+use crate::wire::plan::{
+    Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,
+};
+use crate::wire::registry::RegistryEntry;
+use crate::wire::{FieldError, Kind, key};
 
 /// The file that declares a module.
 pub const MODULE: &str = "module.json";

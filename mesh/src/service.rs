@@ -8,30 +8,28 @@ use std::time::Duration;
 use async_nats::Message;
 use futures::StreamExt as _;
 use quartermaster_proto::choria::subject::is_inbox;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{
-    JoinReply, JoinRequest, MachineKeys, MeshMember, RenewRequest, is_host_name,
-};
-use quartermaster_proto::mesh::key;
-use quartermaster_proto::mesh::key::MEMBERS;
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::plan::read_assignment;
-use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest};
-use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_runtime::supervise::Heartbeat;
 use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::client::bus::{Bus, Credentials, StreamEvent, StreamFilter, watch};
+use crate::bus::{Bus, Credentials, StreamEvent, StreamFilter, watch};
 use crate::join::JoinTrust;
-use crate::mesh::{
+use crate::operator::{
     MachineRole, MeshError, SigningNkey, get, load, member_key, now, pending_key, prepare_service, request,
     save,
 };
 use crate::rollout::run_rollouts;
 use crate::tasks::Tasks;
+use crate::wire::accounts::Account;
+use crate::wire::join::{JoinReply, JoinRequest, MachineKeys, MeshMember, RenewRequest, is_host_name};
+use crate::wire::key;
+use crate::wire::key::MEMBERS;
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::read_assignment;
+use crate::wire::rollout::{ServiceReply, ServiceRequest};
+use crate::wire::signature::PublicNkey;
 
 /// The longest and the default lifetime of a machine's logins.
 pub const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;

@@ -17,8 +17,9 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::mesh::value::{Json, ValueError};
 use zeroize::Zeroizing;
+
+use crate::wire::value::{Json, ValueError};
 
 /// Longest placeholder, in bytes. Anything longer is text.
 const MAX_PLACEHOLDER: usize = 4_096;

@@ -6,23 +6,17 @@ use async_nats::{Client, jetstream};
 use base64::Engine as _;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use quartermaster_mesh::{
-    client::{
-        bus::{StreamEvent, StreamFilter, watch},
-        templates::{FetchError, Fetcher},
-        vault::{VaultClient, VaultReply},
-    },
-    sealed::seal,
-};
-use quartermaster_proto::mesh::{
-    accounts::Account,
-    key,
-    plan::Reference,
-    registry::{RegistryEntry, ValueSource, VaultSource},
-    report::MissingReason,
-    signature::next_serial,
-    vault::{GetReply, GetRequest},
-};
+use quartermaster_mesh::bus::{StreamEvent, StreamFilter, watch};
+use quartermaster_mesh::client::templates::{FetchError, Fetcher};
+use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
+use quartermaster_mesh::sealed::seal;
+use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh::wire::key;
+use quartermaster_mesh::wire::plan::Reference;
+use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource, VaultSource};
+use quartermaster_mesh::wire::report::MissingReason;
+use quartermaster_mesh::wire::signature::next_serial;
+use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
 use quartermaster_runtime::clock::now;
 use tokio::sync::mpsc;
 
@@ -81,7 +75,7 @@ impl Watcher {
 
     async fn next(&mut self) -> String {
         let told = tokio::time::timeout(LIMIT, self.0.recv()).await.expect("nothing came").expect("it ended");
-        let shown = |entry: &quartermaster_mesh::client::bus::StreamEntry| {
+        let shown = |entry: &quartermaster_mesh::bus::StreamEntry| {
             let key = entry.subject.splitn(3, '.').nth(2).unwrap().to_owned();
             let body = entry.body.as_ref().map(|body| String::from_utf8_lossy(body).into_owned());
             body.map_or(format!("{key} deleted"), |body| format!("{key}={body}"))

@@ -12,17 +12,16 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use crate::support::engine::{Engine, config, until};
 use quartermaster_mesh::engine::service::{EngineStatus, run};
-use quartermaster_proto::mesh::{
-    fill::{Body, FileCode, Reply, RequestCode, Written},
-    plan::Digest,
-    report::Action,
-};
+use quartermaster_mesh::wire::fill::{Body, FileCode, Reply, RequestCode, Written};
+use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh::wire::report::Action;
 use rustix::{
     fs::{CWD, FileType, RenameFlags, mknodat},
     process::Signal,
 };
+
+use crate::support::engine::{Engine, config, until};
 
 const OWNED: &str = r#""owner-at-runtime":"owned""#;
 

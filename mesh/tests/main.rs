@@ -11,3 +11,5 @@ mod t16_https;
 mod t45_programs;
 mod upgrades;
 mod vault;
+mod wire_fuzzing;
+mod wire_properties;

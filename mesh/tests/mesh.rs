@@ -5,17 +5,17 @@ use std::sync::Arc;
 use async_nats::HeaderMap;
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh::archive::{self, Templates};
-use quartermaster_mesh::client::bus::Bus;
+use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::client::templates::Fetcher;
-use quartermaster_mesh::mesh::{
+use quartermaster_mesh::operator::{
     MeshError, NewAssignment, Published, Selection, SigningNkey, assign, assign_unchecked, bundle, modules,
     needs, prepare, publish_archive, read_entries, register, registry_faults, reports, unassign,
 };
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::plan::{Digest, Placement, read_assignment, read_module_file};
-use quartermaster_proto::mesh::records::Need;
-use quartermaster_proto::mesh::report::{Outcome, Report};
-use quartermaster_proto::mesh::{Kind, key};
+use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh::wire::plan::{Digest, Placement, read_assignment, read_module_file};
+use quartermaster_mesh::wire::records::Need;
+use quartermaster_mesh::wire::report::{Outcome, Report};
+use quartermaster_mesh::wire::{Kind, key};
 
 use crate::support::Broker;
 

@@ -2,9 +2,10 @@
 
 use std::{env, process::Command, sync::Arc};
 
-use crate::support::web::{Asked, Web, fixture};
 use quartermaster_mesh::client::templates::{FetchError, Fetcher};
-use quartermaster_proto::mesh::plan::Reference;
+use quartermaster_mesh::wire::plan::Reference;
+
+use crate::support::web::{Asked, Web, fixture};
 
 /// Set in a child process: the address to fetch.
 const FETCH: &str = "QM_TEST_FETCH";

@@ -8,13 +8,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::support::child;
-use crate::support::engine::{Engine, until};
 use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
-use quartermaster_proto::mesh::plan::OnChange;
-use quartermaster_proto::mesh::report::{Action, ProgramResult};
+use quartermaster_mesh::wire::plan::OnChange;
+use quartermaster_mesh::wire::report::{Action, ProgramResult};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
+
+use crate::support::child;
+use crate::support::engine::{Engine, until};
 
 /// Set in the process that runs next to its own systemd: the directory of the units.
 const UNITS: &str = "QM_TEST_UNITS";

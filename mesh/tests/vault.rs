@@ -15,7 +15,8 @@ use quartermaster_mesh::vault::{
     kv::KvSettings,
     service::{AdminReply, AdminRequest, run},
 };
-use quartermaster_proto::mesh::{key, vault::GetReply};
+use quartermaster_mesh::wire::key;
+use quartermaster_mesh::wire::vault::GetReply;
 use quartermaster_runtime::clock::now;
 use serde_json::json;
 

@@ -17,11 +17,9 @@ use crate::choria::ksuid::Ksuid;
 use crate::choria::{discovery, pem, rpc, subject, token, version};
 use crate::helper;
 
-mod mesh;
 mod provider;
 mod signing;
 
-pub use mesh::{mesh_fill, mesh_keys, mesh_messages, mesh_plan, mesh_values};
 pub use provider::{
     provider_lines, provider_log, provider_reply, provider_request, provider_schema, provider_type,
     provider_value,
@@ -32,7 +30,7 @@ pub use signing::{signed_names, signing_requests};
 pub type Body = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const BODIES: [Body; 24] = [
+pub const BODIES: [Body; 19] = [
     ("open_request", open_request),
     ("open_reply", open_reply),
     ("rpc_payload", rpc_payload),
@@ -52,15 +50,10 @@ pub const BODIES: [Body; 24] = [
     ("provider_value", provider_value),
     ("provider_lines", provider_lines),
     ("provider_log", provider_log),
-    ("mesh_keys", mesh_keys),
-    ("mesh_plan", mesh_plan),
-    ("mesh_values", mesh_values),
-    ("mesh_messages", mesh_messages),
-    ("mesh_fill", mesh_fill),
 ];
 
 /// Checks that an error and its causes are short and contain no control characters.
-fn assert_printable(error: &(dyn std::error::Error + 'static)) {
+pub fn assert_printable(error: &(dyn std::error::Error + 'static)) {
     let mut next = Some(error);
     while let Some(error) = next {
         let text = error.to_string();

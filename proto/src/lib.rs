@@ -6,7 +6,6 @@
 pub mod choria;
 pub mod fuzzing;
 pub mod helper;
-pub mod mesh;
 
 /// The path under which earlier releases had the kit.
 #[doc(hidden)]

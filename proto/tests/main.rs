@@ -4,7 +4,6 @@
 mod fuzz_bodies;
 mod helper_vectors;
 mod hostile;
-mod mesh_properties;
 mod properties;
 mod signatures;
 mod support;

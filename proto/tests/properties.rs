@@ -16,6 +16,7 @@ use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::rpc::{self, RpcReply, StatusCode};
 use quartermaster_proto::choria::{Generation, version};
 use quartermaster_proto::fuzzing::{self, BODIES};
+use quartermaster_testkit::fuzzing::{documents, texts};
 use serde_json::{Value, value::RawValue};
 use zeroize::Zeroizing;
 
@@ -23,11 +24,6 @@ use crate::support::{RECORDINGS, recording, replies};
 
 fn generations() -> impl Strategy<Value = Generation> {
     prop_oneof![Just(Generation::V1), Just(Generation::V2)]
-}
-
-/// Any text, including quotes, escapes, line separators and emoji.
-fn texts() -> impl Strategy<Value = String> {
-    prop_oneof![".{0,20}", "[\\x00-\\x1f\"\\\\/\u{2028}\u{feff}😀é]{0,10}"]
 }
 
 fn names() -> impl Strategy<Value = String> {
@@ -87,24 +83,6 @@ prop_compose! {
     ) -> Event {
         Event { kind, id, identity, component, timestamp, version, new_version }
     }
-}
-
-/// JSON values of moderate size, as text.
-fn documents() -> impl Strategy<Value = serde_json::Value> {
-    let leaf = prop_oneof![
-        Just(Value::Null),
-        any::<bool>().prop_map(Value::from),
-        any::<i64>().prop_map(Value::from),
-        any::<f64>().prop_map(Value::from),
-        texts().prop_map(Value::from),
-    ];
-    leaf.prop_recursive(4, 40, 5, |inner| {
-        prop_oneof![
-            prop::collection::vec(inner.clone(), 0..5).prop_map(Value::from),
-            prop::collection::hash_map(texts(), inner, 0..5)
-                .prop_map(|map| Value::from_iter(map.into_iter().collect::<Vec<_>>())),
-        ]
-    })
 }
 
 /// The document as JSON with sorted keys. Each part is serialized separately, because whether `serde_json` sorts the keys of an

@@ -2,10 +2,13 @@
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
+    clippy::indexing_slicing,
     clippy::missing_panics_doc,
     reason = "a test fails by panicking"
 )]
 
+pub mod canaries;
+pub mod fuzzing;
 pub mod require;
 pub mod samples;
 

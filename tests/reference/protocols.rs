@@ -17,7 +17,10 @@ fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
     for path in entries {
         if path.is_dir() {
             sources(&path, found);
-        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
+        } else if path.extension().is_some_and(|extension| extension == "rs")
+            && !path.ends_with("tests.rs")
+            && !path.ends_with("fuzzing.rs")
+        {
             found.push(path);
         }
     }
@@ -57,7 +60,7 @@ fn modules() -> BTreeMap<String, String> {
     let folders = [
         ("choria", "proto/src/choria"),
         ("helper", "proto/src/helper"),
-        ("mesh", "proto/src/mesh"),
+        ("mesh", "mesh/src/wire"),
         ("provider", "kit/src/provider"),
     ];
     let files = folders.into_iter().flat_map(|(subject, folder)| {

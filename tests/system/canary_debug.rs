@@ -14,11 +14,10 @@ use quartermaster_proto::choria::agents::{ConfigureInput, Gen25519Input, JwtInpu
 use quartermaster_proto::choria::rpc;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::helper;
+use quartermaster_testkit::canaries::Canaries;
 use secrecy::SecretString;
 use serde_json::json;
 use zeroize::Zeroizing;
-
-use super::canary_forms::Canaries;
 
 const SECRET: &str = "canary-of-every-kind-6b1f";
 

@@ -9,9 +9,9 @@ use quartermaster_actors::fleet::ForceHosts;
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, PrepareSettings, prepare};
 use quartermaster_runtime::supervise::{Ending, Force};
 use quartermaster_runtime::telemetry::{self, LogConfig, LogFormat, LogLevel, LogTarget};
+use quartermaster_testkit::canaries::Canaries;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::canary_forms::Canaries;
 use super::canary_run::{POLICY, SETTING, TOKEN, decision, write_helper};
 use super::prove_site::{PATIENCE, Site};
 use super::support::{Authority, BrokerOptions, eventually, replace};

@@ -10,10 +10,10 @@ use std::time::Duration;
 use quartermaster_lab::emulate::{
     EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, ServerPhase, prepare,
 };
+use quartermaster_testkit::canaries::Canaries;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::canary_forms::Canaries;
 use super::hostile_field::node;
 use super::support::{Authority, Broker, BrokerOptions, Daemon, append, eventually, replace};
 

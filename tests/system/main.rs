@@ -5,7 +5,6 @@
 
 mod bench_run;
 mod canary_debug;
-mod canary_forms;
 mod canary_panic;
 mod canary_run;
 mod cluster_brokers;

@@ -8,10 +8,10 @@ use std::process::{Command, Output, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::time::WallClock;
-use quartermaster_mesh::client::bus::{Bus, BusSettings};
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::key;
-use quartermaster_proto::mesh::report::{Outcome, Report};
+use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh::wire::key;
+use quartermaster_mesh::wire::report::{Outcome, Report};
 use serde_json::{Value, json};
 
 use super::support::{Broker, BrokerOptions};
@@ -106,7 +106,7 @@ fn a_mesh_begins_with_an_empty_folder() {
     assert_eq!(made["pin"], first["pin"]);
     assert_eq!(
         (made["made"].as_array().unwrap().len(), made["registered"].as_array().unwrap().len()),
-        (8, quartermaster_proto::mesh::Kind::ALL.len())
+        (8, quartermaster_mesh::wire::Kind::ALL.len())
     );
     operator.servers = None;
     let again = operator.json("init");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Instant;
 
-use quartermaster_proto::mesh::join::NamePattern;
+use quartermaster_mesh::wire::join::NamePattern;
 use quartermaster_runtime::telemetry::plain_text;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::select_all;
-use quartermaster_mesh::client::bus::Bus;
+use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::client::service::NodeError;
-use quartermaster_mesh::mesh::Site;
-use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_mesh::operator::Site;
+use quartermaster_mesh::wire::accounts::Account;
 use tokio::process::Command;
 
 use crate::stage::{ChildProcess, StageError, Usage, quiet_port, start_broker};

@@ -3,12 +3,12 @@
 
 use std::borrow::Cow;
 
-use quartermaster_proto::mesh::plan::Format;
 use zeroize::Zeroizing;
 
 use super::{CheckError, Meaning, ParsedTemplate, Want};
 use crate::engine::managed::{ManagedError, Setting, settings};
 use crate::template::Value;
+use crate::wire::plan::Format;
 
 /// Number that stands in for the first value; the other values get the numbers that follow. A number is valid in every format,
 /// quoted or not, and this one is too long to be in a template by chance.

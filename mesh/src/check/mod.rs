@@ -8,14 +8,13 @@ pub(crate) use resolve::{binding, provision_of, secret_of};
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::plan::{Contents, Format, Mode, Plan, WriteMode};
-use quartermaster_proto::mesh::records::Need;
-use quartermaster_proto::mesh::registry::RegistryEntry;
-
 use self::resolve::{meaning, similar_name};
 use crate::archive::Templates;
 use crate::template::{Placeholder, Template};
+use crate::wire::Kind;
+use crate::wire::plan::{Contents, Format, Mode, Plan, WriteMode};
+use crate::wire::records::Need;
+use crate::wire::registry::RegistryEntry;
 
 #[derive(Debug, Clone)]
 pub struct PreparedFile {

@@ -1,14 +1,14 @@
 //! Resolves the placeholders of a plan: where the value of each comes from.
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::plan::{Plan, ProvisionPlan};
-use quartermaster_proto::mesh::value::ValueError;
-use quartermaster_proto::mesh::vault::{Binding, SecretName};
 
 use crate::engine::managed::ManagedError;
 use crate::near::{hint, near};
 use crate::template::{FilterError, Placeholder, TemplateError};
+use crate::wire::Kind;
+use crate::wire::plan::{Plan, ProvisionPlan};
+use crate::wire::value::ValueError;
+use crate::wire::vault::{Binding, SecretName};
 
 /// Why a plan can never be filled with its templates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,13 +1,10 @@
 use std::collections::BTreeMap;
 
-use quartermaster_proto::mesh::{
-    Kind,
-    plan::{Plan, Planned, read_assignment},
-    registry::RegistryEntry,
-    value::Json,
-};
-
 use super::*;
+use crate::wire::Kind;
+use crate::wire::plan::{Plan, Planned, read_assignment};
+use crate::wire::registry::RegistryEntry;
+use crate::wire::value::Json;
 use crate::{archive::Templates, template::Value};
 
 /// Returns a plan with these members.

@@ -6,20 +6,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use quartermaster_proto::mesh::plan::{Digest, Plan, Planned};
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::{FieldError, esc, key};
 use tokio::task::JoinSet;
 
-use super::bus::Bus;
 use super::lookup::Consumers;
 use super::module::Module;
 use super::seen::Seen;
 use super::{Node, OwnAssignment};
 use crate::assigned::{Assigned, AssignmentWatcher};
 use crate::backoff::Backoff;
+use crate::bus::Bus;
 use crate::check::Want;
 use crate::join::Membership;
+use crate::wire::plan::{Digest, Plan, Planned};
+use crate::wire::signature::PublicNkey;
+use crate::wire::{FieldError, esc, key};
 
 /// How often the last seen versions are saved, if they have changed.
 const SAVE_EVERY: Duration = Duration::from_secs(1);

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use quartermaster_proto::mesh::key;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use super::bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
 use super::seen::Seen;
+use crate::bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::format;
+use crate::wire::key;
 
 /// Capacity of the channel for the stream's events.
 const QUEUE: usize = 64;

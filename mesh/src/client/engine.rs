@@ -6,10 +6,6 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use quartermaster_proto::mesh::fill::{
-    Body, Failure, Op, PROTOCOL, Reply, Request, RequestCode, Write, Written,
-};
-use quartermaster_proto::mesh::rollout::ProgramHealth;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
@@ -18,6 +14,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::lines::{LineError, LineReader};
 use crate::lock;
+use crate::wire::fill::{Body, Failure, Op, PROTOCOL, Reply, Request, RequestCode, Write, Written};
+use crate::wire::rollout::ProgramHealth;
 
 /// Capacity of the queue. When it is full, callers wait.
 const QUEUE: usize = 64;

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::key::ConfigKey;
-use quartermaster_proto::mesh::plan::{Assignment, Credential};
-use quartermaster_proto::mesh::records::{Bound, CollectionItem, Served};
-use quartermaster_proto::mesh::registry::RegistryEntry;
-use quartermaster_proto::mesh::report::MissingReason;
-use quartermaster_proto::mesh::value::Json;
-use quartermaster_proto::mesh::vault::{Binding, SecretName};
-use quartermaster_proto::mesh::{Kind, esc, key};
 
 use super::NodeState;
 use super::mirrors::Mirror;
 use crate::check::{Want, binding};
 use crate::template::Value;
+use crate::wire::key::ConfigKey;
+use crate::wire::plan::{Assignment, Credential};
+use crate::wire::records::{Bound, CollectionItem, Served};
+use crate::wire::registry::RegistryEntry;
+use crate::wire::report::MissingReason;
+use crate::wire::value::Json;
+use crate::wire::vault::{Binding, SecretName};
+use crate::wire::{Kind, esc, key};
 
 /// The registry, as far as it is known.
 #[derive(Debug, Clone, Default)]
@@ -223,8 +223,8 @@ impl Consumers {
 #[cfg(test)]
 mod tests {
 
-    use quartermaster_proto::mesh::key;
-    use quartermaster_proto::mesh::plan::read_assignment;
+    use crate::wire::key;
+    use crate::wire::plan::read_assignment;
 
     use super::*;
 

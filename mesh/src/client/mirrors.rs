@@ -7,19 +7,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quartermaster_proto::mesh::key::ConfigKey;
-use quartermaster_proto::mesh::records::CollectionItem;
-use quartermaster_proto::mesh::registry::{RegistryEntry, ValueSource, VaultSource};
-use quartermaster_proto::mesh::report::MissingReason;
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::{Kind, esc, key, unesc};
 
 use super::bucket::{BucketEvent, BucketWatcher};
-use super::bus::{Bus, StreamEntry};
 use super::lookup::RegistryView;
 use super::seen::Seen;
 use super::{Node, NodeState};
+use crate::bus::{Bus, StreamEntry};
 use crate::check::Want;
+use crate::wire::key::ConfigKey;
+use crate::wire::records::CollectionItem;
+use crate::wire::registry::{RegistryEntry, ValueSource, VaultSource};
+use crate::wire::report::MissingReason;
+use crate::wire::signature::PublicNkey;
+use crate::wire::{Kind, esc, key, unesc};
 
 /// A bucket with values of this kind: config values, collections or bound values.
 pub(super) type Bucket = (Kind, String);

@@ -17,7 +17,6 @@ mod secret_requests;
 mod secrets;
 
 pub mod bucket;
-pub mod bus;
 pub mod seen;
 pub mod service;
 pub mod templates;
@@ -30,10 +29,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::plan::{Digest, Plan, Planned};
-use quartermaster_proto::mesh::registry::RegistryEntry;
-use quartermaster_proto::mesh::report::MissingReason;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -48,6 +43,10 @@ use self::service::{DigestKey, NodeMetrics, Statuses};
 use self::templates::TemplateStore;
 use crate::check::Want;
 use crate::lock;
+use crate::wire::Kind;
+use crate::wire::plan::{Digest, Plan, Planned};
+use crate::wire::registry::RegistryEntry;
+use crate::wire::report::MissingReason;
 
 /// The shared parts of the client.
 struct Node {

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quartermaster_proto::mesh::report::MissingReason;
-use quartermaster_proto::mesh::vault::SecretName;
-
 use super::Moment;
 use super::lookup::{StoredValue, ValueState};
 use super::vault::VaultReply;
 use crate::backoff::Backoff;
+use crate::wire::report::MissingReason;
+use crate::wire::vault::SecretName;
 
 /// Maximum number of concurrent requests.
 const MAX_OPEN: usize = 16;

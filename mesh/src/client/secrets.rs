@@ -7,19 +7,19 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, pending};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use quartermaster_proto::mesh::registry::VaultSource;
-use quartermaster_proto::mesh::report::MissingReason;
-use quartermaster_proto::mesh::vault::SecretName;
 use tokio::sync::mpsc;
 
-use super::bus::{Bus, StreamEvent, watch};
 use super::lookup::ValueState;
 use super::secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted};
 use super::seen::Seen;
 use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node};
+use crate::bus::{Bus, StreamEvent, watch};
 use crate::check::Want;
-use crate::mesh::SigningNkey;
+use crate::operator::SigningNkey;
+use crate::wire::registry::VaultSource;
+use crate::wire::report::MissingReason;
+use crate::wire::vault::SecretName;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use quartermaster_proto::mesh::signature::{HEADER, PublicNkey, SignatureError, verify};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::bus::StreamEntry;
+use crate::bus::StreamEntry;
 use crate::format::{self, NewerFormat};
+use crate::wire::signature::{HEADER, PublicNkey, SignatureError, verify};
 use crate::{files, lock};
 
 /// Why a signed entry is refused.
@@ -251,8 +251,8 @@ impl Seen {
 #[cfg(test)]
 mod tests {
 
+    use crate::wire::signature::{public_of, sign};
     use async_nats::HeaderMap;
-    use quartermaster_proto::mesh::signature::{public_of, sign};
 
     use super::*;
 

@@ -11,8 +11,6 @@ use std::{fs, io};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
-use quartermaster_proto::mesh::plan::{Digest, Reference, Templates as TemplatesPlan};
-use quartermaster_proto::mesh::report::MissingReason;
 use reqwest::{Client, StatusCode, redirect};
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 use serde::Deserialize;
@@ -23,7 +21,9 @@ use tokio::time::timeout;
 
 use crate::archive::{MAX_FETCHED, Templates};
 use crate::backoff::Backoff;
-use crate::client::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
+use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
+use crate::wire::plan::{Digest, Reference, Templates as TemplatesPlan};
+use crate::wire::report::MissingReason;
 use crate::{archive, files};
 
 /// Why an archive can't be used.

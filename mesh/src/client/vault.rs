@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::registry::VaultSource;
-use quartermaster_proto::mesh::signature::next_serial;
-use quartermaster_proto::mesh::vault::{GetReply, GetRequest, SecretChanged, SecretName};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use super::bus::{Bus, StreamEntry, StreamFilter};
-use crate::mesh::SigningNkey;
+use crate::bus::{Bus, StreamEntry, StreamFilter};
+use crate::operator::SigningNkey;
 use crate::sealed::BoxKey;
 use crate::template::Value;
+use crate::wire::registry::VaultSource;
+use crate::wire::signature::next_serial;
+use crate::wire::vault::{GetReply, GetRequest, SecretChanged, SecretName};
 
 /// Timeout for a response.
 const LIMIT: Duration = Duration::from_secs(5);

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::stamp;
 use quartermaster_runtime::cli::LogArgs;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::duration::parse_cfg_duration;
@@ -18,6 +16,8 @@ use crate::client::service;
 use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
 use crate::compat::NodeCheckArgs;
 use crate::near::{hint, near};
+use crate::wire::signature::PublicNkey;
+use crate::wire::stamp;
 
 /// Default of `--state-dir`.
 pub(super) const STATE: &str = "/var/lib/mesh-provisioner-client";
@@ -278,8 +278,8 @@ fn shown(text: &str) -> String {
 mod tests {
     use std::collections::BTreeMap;
 
+    use crate::wire::report::{MissingReason, MissingValue};
     use quartermaster_kit::time::WallClock;
-    use quartermaster_proto::mesh::report::{MissingReason, MissingValue};
 
     use super::*;
     use crate::client::service::Missing;

@@ -3,8 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_runtime::cli::LogArgs;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
@@ -12,11 +10,13 @@ use serde_json::json;
 
 use super::serve::{MetricsServer, failed, serve, watched};
 use super::site::print;
-use crate::client::bus::BusSettings;
+use crate::bus::BusSettings;
 use crate::engine::service::{
     self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus,
     RunningEngine, STATE,
 };
+use crate::wire::accounts::Account;
+use crate::wire::signature::PublicNkey;
 
 /// Poll interval for the folder of declarations.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

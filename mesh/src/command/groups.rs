@@ -1,14 +1,14 @@
 //! `quartermaster-mesh group …`, and how other commands change what is declared for groups and machines.
 
-use quartermaster_proto::mesh::is_bucket_name;
-use quartermaster_proto::mesh::join::NamePattern;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print};
-use crate::mesh::{DeclaredState, Edit, MeshError, ModuleSetting, Site, declare};
+use crate::operator::{DeclaredState, Edit, MeshError, ModuleSetting, Site, declare};
+use crate::wire::is_bucket_name;
+use crate::wire::join::NamePattern;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum GroupCommand {

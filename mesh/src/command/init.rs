@@ -1,17 +1,17 @@
 //! `quartermaster-mesh init` creates keys, buckets, streams, the registry and the configuration of the broker.
 //! `quartermaster-mesh accounts` only prints the broker permissions of the given accounts.
 
-use quartermaster_proto::mesh::accounts::Account;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print};
 use crate::join::JoinTrust;
-use crate::mesh::{
+use crate::operator::{
     BrokerSettings, MeshError, PreparedStore, SignedAgain, Site, User, configuration, prepare,
     prepare_service, register, sign_again,
 };
+use crate::wire::accounts::Account;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn accounts_are_listed_with_their_rows() {
-        let key = quartermaster_proto::mesh::signature::PublicNkey::user([0; 32]).to_string();
+        let key = crate::wire::signature::PublicNkey::user([0; 32]).to_string();
         assert_eq!(key.len(), KEY.len());
         check(&[&format!("provisioner.web1=2Eexample={key}")], false, "prov.ask.web1=2Eexample");
         check(&["mesh-vault", "engine.web1=2Eexample"], true, "\"account\": \"engine.web1=2Eexample\"");

@@ -6,11 +6,6 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{Invitation, NamePattern, purpose};
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::{is_bucket_name, is_name};
 use quartermaster_runtime::child::system_tool;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{LogArgs, list, log_to_stderr, table};
@@ -21,13 +16,18 @@ use zeroize::Zeroizing;
 
 use super::serve::{failed, serve, systemd_credential, watched};
 use super::site::{CommandResult, SiteArgs, escaped, fail, print, print_json};
-use crate::client::bus::Bus;
+use crate::bus::Bus;
 use crate::join::{InvitationToken, JoinSettings, MeshAddress, run_machine};
-use crate::mesh::{DeclaredState, MeshError, OwnBroker, SigningNkey, Site, members, now, remove_member};
+use crate::operator::{DeclaredState, MeshError, OwnBroker, SigningNkey, Site, members, now, remove_member};
 use crate::service;
 use crate::service::{MAX_LOGIN_SECONDS, ServeSettings};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminClient, AdminReply, AdminRequest};
+use crate::wire::accounts::Account;
+use crate::wire::join::{Invitation, NamePattern, purpose};
+use crate::wire::message::{decode, encode};
+use crate::wire::signature::PublicNkey;
+use crate::wire::{is_bucket_name, is_name};
 
 /// The module that owns the clients' NATS credentials in the vault.
 const CLIENT_MODULE: &str = "mesh-provisioner-client";
@@ -349,7 +349,7 @@ pub struct AcceptArgs {
 pub(super) async fn accept(site_args: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> CommandResult {
     let _lock = Site::open(&site_args.site)?.lock()?;
     let (mut broker, connections) = site_args.connect_service().await?;
-    let key = crate::mesh::accept(&mut broker, &connections.state, &args.node, args.key).await?;
+    let key = crate::operator::accept(&mut broker, &connections.state, &args.node, args.key).await?;
     out.text(&format!("accepted {} with the key {key}\n", escaped(&args.node)));
     Ok(Exit::Success)
 }

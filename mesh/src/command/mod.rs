@@ -1,7 +1,7 @@
 //! The command-line interface of `quartermaster-mesh`.
 //!
 //! [`MeshCommand`] lists the commands. `client`, `engine` and `vault` are the services; all others are for operators and use
-//! [`crate::mesh`].
+//! [`crate::operator`].
 
 mod client;
 mod engine;

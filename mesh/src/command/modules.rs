@@ -2,10 +2,6 @@
 
 use std::path::{Path, PathBuf};
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
-use quartermaster_proto::mesh::value::Json;
-use quartermaster_proto::mesh::{Kind, key};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
@@ -13,14 +9,18 @@ use serde_json::{Value, json};
 use super::groups::{ChangeArgs, change_value, is_declared};
 use super::serve::failed;
 use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print, print_json};
-use crate::mesh;
-use crate::mesh::{
-    AssignResult, MeshError, ModuleSetting, NewAssignment, Published, bundle, check_assignment, object_name,
-    plan_faults, plan_for, prepare_service, publish_archive, register,
-};
 use crate::offline::{
     Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
 };
+use crate::operator;
+use crate::operator::{
+    AssignResult, MeshError, ModuleSetting, NewAssignment, Published, bundle, check_assignment, object_name,
+    plan_faults, plan_for, prepare_service, publish_archive, register,
+};
+use crate::wire::accounts::Account;
+use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
+use crate::wire::value::Json;
+use crate::wire::{Kind, key};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct PublishArgs {
@@ -141,7 +141,7 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
         let value = String::from_utf8_lossy(&value).into_owned();
         return change_value(site_args, &args.node, setting, Some(value), &args.change, out).await;
     }
-    let done = mesh::assign(&bus, &site.signer()?, &order).await?;
+    let done = operator::assign(&bus, &site.signer()?, &order).await?;
     warn(&done);
     let digest = done.digest.map(|digest| digest.to_string());
     let (serial, revision) = (done.serial, done.revision);
@@ -210,7 +210,7 @@ pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mu
         return change_value(site_args, &args.node, setting, None, &args.change, out).await;
     }
     let (site, bus) = site_args.connect(&Account::Controller).await?;
-    let revision = mesh::unassign(&bus, &site.signer()?, &args.node, &args.module).await?;
+    let revision = operator::unassign(&bus, &site.signer()?, &args.node, &args.module).await?;
     let (node, module) = (escaped(&args.node), escaped(&args.module));
     let is_removed = revision.is_some();
     let value =

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 
 use futures::StreamExt as _;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::report::{MissingValue, Outcome, ProgramResult, Report};
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
@@ -12,8 +10,10 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json};
-use crate::client::bus::Bus;
-use crate::mesh::{MeshError, Selection, needs as read_needs, reports};
+use crate::bus::Bus;
+use crate::operator::{MeshError, Selection, needs as read_needs, reports};
+use crate::wire::accounts::Account;
+use crate::wire::report::{MissingValue, Outcome, ProgramResult, Report};
 
 /// The NATS subjects on which clients publish their reports.
 const SUBJECTS: &str = "prov.applied.>";

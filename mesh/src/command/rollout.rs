@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_proto::mesh::join::{JoinReply, RenewRequest};
-use quartermaster_proto::mesh::key;
-use quartermaster_proto::mesh::rollout::MaxParallel;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, print};
-use crate::client::bus::Bus;
-use crate::mesh::{MeshError, request};
+use crate::bus::Bus;
+use crate::operator::{MeshError, request};
 use crate::rollout::{MachineState, ModuleRollout, ModuleRolloutState, start_staged_secrets};
+use crate::wire::join::{JoinReply, RenewRequest};
+use crate::wire::key;
+use crate::wire::rollout::MaxParallel;
 
 /// Number of machines that are named in the text.
 const MAX_NAMED: usize = 10;

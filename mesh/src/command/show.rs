@@ -1,9 +1,5 @@
 //! `quartermaster-mesh show`: lists the assignments and their state, or the details of one module.
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::plan::Assignment;
-use quartermaster_proto::mesh::records::Need;
-use quartermaster_proto::mesh::report::Outcome;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
@@ -13,8 +9,12 @@ use serde_json::{Value, json};
 use super::reports::summarize;
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
 use crate::compat::ShowCompat;
-use crate::mesh::{AssignedModule, Selection, modules, needs, registry_faults};
 use crate::near::{hint, near};
+use crate::operator::{AssignedModule, Selection, modules, needs, registry_faults};
+use crate::wire::accounts::Account;
+use crate::wire::plan::Assignment;
+use crate::wire::records::Need;
+use crate::wire::report::Outcome;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ShowArgs {
@@ -105,7 +105,7 @@ fn module_json(assigned: &AssignedModule, needs: &[Need]) -> Value {
 fn overview(found: &[AssignedModule]) -> String {
     let mut table = table(&["machine", "module", "files", "state", "what"]);
     for assigned in found {
-        let files = assigned.assignment.plan().map_or(0, |plan| crate::mesh::paths(plan).len());
+        let files = assigned.assignment.plan().map_or(0, |plan| crate::operator::paths(plan).len());
         let (state, what) = state_of(assigned);
         let Assignment { node, module, .. } = &assigned.assignment;
         table.add_row([escaped(node), escaped(module), files.to_string(), state, what]);
@@ -145,7 +145,7 @@ fn details(assigned: &AssignedModule, needs: &[Need]) -> String {
     if let Some(plan) = assigned.assignment.plan() {
         lines.push(format!("  templates  {}", escaped(&plan.templates.reference.to_string())));
         lines.push(format!("             {}", plan.templates.digest));
-        for path in crate::mesh::paths(plan) {
+        for path in crate::operator::paths(plan) {
             lines.push(format!("  file       {}", escaped(path)));
         }
         for (kind, values) in &plan.placement {
@@ -190,9 +190,9 @@ fn details(assigned: &AssignedModule, needs: &[Need]) -> String {
 #[cfg(test)]
 mod tests {
 
+    use crate::wire::plan::read_assignment;
+    use crate::wire::report::Report;
     use quartermaster_kit::time::WallClock;
-    use quartermaster_proto::mesh::plan::read_assignment;
-    use quartermaster_proto::mesh::report::Report;
 
     use super::*;
 

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::key;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use super::serve::failed;
-use crate::client::bus::Bus;
-use crate::mesh::{MeshError, OwnBroker, Site, api, prepare_service};
+use crate::bus::Bus;
+use crate::operator::{MeshError, OwnBroker, Site, api, prepare_service};
 use crate::service::Connections;
+use crate::wire::accounts::Account;
+use crate::wire::key;
 
 /// Default of `--site`.
 pub(super) const SITE: &str = "/etc/quartermaster/mesh";

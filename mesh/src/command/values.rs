@@ -1,22 +1,22 @@
 //! `quartermaster-mesh config …` and `bind`: set config values, and the values of a provider that has no helper.
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::plan::ProvisionPlan;
-use quartermaster_proto::mesh::records::Bound;
-use quartermaster_proto::mesh::value::Json;
-use quartermaster_proto::mesh::vault::Binding;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::groups::{ChangeArgs, change_value, is_declared};
 use super::site::{CommandResult, SiteArgs, escaped, print};
-use crate::mesh;
-use crate::mesh::{
+use crate::near::near;
+use crate::operator;
+use crate::operator::{
     DeclaredState, MeshError, ModuleSetting, Selection, Site, get, modules, needs, set_config, unbind,
     unset_config,
 };
-use crate::near::near;
+use crate::wire::accounts::Account;
+use crate::wire::plan::ProvisionPlan;
+use crate::wire::records::Bound;
+use crate::wire::value::Json;
+use crate::wire::vault::Binding;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum ConfigCommand {
@@ -211,8 +211,8 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
         local: args.local.clone(),
     };
     let (what, revision) = match &entry {
-        Some(entry @ Bound::Refused { .. }) => ("refused", mesh::bind(&bus, &binding, entry).await?),
-        Some(entry) => ("bound", mesh::bind(&bus, &binding, entry).await?),
+        Some(entry @ Bound::Refused { .. }) => ("refused", operator::bind(&bus, &binding, entry).await?),
+        Some(entry) => ("bound", operator::bind(&bus, &binding, entry).await?),
         None => ("unbound", unbind(&bus, &binding).await?),
     };
     let Binding { provider, provision, node, module, local } = &binding;

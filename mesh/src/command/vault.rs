@@ -5,8 +5,6 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::vault::MAX_VALUE;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{LogArgs, list, table};
 use quartermaster_runtime::exit::Exit;
@@ -15,15 +13,17 @@ use zeroize::Zeroizing;
 
 use super::serve::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use super::site::{SITE, fail};
-use crate::client::bus::BusSettings;
+use crate::bus::BusSettings;
 use crate::join::JoinTrust;
-use crate::mesh::{MeshError, OwnBroker, Site};
+use crate::operator::{MeshError, OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service::{
     AdminClient, AdminReply, AdminRequest, ExternalStore, RunningVault, SOCKET, ServiceError, VaultConfig,
     VaultMetrics, VaultOptions,
 };
 use crate::vault::{SecretValue, StoreKey, service};
+use crate::wire::accounts::Account;
+use crate::wire::vault::MAX_VALUE;
 
 const STORE: &str = "/var/lib/quartermaster-vault/store";
 /// Name of the systemd credential with the token for an external store.

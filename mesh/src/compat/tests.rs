@@ -67,7 +67,7 @@ engine status --state /s => engine status --state-dir /s
 
 #[test]
 fn old_command_lines_are_translated() {
-    let pin = quartermaster_proto::mesh::signature::public_of(&[7; 32]).to_string();
+    let pin = crate::wire::signature::public_of(&[7; 32]).to_string();
     for line in [DOCUMENTED, PLACES].concat().replace("PIN", &pin).lines().filter(|line| !line.is_empty()) {
         let (old, new) = line.split_once(" => ").unwrap();
         let (arguments, notice) = translated(&format!("program {old}"), &OLD);

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::{Failure, FileCode, FileFailure, RequestCode, Write};
-use quartermaster_proto::mesh::plan::{
+use super::disk::{Accounts, FileAttributes, FilePath, PathError};
+use crate::wire::fill::{Failure, FileCode, FileFailure, RequestCode, Write};
+use crate::wire::plan::{
     Assignment, Attributes, Contents, Digest, Format, Managed, OnChange, Planned, WriteMode, read_assignment,
 };
-use quartermaster_proto::mesh::{FieldError, key};
-
-use super::disk::{Accounts, FileAttributes, FilePath, PathError};
+use crate::wire::{FieldError, key};
 
 /// Default mode of files that contain secrets.
 const PRIVATE: u32 = 0o600;

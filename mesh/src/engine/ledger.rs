@@ -8,13 +8,13 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quartermaster_proto::mesh::plan::{Format, OnChange, WriteMode};
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::engine::managed::Keys;
 use crate::format::NewerFormat;
+use crate::wire::plan::{Format, OnChange, WriteMode};
 
 /// A file that the engine wrote, or that already had the requested content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,12 +8,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::mesh::plan::OnChange;
-use quartermaster_proto::mesh::rollout::ProgramHealth;
 use quartermaster_runtime::child::system_tool;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+
+use crate::wire::plan::OnChange;
+use crate::wire::rollout::ProgramHealth;
 
 /// Why an action wasn't carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

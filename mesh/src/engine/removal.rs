@@ -2,9 +2,6 @@
 
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::{FileCode, FileFailure};
-use quartermaster_proto::mesh::plan::WriteMode;
-
 use super::declaration::Declarations;
 use super::disk::{
     ExistingFile, FilePath, OpenFolder, RemoveEffect, UnsyncedFile, remove_file, remove_folder,
@@ -12,6 +9,8 @@ use super::disk::{
 use super::ledger::{FileRecord, LedgerChange, LedgerError};
 use super::managed;
 use super::writer::{FileWriter, digest};
+use crate::wire::fill::{FileCode, FileFailure};
+use crate::wire::plan::WriteMode;
 
 /// Result for a file that is no longer declared.
 #[derive(Debug, Clone, PartialEq, Eq)]

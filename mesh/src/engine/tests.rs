@@ -3,17 +3,16 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::{FileCode, FillFile, RequestCode, Write};
-use quartermaster_proto::mesh::plan::{Attributes, Digest, Format, Managed, Mode, OnChange, WriteMode};
-use quartermaster_proto::mesh::report::Action;
 use zeroize::Zeroizing;
 
-use super::declaration::DeclaredAttributes;
-use super::declaration::{Declaration, Declarations, DeclaredFile};
+use super::declaration::{Declaration, Declarations, DeclaredAttributes, DeclaredFile};
 use super::disk::{Accounts, FileAttributes, FilePath, Roots};
 use super::ledger::LedgerStore;
 use super::removal::RemovalOutcome;
 use super::writer::{FileWriter, digest};
+use crate::wire::fill::{FileCode, FillFile, RequestCode, Write};
+use crate::wire::plan::{Attributes, Digest, Format, Managed, Mode, OnChange, WriteMode};
+use crate::wire::report::Action;
 
 /// A writer with temporary folders for files and ledger, and declarations.
 struct Machine {

@@ -3,9 +3,6 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::{FileCode, FileFailure, FileReply, FillFile};
-use quartermaster_proto::mesh::plan::{Digest, OnChange, WriteMode};
-use quartermaster_proto::mesh::report::Action;
 use zeroize::Zeroizing;
 
 use super::declaration::{Declaration, Declarations, DeclaredAttributes, DeclaredFile};
@@ -15,6 +12,9 @@ use super::disk::{
 };
 use super::ledger::{EngineLedger, FileRecord, LedgerChange, LedgerError, LedgerStore, PendingAction};
 use super::managed::{self, Keys};
+use crate::wire::fill::{FileCode, FileFailure, FileReply, FillFile};
+use crate::wire::plan::{Digest, OnChange, WriteMode};
+use crate::wire::report::Action;
 
 /// Writes and removes files, and records everything in the ledger.
 pub struct FileWriter {

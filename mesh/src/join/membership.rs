@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{JoinReply, RenewRequest};
-use quartermaster_proto::mesh::key;
 use quartermaster_runtime::text::causes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connect_to_join;
 use crate::backoff::Backoff;
-use crate::client::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
+use crate::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
 use crate::files;
-use crate::mesh::{LoginClaims, MeshError, now, request};
+use crate::operator::{LoginClaims, MeshError, now, request};
 use crate::tasks::Tasks;
+use crate::wire::accounts::Account;
+use crate::wire::join::{JoinReply, RenewRequest};
+use crate::wire::key;
 
 /// How often it is checked whether the login has to be renewed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);

@@ -20,13 +20,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quartermaster_proto::choria::certificate::common_name;
 use quartermaster_proto::choria::token::parse_server;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{
-    IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose,
-};
-use quartermaster_proto::mesh::key;
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_runtime::text::causes;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -35,10 +28,15 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::backoff::Backoff;
-use crate::client::bus::{Bus, BusSettings, Credentials};
+use crate::bus::{Bus, BusSettings, Credentials};
 use crate::client::service::{NodeMetrics, Settings};
 use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
-use crate::mesh::{MeshError, SigningNkey, connect, now, request};
+use crate::operator::{MeshError, SigningNkey, connect, now, request};
+use crate::wire::accounts::Account;
+use crate::wire::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
+use crate::wire::key;
+use crate::wire::message::{decode, encode};
+use crate::wire::signature::PublicNkey;
 use crate::{client, engine, files};
 
 /// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry has the same.

@@ -4,11 +4,6 @@ use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::certificate::common_name;
 use quartermaster_proto::choria::token::{VerifyKey, verify_server};
-use quartermaster_proto::mesh::join::{
-    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
-};
-use quartermaster_proto::mesh::message::encode;
-use quartermaster_proto::mesh::signature::{PublicNkey, verify};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;
@@ -16,7 +11,12 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::mesh::{MeshError, SigningNkey};
+use crate::operator::{MeshError, SigningNkey};
+use crate::wire::join::{
+    IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
+};
+use crate::wire::message::encode;
+use crate::wire::signature::{PublicNkey, verify};
 
 /// A document with a machine's name, and the private key that belongs to it.
 #[derive(Clone)]

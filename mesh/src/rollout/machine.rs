@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use async_nats::Request;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::mesh::esc;
-use quartermaster_proto::mesh::key::{self, ConfigKey, ROLLOUTS};
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::rollout::{
-    ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth, ServiceReply, ServiceRequest, StagingAction,
-};
 use tokio::time::{Instant, sleep};
 
 use super::worker::{POLL, RolloutPhase};
 use super::{Change, MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
-use crate::client::bus::Bus;
-use crate::mesh::{EntryWrite, MeshError, get, load, save};
+use crate::bus::Bus;
+use crate::operator::{EntryWrite, MeshError, get, load, save};
+use crate::wire::esc;
+use crate::wire::key::{self, ConfigKey, ROLLOUTS};
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::Digest;
+use crate::wire::rollout::{
+    ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth, ServiceReply, ServiceRequest, StagingAction,
+};
 
 /// Timeout for a client's reply, which includes the check command.
 const REPLY_LIMIT: Duration = Duration::from_secs(15);

@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_kit::named_enum;
-use quartermaster_proto::mesh::accounts::kv_stream;
-use quartermaster_proto::mesh::key::ROLLOUTS;
-use quartermaster_proto::mesh::message::encode;
-use quartermaster_proto::mesh::rollout::{RolloutPolicy, StagedSecret};
-use quartermaster_proto::mesh::{esc, key};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::client::bus::Bus;
-use crate::mesh::{EntryWrite, MeshError, api, load, load_all, save};
+use crate::bus::Bus;
+use crate::operator::{EntryWrite, MeshError, api, load, load_all, save};
+use crate::wire::accounts::kv_stream;
+use crate::wire::key::ROLLOUTS;
+use crate::wire::message::encode;
+use crate::wire::rollout::{RolloutPolicy, StagedSecret};
+use crate::wire::{esc, key};
 
 /// The keys of all rollouts.
 const ALL_ROLLOUTS: &str = "rollout.*";

@@ -7,11 +7,6 @@ use async_nats::{HeaderMap, Message};
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
-use quartermaster_proto::mesh::esc;
-use quartermaster_proto::mesh::key::{ROLLOUT_QUEUE, ROLLOUTS};
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest, StagingAction};
-use quartermaster_proto::mesh::vault::SecretName;
 use quartermaster_runtime::text::causes;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -19,9 +14,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::ModuleRolloutState::{Done, Finishing, Paused, RolledBack, RollingBack, Running};
 use super::{ALL_ROLLOUTS, MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
-use crate::client::bus::{StreamEvent, StreamFilter, watch};
-use crate::mesh::{MeshError, api, load_all, publish};
+use crate::bus::{StreamEvent, StreamFilter, watch};
+use crate::operator::{MeshError, api, load_all, publish};
 use crate::service::Connections;
+use crate::wire::esc;
+use crate::wire::key::{ROLLOUT_QUEUE, ROLLOUTS};
+use crate::wire::message::{decode, encode};
+use crate::wire::rollout::{ServiceReply, ServiceRequest, StagingAction};
+use crate::wire::vault::SecretName;
 
 /// How often a rollout's record is read.
 pub(super) const POLL: Duration = Duration::from_millis(250);

@@ -1,9 +1,9 @@
 use proptest::prelude::*;
-use quartermaster_proto::mesh::value::Json;
 use zeroize::Zeroizing;
 
 use super::*;
 use crate::template::Value;
+use crate::wire::value::Json;
 
 fn value(text: &str) -> Value {
     Value::bytes(Zeroizing::new(text.as_bytes().to_vec()))

@@ -7,10 +7,10 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::stamp;
 use serde::Serialize;
 
 use super::identity::Requester;
+use crate::wire::stamp;
 
 const MODE: u32 = 0o640;
 /// Maximum number of rejections per account and minute that are recorded.

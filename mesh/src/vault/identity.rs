@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::join::{MeshMember, purpose};
-use quartermaster_proto::mesh::signature::{PublicNkey, SignatureError, next_serial, verify};
 use sha2::{Digest as _, Sha256};
 
 use super::audit::{AuditEntry, AuditOutcome, Operation};
 use super::store::{SecretValue, StorageError};
 use super::{ADMIN, SecretError, Vault};
 use crate::join::JoinTrust;
+use crate::wire::accounts::Account;
+use crate::wire::join::{MeshMember, purpose};
+use crate::wire::signature::{PublicNkey, SignatureError, next_serial, verify};
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;

@@ -30,15 +30,13 @@ use std::io;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::key::{SECRET_CHANGED, secret_changed_subject};
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::vault::{
-    GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName,
-};
 use zeroize::Zeroizing;
 
 use self::identity::RecentRequests;
 use crate::sealed::{BoxKey, seal};
+use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
+use crate::wire::signature::PublicNkey;
+use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName};
 
 /// Number of random bytes in a value that the vault generates on first use.
 pub const GENERATED_BYTES: usize = 32;

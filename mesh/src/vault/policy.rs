@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::plan::{Assignment, Credential, Plan, ProvisionPlan};
-use quartermaster_proto::mesh::vault::{Binding, SecretName};
+use crate::wire::accounts::Account;
+use crate::wire::plan::{Assignment, Credential, Plan, ProvisionPlan};
+use crate::wire::vault::{Binding, SecretName};
 
 /// All assignments of the mesh.
 #[derive(Debug, Default)]

@@ -4,12 +4,12 @@
 //! contains that value's version, so these rows needn't be deleted afterwards.
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::rollout::{RolloutPolicy, StagedSecret};
-use quartermaster_proto::mesh::vault::SecretName;
 
 use super::{
     ADMIN, AuditEntry, AuditOutcome, FoundValue, Operation, SecretError, SecretValue, StorageError, Vault,
 };
+use crate::wire::rollout::{RolloutPolicy, StagedSecret};
+use crate::wire::vault::SecretName;
 
 const STAGED: &str = "staged/";
 

@@ -1,11 +1,6 @@
 use std::sync::{Arc, MutexGuard};
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::key::SECRET_CHANGED;
-use quartermaster_proto::mesh::plan::read_assignment;
-use quartermaster_proto::mesh::signature::{PublicNkey, public_of, sign};
-use quartermaster_proto::mesh::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 use super::audit::{AuditLog, AuditOutcome, Operation};
 use super::identity::{Requester, RequesterError, SignedRequest};
@@ -15,6 +10,11 @@ use super::service::operations::VaultService;
 use super::store::{SecretStore, SecretValue};
 use super::{SecretError, Vault};
 use crate::sealed::{BoxKey, seal};
+use crate::wire::accounts::Account;
+use crate::wire::key::SECRET_CHANGED;
+use crate::wire::plan::read_assignment;
+use crate::wire::signature::{PublicNkey, public_of, sign};
+use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 

@@ -11,10 +11,8 @@ use std::{
 };
 
 use quartermaster_mesh::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
-use quartermaster_proto::mesh::{
-    fill::{Body, FillFile, Op, Reply, Request, Write, Written},
-    plan::Digest,
-};
+use quartermaster_mesh::wire::fill::{Body, FillFile, Op, Reply, Request, Write, Written};
+use quartermaster_mesh::wire::plan::Digest;
 use zeroize::Zeroizing;
 
 use super::child;

@@ -1,4 +1,4 @@
-//! Runs HashiCorp Vault's server (`tests/node/kv-lab`) if `QM_KV_LAB=1` is set: its Go modules are large, and the first build
+//! Runs HashiCorp Vault's server (`mesh/tests/node/kv-lab`) if `QM_KV_LAB=1` is set: its Go modules are large, and the first build
 //! takes minutes.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 

@@ -19,11 +19,9 @@ use std::{
 
 use nats_server::port_of;
 use nkeys::KeyPair;
-use quartermaster_mesh::{
-    client::bus::{Bus, BusSettings},
-    mesh::{User, configuration},
-};
-use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::operator::{User, configuration};
+use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 

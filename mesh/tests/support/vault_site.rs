@@ -10,23 +10,19 @@ use std::{
 };
 
 use async_nats::{HeaderMap, jetstream};
-use quartermaster_mesh::{
-    client::bus::{Bus, BusSettings},
-    mesh::SigningNkey,
-    sealed::BoxKey,
-    vault::{
-        SecretValue,
-        kv::{KvClient, KvSettings},
-        service::{AdminClient, AdminReply, AdminRequest, ServiceError, VaultConfig, VaultOptions, run},
-    },
+use quartermaster_mesh::bus::{Bus, BusSettings};
+use quartermaster_mesh::operator::SigningNkey;
+use quartermaster_mesh::sealed::BoxKey;
+use quartermaster_mesh::vault::SecretValue;
+use quartermaster_mesh::vault::kv::{KvClient, KvSettings};
+use quartermaster_mesh::vault::service::{
+    AdminClient, AdminReply, AdminRequest, ServiceError, VaultConfig, VaultOptions, run,
 };
-use quartermaster_proto::mesh::{
-    accounts::Account,
-    key,
-    plan::Digest,
-    signature::{HEADER, next_serial, public_of, sign},
-    vault::{GetReply, GetRequest, SecretChanged},
-};
+use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh::wire::key;
+use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh::wire::signature::{HEADER, next_serial, public_of, sign};
+use quartermaster_mesh::wire::vault::{GetReply, GetRequest, SecretChanged};
 use quartermaster_runtime::clock::now;
 use tokio::{sync::oneshot, task::JoinHandle};
 use zeroize::Zeroizing;

@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
-use quartermaster_mesh::client::bus::Bus;
-use quartermaster_mesh::mesh::Site;
-use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_mesh::bus::Bus;
+use quartermaster_mesh::operator::Site;
+use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_testkit::samples;
 use redb::{Database, ReadableTable as _, TableDefinition, WriteTransaction};
 use rustix::process::{getegid, geteuid};

@@ -7,14 +7,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quartermaster_mesh::archive::Templates;
-use quartermaster_mesh::client::bus::Bus;
+use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::client::service::machine_key;
-use quartermaster_mesh::mesh::{SigningNkey, Site, assign_unchecked, bundle, prepare, register, set_config};
+use quartermaster_mesh::operator::{
+    SigningNkey, Site, assign_unchecked, bundle, prepare, register, set_config,
+};
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::value::Json;
+use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh::wire::value::Json;
 use tempfile::TempDir;
 
 use crate::mesh::{LocalMesh, Programs, write_vault_key};

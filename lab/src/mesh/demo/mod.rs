@@ -12,7 +12,7 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quartermaster_proto::mesh::accounts::Account;
+use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_runtime::cli::table;
 use quartermaster_runtime::exit::Exit;
 use rustix::fs::Mode;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use async_nats::Subscriber;
 use futures::StreamExt as _;
-use quartermaster_mesh::client::bus::Bus;
-use quartermaster_proto::mesh::report::{Action, FileReport, MissingReason, Outcome, ProgramResult, Report};
+use quartermaster_mesh::bus::Bus;
+use quartermaster_mesh::command::summarize;
+use quartermaster_mesh::wire::report::{Action, FileReport, MissingReason, Outcome, ProgramResult, Report};
 use tokio::time::Instant;
 
 use crate::mesh::cli::ProgressLog;
 use crate::stage::StageError;
-use quartermaster_mesh::command::summarize;
 
 /// How often files are checked while waiting for a report.
 const LOOK_EVERY: Duration = Duration::from_millis(50);

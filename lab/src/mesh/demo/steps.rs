@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use quartermaster_proto::mesh::report::Action;
+use quartermaster_mesh::wire::report::Action;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 

@@ -1,9 +1,5 @@
 use std::{path::PathBuf, sync::Arc};
 
-use quartermaster_proto::mesh::{
-    fill::{FillFile, Hello},
-    plan::Digest,
-};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -13,6 +9,8 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use super::*;
+use crate::wire::fill::{FillFile, Hello};
+use crate::wire::plan::Digest;
 
 /// A simulated engine, controlled by the test.
 struct FakeEngine {

@@ -12,12 +12,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::fill::Write;
-use quartermaster_proto::mesh::plan::{Plan, Planned, Templates as TemplatesPlan};
-use quartermaster_proto::mesh::records::CollectionItem;
-use quartermaster_proto::mesh::registry::RegistryEntry;
-use quartermaster_proto::mesh::report::{Action, MissingReason, MissingValue, Outcome, Report};
 
 use self::debounce::Debounce;
 use self::values::{Skipped, Values};
@@ -28,6 +22,12 @@ use crate::check::{self, CheckError, Prepared};
 use crate::client::service::ModuleState;
 use crate::client::templates::{FetchError, Unavailable};
 use crate::client::{ModuleSignals, Node, OwnAssignment};
+use crate::wire::Kind;
+use crate::wire::fill::Write;
+use crate::wire::plan::{Plan, Planned, Templates as TemplatesPlan};
+use crate::wire::records::CollectionItem;
+use crate::wire::registry::RegistryEntry;
+use crate::wire::report::{Action, MissingReason, MissingValue, Outcome, Report};
 
 /// A missing value: kind, name and reason.
 type MissingKey = (String, String, MissingReason);

@@ -2,18 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_proto::mesh::Kind;
-use quartermaster_proto::mesh::plan::{CollectionPlan, Plan};
-use quartermaster_proto::mesh::records::{Consumer, encode_list};
-use quartermaster_proto::mesh::report::MissingReason;
-use quartermaster_proto::mesh::value::{Json, ValueError};
-use quartermaster_proto::mesh::vault::SecretName;
 use zeroize::Zeroizing;
 
 use super::{Blocked, MissingKey};
 use crate::check::{CheckError, ContentSource, Meaning, Prepared, ValueFault, Want};
 use crate::client::lookup::{ConsumerRef, RegistryView, StoredValue, ValueState};
 use crate::template::Value;
+use crate::wire::Kind;
+use crate::wire::plan::{CollectionPlan, Plan};
+use crate::wire::records::{Consumer, encode_list};
+use crate::wire::report::MissingReason;
+use crate::wire::value::{Json, ValueError};
+use crate::wire::vault::SecretName;
 
 /// Consumers that are left out of a list because of their credential: its name in the vault, and the reason.
 pub(super) type Skipped = BTreeSet<(String, String)>;

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::mesh::fill::{FillFile, RequestCode, Written};
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::report::{
-    Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult,
-};
 use zeroize::Zeroizing;
 
 use super::Blocked;
 use crate::client::engine::EngineReply;
 use crate::client::service::DigestKey;
+use crate::wire::fill::{FillFile, RequestCode, Written};
+use crate::wire::plan::Digest;
+use crate::wire::report::{Action, FileReport, MissingReason, Program, ProgramReport, ProgramResult};
 
 /// How often every file is written again.
 const ROUND: Duration = Duration::from_mins(1);

@@ -10,10 +10,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::key;
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::records::{CollectionItem, Need};
-use quartermaster_proto::mesh::report::{Outcome, Report};
+
+use crate::wire::key;
+use crate::wire::plan::Digest;
+use crate::wire::records::{CollectionItem, Need};
+use crate::wire::report::{Outcome, Report};
 
 /// Maximum number of operations that are started at once for a module. The others follow when these are done.
 const AT_ONCE: usize = 64;

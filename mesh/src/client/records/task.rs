@@ -9,14 +9,14 @@ use async_nats::jetstream::response::Response;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::{esc, key};
 use tokio::time::{Instant, timeout};
 
 use super::{RecordAction, RecordBucket, RecordTask};
 use crate::backoff::Backoff;
+use crate::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
 use crate::client::Node;
-use crate::client::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::wire::plan::Digest;
+use crate::wire::{esc, key};
 
 /// Maximum number of modules whose writes wait for an acknowledgement.
 const MAX_OPEN: usize = 64;

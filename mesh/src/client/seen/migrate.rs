@@ -6,10 +6,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quartermaster_proto::mesh::key;
 use serde_json::{Value, json};
 
 use super::SeenMembers;
+use crate::wire::key;
 
 /// Converts the members of a file without a version.
 pub(super) fn upgrade(members: &mut SeenMembers) {

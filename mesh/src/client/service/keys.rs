@@ -6,13 +6,13 @@ use std::path::Path;
 use std::{fmt, fs, io};
 
 use aws_lc_rs::hmac;
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::signature::{PublicNkey, public_of};
 use zeroize::Zeroizing;
 
 use super::NodeError;
 use crate::files;
-use crate::mesh::SigningNkey;
+use crate::operator::SigningNkey;
+use crate::wire::plan::Digest;
+use crate::wire::signature::{PublicNkey, public_of};
 
 /// File names in the state folder.
 const DIGEST_KEY: &str = "digest.key";

@@ -19,15 +19,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use tokio::time::timeout;
 
 use self::requests::{serve_health, serve_requests};
 use self::status::{STATUS_SOCKET, serve_status};
+use crate::bus::{Bus, BusError, BusSettings, Credentials, CredentialsError};
 use crate::client::assignments::{follow_assignments, follow_consumers, run_modules};
-use crate::client::bus::{Bus, BusError, BusSettings, Credentials, CredentialsError};
 use crate::client::mirrors::{mirror_buckets, mirror_registry};
 use crate::client::records::write_records;
 use crate::client::secrets::ask_vault;
@@ -37,6 +35,8 @@ use crate::client::{Node, Timers};
 use crate::format::NewerFormat;
 use crate::join::Membership;
 use crate::tasks::Tasks;
+use crate::wire::accounts::Account;
+use crate::wire::signature::PublicNkey;
 
 /// Why the client can't run.
 #[derive(Debug, thiserror::Error)]

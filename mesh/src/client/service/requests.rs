@@ -9,21 +9,19 @@ use std::time::Duration;
 use async_nats::Message;
 use futures::{Stream, StreamExt as _};
 use quartermaster_proto::choria::subject::is_inbox;
-use quartermaster_proto::mesh::ask::{
-    ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer,
-};
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::plan::Digest;
-use quartermaster_proto::mesh::report::{MissingReason, Outcome, Report};
-use quartermaster_proto::mesh::rollout::{ExpectedInput, HealthRequest, ModuleHealth};
-use quartermaster_proto::mesh::value::Json;
-use quartermaster_proto::mesh::{Kind, esc, key};
 use tokio::time::timeout;
 
+use crate::bus::Bus;
 use crate::check::Want;
 use crate::client::Node;
-use crate::client::bus::Bus;
 use crate::client::engine::check_programs;
+use crate::wire::ask::{ConfigChanged, ConfigErrorCode, ConfigRequest, ConfigRequestError, encode_answer};
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::Digest;
+use crate::wire::report::{MissingReason, Outcome, Report};
+use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleHealth};
+use crate::wire::value::Json;
+use crate::wire::{Kind, esc, key};
 
 /// Maximum number of requests that are answered concurrently. Further ones wait in the subscription.
 const MAX_OPEN: usize = 64;

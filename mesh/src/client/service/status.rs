@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use quartermaster_kit::named_enum;
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::plan::Plan;
-use quartermaster_proto::mesh::registry::ValueSource;
-use quartermaster_proto::mesh::report::{Action, MissingValue, Outcome, Report};
-use quartermaster_proto::mesh::{Kind, key, stamp};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::NodeError;
+use crate::bus::Bus;
 use crate::check::{provision_of, secret_of};
 use crate::client::Node;
-use crate::client::bus::Bus;
 use crate::client::engine::EngineReply;
 use crate::client::lookup::RegistryView;
 use crate::near::near;
+use crate::wire::plan::Plan;
+use crate::wire::registry::ValueSource;
+use crate::wire::report::{Action, MissingValue, Outcome, Report};
+use crate::wire::{Kind, key, stamp};
 use crate::{lock, peers};
 
 /// File name in the state folder.
@@ -327,10 +327,10 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use crate::wire::plan::read_assignment;
+    use crate::wire::registry::RegistryEntry;
+    use crate::wire::report::MissingReason;
     use quartermaster_kit::time::WallClock;
-    use quartermaster_proto::mesh::plan::read_assignment;
-    use quartermaster_proto::mesh::registry::RegistryEntry;
-    use quartermaster_proto::mesh::report::MissingReason;
 
     use super::*;
 

@@ -2,13 +2,11 @@ use std::{
     collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration,
 };
 
-use quartermaster_proto::mesh::{
-    plan::{Digest, Reference, Templates as TemplatesPlan},
-    report::MissingReason,
-};
 use tempfile::TempDir;
 
 use super::*;
+use crate::wire::plan::{Digest, Reference, Templates as TemplatesPlan};
+use crate::wire::report::MissingReason;
 use crate::{
     archive::{MAX_FETCHED, Templates},
     backoff::Backoff,

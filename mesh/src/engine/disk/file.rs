@@ -4,13 +4,13 @@ use std::io::Read as _;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::{FileCode, FileFailure};
 use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use super::folder::system_error;
 use super::{FilePath, OpenFolder};
+use crate::wire::fill::{FileCode, FileFailure};
 
 pub const MAX_FILE_BYTES: usize = 8 * 1024 * 1024;
 

@@ -15,7 +15,7 @@ pub use folder::{FolderCache, OpenFolder};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
 
-use quartermaster_proto::mesh::fill::{FileCode, FileFailure};
+use crate::wire::fill::{FileCode, FileFailure};
 
 /// `PATH_MAX` on Linux, in bytes, without the final NUL.
 const MAX_PATH: usize = 4_095;

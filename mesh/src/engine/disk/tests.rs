@@ -2,10 +2,9 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::fill::FileCode;
-
 use super::folder::set_attributes;
 use super::*;
+use crate::wire::fill::FileCode;
 
 struct Place(tempfile::TempDir);
 

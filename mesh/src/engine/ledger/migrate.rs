@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use quartermaster_proto::mesh::plan::{Format, Managed, MarkerPlace, WriteMode};
 use redb::{Database, ReadableTable as _, WriteTransaction};
 use serde::Deserialize;
 
@@ -13,6 +12,7 @@ use super::{FILES, FileRecord, LedgerError, META, UNREADABLE, json};
 use crate::engine::disk::FileAttributes;
 use crate::engine::managed::Keys;
 use crate::format::{self, MigrationCopy};
+use crate::wire::plan::{Format, Managed, MarkerPlace, WriteMode};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -1,9 +1,9 @@
-use quartermaster_proto::mesh::plan::{Format, OnChange, WriteMode};
 use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use super::*;
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::engine::managed::Keys;
+use crate::wire::plan::{Format, OnChange, WriteMode};
 
 fn path(text: &str) -> FilePath {
     FilePath::parse(text).unwrap()

@@ -1,8 +1,7 @@
 //! Manages a block of lines between two marker lines.
 
-use quartermaster_proto::mesh::plan::Managed;
-
 use super::{Buffer, ManagedError, bare, close_last_line, ending, lines, push_lines};
+use crate::wire::plan::Managed;
 
 /// The marker lines of a module, without line endings. Indentation in the file is ignored.
 #[derive(Debug)]

@@ -18,10 +18,10 @@ pub use settings::{Setting, settings};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use quartermaster_proto::mesh::plan::{Format, Managed, MarkerPlace};
 use zeroize::Zeroizing;
 
 use self::settings::{SettingsReader, check_merged};
+use crate::wire::plan::{Format, Managed, MarkerPlace};
 
 /// Some editors write it at the start of a file. It is preserved and hidden from the format parsers.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use quartermaster_proto::mesh::plan::Format;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::{Keys, ManagedError, MergeInput, read_settings};
+use crate::wire::plan::Format;
 
 const MAX_KEYS: usize = 200_000;
 const MAX_DEPTH: usize = 64;

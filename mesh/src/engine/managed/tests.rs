@@ -1,7 +1,7 @@
 use proptest::prelude::*;
-use quartermaster_proto::mesh::plan::{Format, Managed, MarkerPlace};
 
 use super::*;
+use crate::wire::plan::{Format, Managed, MarkerPlace};
 
 fn block() -> Managed {
     Managed { comment: Some("#".to_owned()), ..Format::Block.into() }

@@ -3,9 +3,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quartermaster_proto::mesh::plan::OnChange;
-
 use super::*;
+use crate::wire::plan::OnChange;
 
 fn restart(unit: &str, start: bool) -> OnChange {
     OnChange::Restart { unit: unit.to_owned(), start }

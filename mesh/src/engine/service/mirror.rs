@@ -6,18 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::{esc, key};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::sources::DeclarationsSender;
 use crate::assigned::{Assigned, AssignmentWatcher};
-use crate::client::bus::Bus;
+use crate::bus::Bus;
 use crate::client::seen::Seen;
 use crate::engine::declaration::{Declaration, Declarations};
 use crate::files;
 use crate::format::{self, NewerFormat};
+use crate::wire::signature::PublicNkey;
+use crate::wire::{esc, key};
 
 /// File name of the saved assignments in the state folder.
 const SAVED: &str = "mirror.json";

@@ -16,9 +16,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_proto::mesh::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
-use quartermaster_proto::mesh::plan::OnChange;
-use quartermaster_proto::mesh::report::{Action, Program, ProgramReport, ProgramResult};
 use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
@@ -28,6 +25,9 @@ use crate::engine::ledger::{LedgerError, PendingAction};
 use crate::engine::program::{ActionError, SystemRunner, completes, in_order};
 use crate::engine::writer::FileWriter;
 use crate::lock;
+use crate::wire::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
+use crate::wire::plan::OnChange;
+use crate::wire::report::{Action, Program, ProgramReport, ProgramResult};
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;

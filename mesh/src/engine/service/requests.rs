@@ -7,9 +7,6 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::{BoxFuture, FutureExt as _};
 use futures::stream::FuturesOrdered;
-use quartermaster_proto::mesh::fill::{
-    Body, Failure, Hello, LIMITS, Op, PROTOCOL, Reply, Request, RequestCode,
-};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
@@ -17,6 +14,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::Engine;
 use crate::lines::{LineError, LineReader};
 use crate::peers;
+use crate::wire::fill::{Body, Failure, Hello, LIMITS, Op, PROTOCOL, Reply, Request, RequestCode};
 
 /// Maximum number of connections. Further ones wait until one is closed.
 const MAX_CONNECTIONS: usize = 8;

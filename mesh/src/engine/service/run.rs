@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_proto::mesh::fill::FileFailure;
-use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
@@ -16,7 +14,7 @@ use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::requests::serve;
 use super::sources::follow_folder;
 use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
-use crate::client::bus::{BusError, BusSettings};
+use crate::bus::{BusError, BusSettings};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::ledger::{LedgerError, LedgerStore};
 use crate::engine::program::SystemRunner;
@@ -25,6 +23,8 @@ use crate::format::NewerFormat;
 use crate::join::Membership;
 use crate::peers::bind;
 use crate::tasks::Tasks;
+use crate::wire::fill::FileFailure;
+use crate::wire::signature::PublicNkey;
 
 /// File name of the ledger in the state folder.
 const LEDGER: &str = "ledger";

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use quartermaster_proto::mesh::{is_name, unesc};
 use tokio::sync::watch;
 
 use crate::engine::declaration::{Declaration, Declarations};
+use crate::wire::{is_name, unesc};
 
 /// Maximum size of a declaration file, in bytes.
 const MAX_DECLARATION: u64 = 8 * 1024 * 1024;

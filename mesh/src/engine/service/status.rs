@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
-use quartermaster_proto::mesh::fill::FileReply;
-use quartermaster_proto::mesh::report::{Action, ProgramResult};
 use serde::{Deserialize, Serialize};
 
 use super::EngineError;
@@ -14,6 +12,8 @@ use crate::engine::declaration::Declarations;
 use crate::engine::ledger::EngineLedger;
 use crate::engine::removal::{RemovalOutcome, RemovedFile};
 use crate::files;
+use crate::wire::fill::FileReply;
+use crate::wire::report::{Action, ProgramResult};
 
 /// File name in the state folder.
 const FILE: &str = "status.json";

@@ -8,15 +8,15 @@ use std::time::Duration;
 use async_nats::jetstream;
 use futures::TryFutureExt as _;
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
-use quartermaster_proto::mesh::vault::SecretChanged;
-use quartermaster_proto::mesh::{key, stamp};
 use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
 use crate::assigned::{Assigned, AssignmentWatcher};
-use crate::client::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
+use crate::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
 use crate::vault::{Announcement, LAST_CHANGE, SecretError};
+use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
+use crate::wire::vault::SecretChanged;
+use crate::wire::{key, stamp};
 
 /// Number of changes read from the store at a time.
 const UNSENT_AT_ONCE: usize = 64;

@@ -18,7 +18,6 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
-use quartermaster_proto::mesh::signature::PublicNkey;
 use quartermaster_runtime::supervise::Heartbeat;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -30,7 +29,7 @@ use self::operations::VaultService;
 use self::requests::serve_requests;
 use self::rollouts::serve_rollouts;
 use crate::assigned::AssignmentWatcher;
-use crate::client::bus::{Bus, BusError, BusSettings, Credentials};
+use crate::bus::{Bus, BusError, BusSettings, Credentials};
 use crate::client::seen::Seen;
 use crate::client::service::Clock;
 use crate::format::NewerFormat;
@@ -40,6 +39,7 @@ use crate::tasks::Tasks;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
 };
+use crate::wire::signature::PublicNkey;
 
 /// Stop timeout of each task.
 const STOP_LIMIT: Duration = Duration::from_secs(5);

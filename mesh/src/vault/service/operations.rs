@@ -4,8 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
 use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, RwLock, oneshot, watch};
 
@@ -16,6 +14,8 @@ use crate::vault::{
     ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
     Requester, SecretError, SecretValue, Vault, may_get, random_value, secret_name,
 };
+use crate::wire::accounts::Account;
+use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutReply, PutRequest};
 
 /// The vault's state. Restarted tasks share it, because the store can only be opened once.
 pub(in crate::vault) struct VaultService {

@@ -11,15 +11,15 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::subject::is_inbox;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::key::{VAULT_GET, VAULT_PUT};
-use quartermaster_proto::mesh::signature::HEADER;
-use quartermaster_proto::mesh::vault::{GetReply, GetRequest, PutReply, PutRequest};
 use quartermaster_runtime::text::causes;
 
 use super::operations::VaultService;
-use crate::client::bus::Bus;
+use crate::bus::Bus;
 use crate::vault::{AuditOutcome, Operation, Requester, RequesterError, SecretError, SignedRequest};
+use crate::wire::accounts::Account;
+use crate::wire::key::{VAULT_GET, VAULT_PUT};
+use crate::wire::signature::HEADER;
+use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest};
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 256;

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use async_nats::Message;
 use futures::StreamExt as _;
-use quartermaster_proto::mesh::accounts::Account;
-use quartermaster_proto::mesh::key::VAULT_SERVICE;
-use quartermaster_proto::mesh::message::{decode, encode};
-use quartermaster_proto::mesh::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
-use quartermaster_proto::mesh::signature::PublicNkey;
-use quartermaster_proto::mesh::vault::MAX_VALUE;
 use quartermaster_runtime::text::causes;
 
 use super::AdminReply;
 use super::operations::VaultService;
-use crate::client::bus::Bus;
+use crate::bus::Bus;
 use crate::join::JoinTrust;
 use crate::vault::{ADMIN, SecretError, SecretValue};
+use crate::wire::accounts::Account;
+use crate::wire::key::VAULT_SERVICE;
+use crate::wire::message::{decode, encode};
+use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
+use crate::wire::signature::PublicNkey;
+use crate::wire::vault::MAX_VALUE;
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 16;

@@ -16,7 +16,6 @@ use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::signature::next_serial;
 use redb::{
     Builder, Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _,
     TableDefinition, WriteTransaction,
@@ -28,6 +27,7 @@ use zeroize::Zeroizing;
 use crate::format::{self, NewerFormat};
 use crate::vault::key;
 use crate::vault::key::{SealError, StoreKey};
+use crate::wire::signature::next_serial;
 
 /// Size of the page cache.
 const CACHE_BYTES: usize = 8 << 20;

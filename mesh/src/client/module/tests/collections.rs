@@ -1,10 +1,10 @@
-use quartermaster_proto::mesh::{key, report::Action};
-
 use super::{
     drive::{ModuleDriver, items, put},
     life::FILE,
 };
 use crate::client::bucket::BucketEvent;
+use crate::wire::key;
+use crate::wire::report::Action;
 
 fn item_key(contributor: &str) -> String {
     key::collect_key("web1", "shell:zsh", contributor).unwrap()

@@ -1,12 +1,10 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::{
-    fill::{FileCode, RequestCode},
-    report::{Action, Outcome, Program, ProgramReport, ProgramResult},
-};
 
 use super::drive::{ModuleDriver, START};
+use crate::wire::fill::{FileCode, RequestCode};
+use crate::wire::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 const TWO: &str = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"},{"path":"/b","template":"b","owner-at-runtime":"seed"}]"#;
 

@@ -1,9 +1,8 @@
 use std::time::Duration;
 
-use quartermaster_proto::mesh::report::{Action, Outcome};
-
 use super::drive::{ModuleDriver, START, config};
 use crate::client::{bucket::BucketEvent, vault::VaultReply};
+use crate::wire::report::{Action, Outcome};
 
 /// A plan with one file from the template `a`.
 pub const FILE: &str = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned"}]"#;

@@ -1,13 +1,13 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::mesh::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 use super::{
     drive::{ModuleDriver, START},
     life::FILE,
 };
 use crate::client::{bucket::BucketEvent, vault::VaultReply};
+use crate::wire::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 /// Returns a module whose only file was sent to the engine, filled with the values `a` and `b`.
 async fn sent() -> ModuleDriver {

@@ -4,11 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_proto::mesh::key;
-
 use super::SavedAssignment;
 use crate::client::seen::Seen;
-use crate::mesh::serial_in_assignment;
+use crate::operator::serial_in_assignment;
+use crate::wire::key;
 
 /// Records the serial numbers of the saved assignments, so that older assignments are refused.
 pub(super) fn remember_serials(node: &str, saved: &BTreeMap<String, SavedAssignment>, seen: &Seen) {

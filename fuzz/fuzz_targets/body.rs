@@ -1,0 +1,14 @@
+//! Runs the fuzz target that the environment variable `FUZZ_BODY` names.
+#![no_main]
+
+use std::sync::LazyLock;
+
+static BODY: LazyLock<fn(&[u8])> = LazyLock::new(|| {
+    let name = std::env::var("FUZZ_BODY").unwrap_or_default();
+    let bodies = [&quartermaster_proto::fuzzing::BODIES[..], &quartermaster_mesh::wire::fuzzing::BODIES].concat();
+    let names = bodies.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" ");
+    let found = bodies.into_iter().find(|(known, _)| *known == name);
+    found.unwrap_or_else(|| panic!("set FUZZ_BODY to one of: {names}")).1
+});
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| BODY(bytes));

@@ -1,0 +1,394 @@
+//! Reads and watches streams with consumers of our own. They are named after the account, so that a login has at most one on a
+//! stream, and recreated whenever an entry may have been missed.
+
+use std::time::Duration;
+
+use async_nats::jetstream::ErrorCode;
+use async_nats::jetstream::response::Response;
+use async_nats::{HeaderMap, Message, Subscriber};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::Bus;
+use crate::backoff::Backoff;
+use crate::wire::accounts::Account;
+use crate::wire::signature::BROKER_HEADERS;
+use crate::wire::{accounts, key, signature};
+
+/// Timeout for the broker's response.
+const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+/// The consumer is considered lost after two missed heartbeats.
+const SILENCE_LIMIT: Duration = Duration::from_secs(11);
+/// Timeout for the next entry of [`read_all`].
+const NEXT_LIMIT: Duration = Duration::from_secs(10);
+
+/// The part of a stream to watch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamFilter {
+    pub stream: String,
+    /// Subject filter. The account has the permission for exactly this filter.
+    pub filter: String,
+    /// True for a bucket, where responses of the broker itself must be told apart from entries.
+    pub is_bucket: bool,
+}
+
+impl StreamFilter {
+    /// Selects the keys of a bucket that match a NATS subject filter.
+    pub fn bucket(bucket: &str, keys: &str) -> Self {
+        Self { stream: accounts::kv_stream(bucket), filter: key::kv_subject(bucket, keys), is_bucket: true }
+    }
+}
+
+/// An event of a watcher.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StreamEvent {
+    /// A snapshot with this many entries begins.
+    Begun(u64),
+    /// An entry of the snapshot, or a change.
+    Entry(StreamEntry),
+    /// A response of the broker in a bucket. It counts as an entry of the snapshot but has no other meaning.
+    Misdirected(StreamEntry),
+    /// Entries may have been missed. A new snapshot follows.
+    Lost,
+    /// The bucket doesn't exist. The watcher retries.
+    NoBucket,
+}
+
+/// Watches until the receiver is dropped. The channel is bounded: a slow receiver blocks the watcher, and if the broker then
+/// drops entries, the gap is detected.
+pub async fn watch(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
+    match bus.feed.as_ref().filter(|feed| feed.contains(&target)) {
+        Some(feed) => drop(feed.forward(&target, &out).await),
+        None => watch_stream(bus, target, out).await,
+    }
+}
+
+/// Accounts that several processes use at once need a new name for each consumer. The others are only allowed their `own`.
+fn consumer_name(bus: &Bus, own: fn(&Account) -> String) -> String {
+    match bus.account() {
+        Account::Controller | Account::Service | Account::State => Uuid::new_v4().simple().to_string(),
+        account => own(account),
+    }
+}
+
+pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
+    let name = consumer_name(&bus, Account::follower);
+    let mut failed: u32 = 0;
+    loop {
+        let ended = match begin(&bus, &target, &name, DeliverPolicy::LastPerSubject).await {
+            Ok((inbox, pending)) => {
+                failed = 0;
+                listen(&bus, &target, inbox, pending, &out).await
+            }
+            Err(ConsumerError::NoStream) => out.send(StreamEvent::NoBucket).await,
+            Err(error) => {
+                tracing::debug!(component = "client", stream = target.stream, %error, "could not watch a bucket, will retry");
+                Ok(())
+            }
+        };
+        if ended.is_err() || out.is_closed() {
+            return;
+        }
+        let mut connects = bus.connects();
+        connects.mark_unchanged();
+        tokio::select! {
+            () = tokio::time::sleep(Backoff::NO_ANSWER.delay(failed)) => {}
+            _ = connects.changed() => {}
+            () = out.closed() => return,
+        }
+        failed = failed.saturating_add(1);
+    }
+}
+
+/// Creates the consumer with this name. Returns its subscription and the number of entries in its snapshot.
+async fn begin(
+    bus: &Bus,
+    target: &StreamFilter,
+    name: &str,
+    policy: DeliverPolicy,
+) -> Result<(Subscriber, u64), ConsumerError> {
+    let client = bus.client();
+    let deliver = client.new_inbox();
+    let inbox = client.subscribe(deliver.clone()).await.map_err(|_| ConsumerError::Unreadable)?;
+    let StreamFilter { stream, filter, .. } = target;
+    let request = create_request(stream, name, filter, &deliver, policy);
+    let ask = async |subject: String, body: Bytes| {
+        let answer = timeout(ANSWER_LIMIT, client.request(subject, body)).await;
+        answer.ok().and_then(Result::ok).map(|answer| answer.payload).ok_or(ConsumerError::Unreadable)
+    };
+    let subject = accounts::create(stream, name, filter);
+    let mut answer = ask(subject.clone(), request.clone()).await?;
+    if created(&answer) == Err(ConsumerError::Taken) {
+        // The consumer is left over from a lost connection or an earlier run.
+        ask(accounts::delete(stream, name), Bytes::new()).await?;
+        answer = ask(subject, request).await?;
+    }
+    Ok((inbox, created(&answer)?))
+}
+
+pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
+
+async fn listen(
+    bus: &Bus,
+    target: &StreamFilter,
+    mut inbox: Subscriber,
+    pending: u64,
+    out: &mpsc::Sender<StreamEvent>,
+) -> SendResult {
+    let mut connects = bus.connects();
+    connects.mark_unchanged();
+    out.send(StreamEvent::Begun(pending)).await?;
+    let mut last = 0;
+    loop {
+        let next = tokio::select! {
+            next = timeout(SILENCE_LIMIT, inbox.next()) => next,
+            _ = connects.changed() => return out.send(StreamEvent::Lost).await,
+            () = out.closed() => return Ok(()),
+        };
+        let Ok(Some(message)) = next else { return out.send(StreamEvent::Lost).await };
+        match delivered(message) {
+            Delivered::Entry { sequence, entry } if sequence == last + 1 => {
+                last = sequence;
+                if target.is_bucket && is_misdirected(&entry) {
+                    out.send(StreamEvent::Misdirected(entry)).await?;
+                } else {
+                    out.send(StreamEvent::Entry(entry)).await?;
+                }
+            }
+            Delivered::Alive(delivered) if delivered == last => {}
+            Delivered::Other => {}
+            Delivered::Entry { .. } | Delivered::Alive(_) => return out.send(StreamEvent::Lost).await,
+        }
+    }
+}
+
+/// Returns at most `most` entries of a target, in order. An account can read only one thing from a stream at a time, because the
+/// next read takes over its consumer.
+///
+/// # Errors
+/// The stream doesn't exist, the broker doesn't respond, an entry was lost, or the bodies are longer than `limit` bytes in total.
+pub async fn read_all(
+    bus: &Bus,
+    target: &StreamFilter,
+    policy: DeliverPolicy,
+    most: u64,
+    limit: usize,
+) -> Result<Vec<StreamEntry>, ConsumerError> {
+    let name = consumer_name(bus, Account::reader);
+    let (mut inbox, pending) = begin(bus, target, &name, policy).await?;
+    let (mut found, mut length) = (Vec::new(), 0);
+    for number in 1..=pending.min(most) {
+        let entry = loop {
+            let next =
+                timeout(NEXT_LIMIT, inbox.next()).await.ok().flatten().ok_or(ConsumerError::Unreadable)?;
+            match delivered(next) {
+                Delivered::Entry { sequence, entry } if sequence == number => break entry,
+                Delivered::Entry { .. } => return Err(ConsumerError::Unreadable),
+                Delivered::Alive(_) | Delivered::Other => {}
+            }
+        };
+        length += entry.body.as_ref().map_or(0, Bytes::len);
+        if length > limit {
+            return Err(ConsumerError::Unreadable);
+        }
+        found.push(entry);
+    }
+    // Otherwise, the broker would keep it for half a minute, which adds up when thousands of machines start.
+    let deleted = bus.client().request(accounts::delete(&target.stream, &name), Bytes::new());
+    let _ = timeout(ANSWER_LIMIT, deleted).await;
+    Ok(found)
+}
+
+/// Heartbeat interval of an idle consumer, in nanoseconds.
+const HEARTBEAT_NANOS: u64 = 5_000_000_000;
+/// Time after which the broker deletes a consumer without subscribers, in nanoseconds.
+const INACTIVE_NANOS: u64 = 30_000_000_000;
+
+/// An entry of a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamEntry {
+    pub subject: String,
+    /// Sequence number in the stream.
+    pub revision: u64,
+    /// When the broker stored the entry, in nanoseconds since 1970.
+    pub time: u64,
+    pub headers: HeaderMap,
+    /// `None` for the marker of a deleted key.
+    pub body: Option<Bytes>,
+}
+
+/// A message that the broker delivered to a consumer's inbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Delivered {
+    Entry {
+        /// Sequence number of the delivery to this consumer, starting at 1.
+        sequence: u64,
+        entry: StreamEntry,
+    },
+    /// A heartbeat, with the sequence number of the last delivery.
+    Alive(u64),
+    Other,
+}
+
+/// Why a consumer could not be created.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConsumerError {
+    #[error("the bucket does not exist")]
+    NoStream,
+    #[error("the consumer exists already")]
+    Taken,
+    #[error("the broker refused the consumer with code {code}")]
+    Refused {
+        /// JetStream error code.
+        code: u64,
+    },
+    #[error("the broker's response is invalid")]
+    Unreadable,
+}
+
+/// The entries that a consumer delivers first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DeliverPolicy {
+    /// The last entry of each subject.
+    LastPerSubject,
+    Last,
+    All,
+}
+
+/// Encodes the request for a consumer that first delivers the existing entries selected by the policy, then changes.
+fn create_request(stream: &str, name: &str, filter: &str, inbox: &str, policy: DeliverPolicy) -> Bytes {
+    let request = json!({
+        "stream_name": stream,
+        "config": {
+            "name": name,
+            "deliver_subject": inbox,
+            "deliver_policy": policy,
+            "ack_policy": "none",
+            "replay_policy": "instant",
+            "filter_subject": filter,
+            "idle_heartbeat": HEARTBEAT_NANOS,
+            "inactive_threshold": INACTIVE_NANOS,
+            "max_deliver": 1,
+            "mem_storage": true,
+            "num_replicas": 1,
+        },
+        "action": "create",
+    });
+    request.to_string().into()
+}
+
+#[derive(Deserialize)]
+struct CreatedConsumer {
+    num_pending: u64,
+}
+
+/// Parses the response and returns the number of entries in the snapshot.
+fn created(body: &[u8]) -> Result<u64, ConsumerError> {
+    match serde_json::from_slice(body) {
+        Ok(Response::Ok(CreatedConsumer { num_pending })) => Ok(num_pending),
+        Ok(Response::Err { error }) => Err(match error.error_code() {
+            ErrorCode::STREAM_NOT_FOUND => ConsumerError::NoStream,
+            ErrorCode::CONSUMER_ALREADY_EXISTS => ConsumerError::Taken,
+            ErrorCode(code) => ConsumerError::Refused { code },
+        }),
+        Err(_) => Err(ConsumerError::Unreadable),
+    }
+}
+
+fn delivered(message: Message) -> Delivered {
+    let headers = message.headers.unwrap_or_default();
+    if message.status.is_some_and(|status| status.as_u16() == 100) {
+        let sequence = headers.get("Nats-Last-Consumer").and_then(|value| value.as_str().parse().ok());
+        return sequence.map_or(Delivered::Other, Delivered::Alive);
+    }
+    let Some((revision, sequence, time)) = message.reply.as_deref().and_then(numbers) else {
+        return Delivered::Other;
+    };
+    let operation = headers.get("KV-Operation").map(|value| value.as_str().to_owned());
+    let is_deleted =
+        matches!(operation.as_deref(), Some("DEL" | "PURGE")) || headers.get("Nats-Marker-Reason").is_some();
+    let body = (!is_deleted).then_some(message.payload);
+    let entry = StreamEntry { subject: message.subject.to_string(), revision, time, headers, body };
+    Delivered::Entry { sequence, entry }
+}
+
+/// Returns the stream sequence, the consumer sequence and the time of an entry. They are in the reply subject for
+/// acknowledgements: `$JS.ACK.<stream>.<consumer>.<delivered>.<stream sequence>.<consumer sequence>.<time>.<pending>`. Newer
+/// brokers add a domain and a hash before the stream.
+fn numbers(reply: &str) -> Option<(u64, u64, u64)> {
+    let tokens: Vec<&str> = reply.strip_prefix("$JS.ACK.")?.split('.').collect();
+    let first = if tokens.len() >= 9 { 5 } else { 3 };
+    let number = |at: usize| tokens.get(first + at)?.parse().ok();
+    Some((number(0)?, number(1)?, number(2)?))
+}
+
+/// Returns true for an entry that a broker wrote to a bucket itself, because a client named the bucket's subject as the reply
+/// subject of a request.
+fn is_misdirected(entry: &StreamEntry) -> bool {
+    BROKER_HEADERS.iter().any(|name| entry.headers.get(*name).is_some())
+        || entry.body.as_ref().is_some_and(|body| signature::is_broker_answer(body))
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn the_numbers_are_read_from_both_forms_of_an_acknowledgement() {
+        assert_eq!(
+            numbers("$JS.ACK.KV_a.c.1.42.7.1795975200000000000.3"),
+            Some((42, 7, 1_795_975_200_000_000_000))
+        );
+        assert_eq!(
+            numbers("$JS.ACK.hub.h4sh.KV_a.c.1.42.7.1795975200000000000.3"),
+            Some((42, 7, 1_795_975_200_000_000_000))
+        );
+        assert_eq!(
+            numbers("$JS.ACK.hub.h4sh.KV_a.c.1.42.7.1795975200000000000.3.r4nd"),
+            Some((42, 7, 1_795_975_200_000_000_000))
+        );
+        for reply in ["", "_INBOX.x", "$JS.ACK.a.b", "$JS.ACK.KV_a.c.1.x.7.1.3"] {
+            assert_eq!(numbers(reply), None, "{reply}");
+        }
+    }
+
+    #[test]
+    fn the_brokers_answers_are_told_apart() {
+        for (body, expected) in [
+            (
+                r#"{"type":"io.nats.jetstream.api.v1.consumer_create_response","num_pending":3,"name":"x"}"#,
+                Ok(3),
+            ),
+            (r#"{"error":{"code":404,"err_code":10059}}"#, Err(ConsumerError::NoStream)),
+            (r#"{"error":{"code":400,"err_code":10148}}"#, Err(ConsumerError::Taken)),
+            (r#"{"error":{"code":400,"err_code":10131}}"#, Err(ConsumerError::Refused { code: 10_131 })),
+            ("{}", Err(ConsumerError::Unreadable)),
+            ("x", Err(ConsumerError::Unreadable)),
+        ] {
+            assert_eq!(created(body.as_bytes()), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn an_answer_that_was_sent_into_a_bucket_is_recognised() {
+        let entry = |headers: HeaderMap, body: &'static str| StreamEntry {
+            subject: "$KV.a.b".to_owned(),
+            revision: 1,
+            time: 1,
+            headers,
+            body: Some(Bytes::from_static(body.as_bytes())),
+        };
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Stream", "KV_a");
+        assert!(is_misdirected(&entry(headers, "3000")));
+        assert!(is_misdirected(&entry(HeaderMap::new(), r#"{"stream":"KV_a","seq":3}"#)));
+        assert!(!is_misdirected(&entry(HeaderMap::new(), "3000")));
+    }
+}

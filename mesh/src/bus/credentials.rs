@@ -1,0 +1,159 @@
+//! Credentials of an account: a seed, alone or with its JWT in a NATS credentials file.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use async_nats::{Auth, AuthError};
+use nkeys::KeyPair;
+use zeroize::Zeroizing;
+
+use crate::operator::SigningNkey;
+
+/// Largest credentials file, in bytes.
+const MAX_FILE: usize = 64 * 1024;
+/// Prefixes of the additional lines on a machine that has joined.
+const JOIN_LOGIN: &str = "join-login: ";
+const VAULT_KEY: &str = "vault-key: ";
+
+/// Why credentials can't be used. It never contains the content of the file.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    #[error("failed to read the credentials file {}", path.display())]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("the credentials file {} does not contain a user seed", path.display())]
+    NoSeed { path: PathBuf },
+}
+
+/// Credentials for the broker. The seed is zeroed when dropped and never printed.
+#[derive(Clone)]
+pub struct Credentials {
+    pub(crate) jwt: Option<String>,
+    seed: Zeroizing<String>,
+    /// On a machine that has joined: the login that all machines share, to renew an expired JWT.
+    pub(crate) join_login: Option<String>,
+    /// For the client of such a machine: the key that signs its requests to the vault.
+    pub(crate) vault_key: Option<SigningNkey>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("Credentials([redacted])")
+    }
+}
+
+impl Credentials {
+    pub fn read(path: &Path) -> Result<Self, CredentialsError> {
+        let text = std::fs::read(path)
+            .map(Zeroizing::new)
+            .map_err(|source| CredentialsError::Read { path: path.to_owned(), source })?;
+        Self::parse(&text).ok_or_else(|| CredentialsError::NoSeed { path: path.to_owned() })
+    }
+
+    pub fn new(key: &SigningNkey, jwt: String) -> Self {
+        Self { jwt: Some(jwt), seed: key.text(), join_login: None, vault_key: None }
+    }
+
+    pub(crate) fn public_key(&self) -> String {
+        KeyPair::from_seed(&self.seed).map(|pair| pair.public_key()).unwrap_or_default()
+    }
+
+    /// Encodes a credentials file that other NATS clients can read, too.
+    pub(crate) fn encode(&self) -> Zeroizing<String> {
+        let vault_key = self.vault_key.as_ref().map(SigningNkey::text);
+        let mut parts = vec![
+            "-----BEGIN NATS USER JWT-----\n",
+            self.jwt.as_deref().unwrap_or_default(),
+            "\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY SEED-----\n",
+            &self.seed,
+            "\n------END USER NKEY SEED------\n",
+        ];
+        parts.extend(self.join_login.iter().flat_map(|login| [JOIN_LOGIN, login, "\n"]));
+        parts.extend(vault_key.iter().flat_map(|key| [VAULT_KEY, key, "\n"]));
+        Zeroizing::new(parts.concat())
+    }
+
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(text).ok().filter(|text| text.len() <= MAX_FILE)?;
+        let mut lines = text.lines().map(str::trim);
+        let seed = lines.find(|line| line.starts_with("SU"))?;
+        KeyPair::from_seed(seed).ok()?;
+        let jwt = text
+            .lines()
+            .skip_while(|line| !line.contains("BEGIN NATS USER JWT"))
+            .map(str::trim)
+            .find(|line| line.starts_with("ey"))
+            .map(str::to_owned);
+        let line = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
+        Some(Self {
+            jwt,
+            seed: Zeroizing::new(seed.to_owned()),
+            join_login: line(JOIN_LOGIN).map(str::to_owned),
+            vault_key: line(VAULT_KEY).and_then(SigningNkey::parse),
+        })
+    }
+
+    /// Returns the login data, with the broker's nonce signed.
+    pub(super) fn login(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
+        let pair = KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the seed is not valid"))?;
+        let signature = pair.sign(nonce).map_err(|_| AuthError::new("could not sign the nonce"))?;
+        let mut auth = Auth::new();
+        auth.signature = Some(signature);
+        match &self.jwt {
+            Some(jwt) => auth.jwt = Some(jwt.clone()),
+            None => auth.nkey = Some(pair.public_key()),
+        }
+        Ok(auth)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn a_seed_is_read_alone_or_with_its_jwt() {
+        let seed = KeyPair::new_user().seed().unwrap();
+        let alone = Credentials::parse(format!("{seed}\n").as_bytes()).unwrap();
+        assert!(alone.jwt.is_none() && alone.login(b"nonce").unwrap().nkey.is_some());
+        let creds = format!(
+            "-----BEGIN NATS USER JWT-----\neyJ0.x.y\n------END NATS USER JWT------\n\n-----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
+        );
+        let both = Credentials::parse(creds.as_bytes()).unwrap();
+        let login = both.login(b"nonce").unwrap();
+        assert_eq!((login.jwt.as_deref(), login.nkey), (Some("eyJ0.x.y"), None));
+        assert!(!format!("{both:?}").contains(&seed));
+    }
+
+    #[test]
+    fn what_holds_no_seed_of_a_user_is_refused() {
+        let account = KeyPair::new_account().seed().unwrap();
+        for text in ["", "SUxxx", "ey", &account] {
+            assert!(Credentials::parse(text.as_bytes()).is_none(), "{text}");
+        }
+        assert!(matches!(
+            Credentials::read(Path::new("/does/not/exist")),
+            Err(CredentialsError::Read { .. })
+        ));
+    }
+
+    #[test]
+    fn a_public_key_is_written_as_the_wire_reads_it() {
+        use crate::wire::signature::{PublicNkey, header, signed_text, verify};
+        let pair = KeyPair::new_user();
+        let key: PublicNkey = pair.public_key().parse().unwrap();
+        assert_eq!(key.to_string(), pair.public_key());
+        let signature = pair.sign(signed_text(7, "a.b", b"body").as_bytes()).unwrap();
+        let header = header(&key, 7, &signature.try_into().unwrap());
+        assert_eq!(verify(Some(&header), &[key], "a.b", b"body"), Ok(7));
+        for other in
+            [KeyPair::new_account(), KeyPair::new_operator(), KeyPair::new_server(), KeyPair::new_cluster()]
+        {
+            assert_eq!(
+                other.public_key().parse::<PublicNkey>().map(|key| key.to_string()),
+                Ok(other.public_key())
+            );
+        }
+        assert!(pair.seed().unwrap().parse::<PublicNkey>().is_err());
+    }
+}

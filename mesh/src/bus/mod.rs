@@ -1,0 +1,271 @@
+//! The NATS connection of the client, the engine, the vault and the command line. Credentials are read for every connection attempt. Watchers create their own consumers,
+//! because those of the library can't be restricted with permissions.
+
+mod consumer;
+mod credentials;
+mod feed;
+
+pub use consumer::{ConsumerError, DeliverPolicy, StreamEntry, StreamEvent, StreamFilter, read_all, watch};
+pub use credentials::{Credentials, CredentialsError};
+pub(crate) use feed::MachineFeed;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event};
+use quartermaster_kit::text::escape_bounded;
+use tokio::sync::watch;
+
+use crate::lock;
+use crate::wire::accounts::Account;
+
+/// Timeout for a connection attempt.
+const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+/// Maximum delay between connection attempts.
+const RECONNECT_CAP: Duration = Duration::from_secs(2);
+/// Interval of pings. A connection is closed if it doesn't respond for twice this long.
+const PING_EVERY: Duration = Duration::from_secs(5);
+
+/// Maximum length of a reported refusal, in characters.
+const MAX_REFUSAL: usize = 300;
+/// Maximum number of different refusals logged per connection. Further ones appear only in the status.
+const MAX_LOGGED: usize = 16;
+
+#[derive(Debug, Clone)]
+pub struct BusSettings {
+    /// Comma-separated addresses of the brokers.
+    pub servers: String,
+    /// The account. Its inbox subjects start with its name.
+    pub account: Account,
+    /// The credentials file, which is read for every connection attempt; `None` for a broker without logins.
+    pub credentials: Option<PathBuf>,
+}
+
+/// The settings are invalid. An unavailable broker is not an error.
+#[derive(Debug, thiserror::Error)]
+pub enum BusError {
+    #[error("invalid broker address")]
+    Connect(#[source] ConnectError),
+}
+
+/// A connection to the broker that reconnects automatically. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Bus {
+    client: Client,
+    account: Account,
+    connects: watch::Receiver<u64>,
+    refused: watch::Receiver<Option<String>>,
+    /// Set on a machine that has joined.
+    pub(crate) feed: Option<Arc<MachineFeed>>,
+}
+
+/// Publishes the state of the connection.
+struct ConnectionState {
+    connects: watch::Sender<u64>,
+    refused: watch::Sender<Option<String>>,
+    /// Refusals that were logged since the connection was established.
+    logged: Mutex<BTreeSet<String>>,
+}
+
+impl ConnectionState {
+    fn update(&self, account: &str, event: &Event) {
+        let mut logged = lock(&self.logged);
+        let refusal = match event {
+            Event::Connected => {
+                self.connects.send_modify(|count| *count += 1);
+                self.refused.send_replace(None);
+                logged.clear();
+                return;
+            }
+            Event::ServerError(error) => error.to_string(),
+            Event::ClientError(error) => error.to_string(),
+            event => {
+                tracing::debug!(component = "client", %event, "broker");
+                return;
+            }
+        };
+        let refusal = escape_bounded(refusal.trim_start_matches("nats: "), MAX_REFUSAL);
+        self.refused.send_replace(Some(refusal.clone()));
+        // Log each refusal once, however often the operation is retried and whatever else is refused in between.
+        if logged.len() < MAX_LOGGED && logged.insert(refusal.clone()) {
+            if matches!(event, Event::ClientError(_)) {
+                tracing::warn!(
+                    component = "client",
+                    account,
+                    error = refusal,
+                    "could not connect to the broker"
+                );
+            } else {
+                tracing::warn!(component = "client", account, refusal, "the broker refused an operation");
+            }
+        }
+    }
+}
+
+impl Bus {
+    /// Starts to connect and retries until it succeeds, so the broker may be unavailable. Fails only if an address is invalid.
+    pub async fn connect(settings: BusSettings) -> Result<Self, BusError> {
+        Self::start(settings, None, true).await.map_err(BusError::Connect)
+    }
+
+    /// Connects without retries, for one-time requests.
+    pub async fn connect_once(settings: BusSettings) -> Result<Self, ConnectError> {
+        Self::start(settings, None, false).await
+    }
+
+    /// Connects with credentials that are not in a file.
+    pub async fn connect_as(
+        servers: &str,
+        account: Account,
+        credentials: Credentials,
+        is_retried: bool,
+    ) -> Result<Self, ConnectError> {
+        let settings = BusSettings { servers: servers.to_owned(), account, credentials: None };
+        Self::start(settings, Some(watch::channel(credentials).1), is_retried).await
+    }
+
+    /// If there is a `login`, its current value is used for each connection instead of the file in `settings`.
+    pub(crate) async fn start(
+        settings: BusSettings,
+        login: Option<watch::Receiver<Credentials>>,
+        is_retried: bool,
+    ) -> Result<Self, ConnectError> {
+        let (servers, has_login) = (&settings.servers, settings.credentials.is_some() || login.is_some());
+        if is_retried && has_login && !wants_tls(servers) && !is_local(servers) {
+            tracing::warn!(
+                component = "client",
+                servers,
+                "the connection to the broker has no TLS, so another server could intercept this login: use --server tls://HOST:PORT"
+            );
+        }
+        let ((count, connects), (refusal, refused)) = (watch::channel(0), watch::channel(None));
+        let (servers, account) = (settings.servers.clone(), settings.account.clone());
+        let state = ConnectionState { connects: count, refused: refusal, logged: Mutex::default() };
+        let mut options = options(settings, login, state);
+        if is_retried {
+            options = options.retry_on_initial_connect();
+        }
+        let client = options.connect(addresses(&servers).as_slice()).await?;
+        Ok(Self { client, account, connects, refused, feed: None })
+    }
+
+    /// The async-nats client, for publishing and requests.
+    pub const fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub fn is_connected(&self) -> bool {
+        self.client.connection_state() == State::Connected
+    }
+
+    pub const fn account(&self) -> &Account {
+        &self.account
+    }
+
+    /// Returns the broker's last refusal since the connection was established, or the reason why there is no connection. The text
+    /// comes from the broker and names the subject if a permission is missing.
+    pub fn refused(&self) -> Option<String> {
+        self.refused.borrow().clone()
+    }
+
+    /// Counts the established connections. A change means that messages may have been missed.
+    pub fn connects(&self) -> watch::Receiver<u64> {
+        self.connects.clone()
+    }
+}
+
+/// Splits the comma-separated addresses. The library would treat them as a single one.
+fn addresses(servers: &str) -> Vec<&str> {
+    servers.split(',').map(str::trim).collect()
+}
+
+/// Returns true if any of these addresses requires TLS.
+pub(crate) fn wants_tls(servers: &str) -> bool {
+    addresses(servers).iter().any(|server| server.starts_with("tls://"))
+}
+
+/// Returns true if all of these addresses are on this machine.
+pub(crate) fn is_local(servers: &str) -> bool {
+    let local = ["localhost:", "127.", "[::1]:"];
+    addresses(servers).iter().all(|server| {
+        let address = server.trim_start_matches("nats://");
+        local.iter().any(|local| address.starts_with(local))
+    })
+}
+
+fn options(
+    settings: BusSettings,
+    login: Option<watch::Receiver<Credentials>>,
+    state: ConnectionState,
+) -> ConnectOptions {
+    let BusSettings { servers, account, credentials } = settings;
+    let options = match (login, credentials) {
+        (None, None) => ConnectOptions::new(),
+        (Some(login), _) => {
+            ConnectOptions::with_auth_callback(move |nonce| std::future::ready(login.borrow().login(&nonce)))
+        }
+        (None, Some(path)) => ConnectOptions::with_auth_callback(move |nonce| {
+            let credentials = Credentials::read(&path).map_err(|error| AuthError::new(error.to_string()));
+            std::future::ready(credentials.and_then(|credentials| credentials.login(&nonce)))
+        }),
+    };
+    let name = account.name();
+    let is_first = AtomicBool::new(true);
+    options
+        // This also applies to the other addresses and to brokers that the first one announces.
+        .require_tls(wants_tls(&servers))
+        .name(format!("quartermaster {}", account.name()))
+        .custom_inbox_prefix(account.inbox_prefix())
+        .connection_timeout(CONNECT_LIMIT)
+        .ping_interval(PING_EVERY)
+        .reconnect_delay_callback(move |tries| {
+            // The NATS client also asks before the first connection.
+            if is_first.swap(false, Ordering::Relaxed) {
+                return Duration::ZERO;
+            }
+            let doubled =
+                Duration::from_millis(50).saturating_mul(1 << u32::try_from(tries.min(8)).unwrap_or(8));
+            doubled.min(RECONNECT_CAP)
+        })
+        .event_callback(move |event| {
+            state.update(&name, &event);
+            std::future::ready(())
+        })
+}
+
+#[cfg(test)]
+mod tests {
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn addresses_on_this_machine_are_known() {
+        assert!(is_local("127.0.0.1:4222, nats://localhost:4222,[::1]:4222"));
+        assert!(!is_local("127.0.0.1:4222,nats.example.net:4222"));
+    }
+
+    #[tokio::test]
+    async fn one_tls_address_makes_tls_a_must_for_every_broker() {
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let servers = format!("tls://127.0.0.1:1,{}", listener.local_addr().unwrap());
+        let settings = BusSettings { servers, account: Account::Vault, credentials: None };
+        let mut connecting = tokio::spawn(Bus::connect_once(settings));
+        let (mut stream, _) = tokio::select! {
+            accepted = listener.accept() => accepted.unwrap(),
+            ended = &mut connecting => panic!("this broker was not tried: {ended:?}"),
+        };
+        stream.write_all(b"INFO {\"server_id\":\"x\",\"max_payload\":1048576}\r\n").await.unwrap();
+        let first = stream.read_u8().await.unwrap();
+        assert_eq!(first, 0x16, "a TLS handshake comes before anything else, not {:?}", char::from(first));
+        drop(stream);
+        assert!(connecting.await.unwrap().is_err());
+    }
+}

@@ -1,0 +1,429 @@
+//! Checks modules, assigns them to nodes and removes them, with signed entries in the assignments bucket.
+
+use super::MeshError;
+use super::entries::{delete, put, read_entries, serial_after};
+use super::setup::prepare_bound;
+use super::signer::SigningNkey;
+use super::state::{Selection, reports};
+use crate::archive::Templates;
+use crate::bus::Bus;
+use crate::client::templates::Fetcher;
+use crate::near::{hint, near};
+use crate::wire::plan::{
+    Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, Templates as TemplatesPlan,
+    read_assignment,
+};
+use crate::wire::{FieldError, esc, is_bucket_name, is_name, key};
+use crate::{archive, check};
+
+#[derive(Debug, Clone)]
+pub struct NewAssignment {
+    pub node: String,
+    pub module: String,
+    /// The module file; `None` for a module without files to fill.
+    pub file: Option<ModuleFile>,
+    /// Placement values of the node. They take precedence over those of the module file.
+    pub placement: Placement,
+    /// Location of the templates. It takes precedence over the one in the module file.
+    pub reference: Option<Reference>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AssignResult {
+    /// Revision in the assignments bucket.
+    pub revision: u64,
+    /// Serial number of the signature.
+    pub serial: u64,
+    /// Digest of the template archive.
+    pub digest: Option<Digest>,
+    /// Paths that another module of the node writes too, each with the name of that module.
+    pub shared: Vec<(String, String)>,
+    /// A message for each provider that is not assigned yet.
+    pub unserved: Vec<String>,
+}
+
+/// Checks a module with its templates and, if it is valid, writes its assignment. For a provider, also creates its bucket.
+///
+/// # Errors
+/// The module is invalid, its templates can't be fetched, or the broker doesn't store the assignment.
+pub async fn assign(
+    bus: &Bus,
+    signer: &SigningNkey,
+    order: &NewAssignment,
+) -> Result<AssignResult, MeshError> {
+    let (value, checked) = check_assignment(bus, signer, order).await?;
+    let own = key::module_key(&order.node, &order.module)?;
+    let revision =
+        put(bus, key::ASSIGNMENTS, &own, value, Some((signer, checked.serial)), Some(checked.revision))
+            .await?;
+    Ok(AssignResult { revision, ..checked })
+}
+
+/// Like [`assign`], but returns the assignment instead of writing it. The revision is that of the current one.
+pub(crate) async fn check_assignment(
+    bus: &Bus,
+    signer: &SigningNkey,
+    order: &NewAssignment,
+) -> Result<(Vec<u8>, AssignResult), MeshError> {
+    let (node, module) = (order.node.as_str(), order.module.as_str());
+    check_names(node, module)?;
+    let own = key::module_key(node, module)?;
+    let mut shared = Vec::new();
+    let plan = match &order.file {
+        Some(file) => Some(checked_plan(bus, order, file).await?),
+        None => None,
+    };
+    let (mut before, mut last) = (0, 0);
+    // Providers may be on any node.
+    let is_bound = plan.as_ref().is_some_and(|plan| !plan.contents.provisions.is_empty());
+    let keys = if is_bound { ">".to_owned() } else { format!("{}.>", esc(node)) };
+    let mut others = Vec::new();
+    for row in read_entries(bus, key::ASSIGNMENTS, &keys).await? {
+        let read = row.value.as_deref().and_then(|value| read_assignment(&row.key, value).ok());
+        if row.key == own {
+            before = row.revision;
+            last = row.serial(&signer.public()).unwrap_or_default();
+        } else if let Some((other, _)) = read {
+            others.push(other);
+        }
+    }
+    let mut unserved = Vec::new();
+    if let Some(plan) = &plan {
+        for other in others.iter().filter(|other| other.node == node) {
+            shared.extend(shared_paths(plan, other).into_iter().map(|path| (path, other.module.clone())));
+        }
+        let providers = providers(plan, &others);
+        if !providers.wrong.is_empty() {
+            return Err(MeshError::Refused(providers.wrong));
+        }
+        unserved = providers.missing;
+    }
+    let digest = plan.as_ref().map(|plan| plan.templates.digest);
+    let is_provider = plan.as_ref().is_some_and(|plan| !plan.contents.provides.is_empty());
+    let serial = serial_after(last);
+    let value = encode_assignment(node, module, plan)?;
+    if is_provider {
+        prepare_bound(bus, module).await?;
+    }
+    Ok((value, AssignResult { revision: before, serial, digest, shared, unserved }))
+}
+
+/// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle invalid assignments.
+pub async fn assign_unchecked(
+    bus: &Bus,
+    signer: &SigningNkey,
+    node: &str,
+    module: &str,
+    value: Vec<u8>,
+) -> Result<u64, MeshError> {
+    let own = key::module_key(node, module)?;
+    put(bus, key::ASSIGNMENTS, &own, value, Some((signer, serial_after(0))), None).await
+}
+
+/// Removes a module from a node with a signed removal. Returns the revision of the removal, or `None` if the module was not
+/// assigned. The bucket may lack an assignment after a restore from a backup, so the removal is also written if the node still
+/// reports the module.
+pub async fn unassign(
+    bus: &Bus,
+    signer: &SigningNkey,
+    node: &str,
+    module: &str,
+) -> Result<Option<u64>, MeshError> {
+    check_names(node, module)?;
+    let own = key::module_key(node, module)?;
+    let entries = read_entries(bus, key::ASSIGNMENTS, &own).await?;
+    let selection = Selection { node: Some(node.to_owned()), module: Some(module.to_owned()) };
+    if !entries.iter().any(|row| row.value.is_some()) && reports(bus, &selection).await?.is_empty() {
+        return Ok(None);
+    }
+    let last = entries.iter().filter_map(|row| row.serial(&signer.public()).ok()).max().unwrap_or_default();
+    delete(bus, key::ASSIGNMENTS, &own, Some((signer, serial_after(last)))).await.map(Some)
+}
+
+async fn checked_plan(bus: &Bus, order: &NewAssignment, file: &ModuleFile) -> Result<Plan, MeshError> {
+    let Some(reference) = order.reference.clone().or_else(|| file.reference.clone()) else {
+        return Err(MeshError::refused(
+            "templates.reference: is missing: add it to the file, or use --templates",
+        ));
+    };
+    let fetched = Fetcher::new(Some(bus.clone())).fetch(&reference).await;
+    let bytes =
+        fetched.map_err(|source| MeshError::Templates { reference: reference.to_string(), source })?;
+    let digest = Digest::of(&bytes);
+    if order.reference.is_none()
+        && let Some(declared) = file.digest.filter(|declared| *declared != digest)
+    {
+        return Err(MeshError::refused(format!(
+            "templates.digest: is {declared}, but {reference} has the digest {digest}"
+        )));
+    }
+    let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
+    let plan = plan_for(file, &order.placement, reference, digest);
+    let faults = plan_faults(&order.node, &order.module, &plan, &templates);
+    if faults.is_empty() { Ok(plan) } else { Err(MeshError::Refused(faults)) }
+}
+
+/// Checks the names of a node and a module.
+pub(super) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
+    for (what, name) in [("the machine's name", node), ("the module's name", module)] {
+        if !is_name(name) {
+            return Err(FieldError::new(what, "must be 1 to 255 bytes without `/` and control characters"));
+        }
+    }
+    Ok(())
+}
+
+/// Creates the plan for a node. The node's placement values take precedence over those of the module file.
+pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, digest: Digest) -> Plan {
+    let mut placed = file.placement.clone();
+    for (kind, values) in placement {
+        placed.entry(*kind).or_default().extend(values.clone());
+    }
+    let templates = TemplatesPlan { reference, digest };
+    Plan { templates, placement: placed, contents: file.contents.clone() }
+}
+
+/// Returns all permanent errors of a plan with its templates.
+pub fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<String> {
+    let mut faults = Vec::new();
+    if !plan.contents.provides.is_empty() && !is_bucket_name(module) {
+        faults.push(format!(
+            "provides: `{}` is not a valid provider name: use only letters, digits, `_` and `-`",
+            module.escape_debug()
+        ));
+    }
+    match check::read(&plan.contents, templates) {
+        Ok(sources) => {
+            faults.extend(check::faults(node, module, plan, sources).iter().map(ToString::to_string));
+        }
+        Err(error) => faults.push(error.to_string()),
+    }
+    faults
+}
+
+/// Encodes an assignment. Fails if readers couldn't parse it.
+pub(super) fn encode_assignment(node: &str, module: &str, plan: Option<Plan>) -> Result<Vec<u8>, FieldError> {
+    let planned = plan.map_or(Planned::Nothing, |plan| Planned::Plan(Box::new(plan)));
+    let assignment = Assignment { node: node.to_owned(), module: module.to_owned(), planned };
+    let bytes = assignment.encode();
+    match read_assignment(&key::module_key(node, module)?, &bytes)?.0.planned {
+        Planned::Unreadable(fault) => Err(fault),
+        _ => Ok(bytes),
+    }
+}
+
+/// Returns the paths that another plan on the same node writes too. The engine lets only one module write a path.
+pub(super) fn shared_paths(plan: &Plan, other: &Assignment) -> Vec<String> {
+    let Some(others) = other.plan() else { return Vec::new() };
+    let taken = paths(others);
+    paths(plan).into_iter().filter(|path| taken.contains(path)).map(str::to_owned).collect()
+}
+
+/// Returns every path that a plan writes.
+pub fn paths(plan: &Plan) -> Vec<&str> {
+    let contents = &plan.contents;
+    let files = contents.files.iter().map(|file| file.path.as_str());
+    let secrets = contents.secrets.iter().filter_map(|secret| secret.path.as_deref());
+    let credentials = contents.provisions.iter().filter_map(|entry| entry.path.as_deref());
+    files.chain(secrets).chain(credentials).collect()
+}
+
+/// Checks the provisions between the modules of a catalogue: each provider must exist and provide what is requested. Returns
+/// modules with their errors.
+pub fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, String)> {
+    let mut faults = Vec::new();
+    for (name, file) in modules {
+        for (at, entry) in file.contents.provisions.iter().enumerate() {
+            let provider = modules.iter().find(|(other, _)| *other == entry.provider);
+            let what = match provider {
+                None => format!("provider: the catalogue has no module `{}`", entry.provider),
+                Some((_, provider)) if !provider.contents.provides.contains(&entry.provision) => {
+                    format!("provision: `{}` does not provide `{}`", entry.provider, entry.provision)
+                }
+                Some(_) => continue,
+            };
+            faults.push((name.clone(), format!("provisions[{at}].{what}")));
+        }
+    }
+    faults
+}
+
+/// Problems with the providers of a plan.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ProviderFaults {
+    /// Providers that are assigned but don't provide what is requested. Waiting doesn't help.
+    pub(super) wrong: Vec<String>,
+    /// Providers that are not assigned yet.
+    pub(super) missing: Vec<String>,
+}
+
+/// Checks all providers of a plan. A provider without a valid plan may provide anything.
+pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
+    let mut found = ProviderFaults::default();
+    for (at, entry) in plan.contents.provisions.iter().enumerate() {
+        let is_provider = |other: &&Assignment| {
+            other.module == entry.provider && entry.at.as_ref().is_none_or(|node| *node == other.node)
+        };
+        let place = format!("provisions[{at}]");
+        let provider = &entry.provider;
+        let mut assigned = others.iter().filter(is_provider).peekable();
+        if assigned.peek().is_none() {
+            let machine = entry
+                .at
+                .as_deref()
+                .map_or_else(|| "no machine has".to_owned(), |at| format!("{at} does not have"));
+            let known = others
+                .iter()
+                .filter(|other| other.plan().is_some_and(|plan| !plan.contents.provides.is_empty()));
+            let like = hint(near(provider, known.map(|other| other.module.as_str())));
+            found.missing.push(format!("{place}.provider: {machine} the module `{provider}`{like}"));
+            continue;
+        }
+        let Some(plans) = assigned.map(Assignment::plan).collect::<Option<Vec<&Plan>>>() else { continue };
+        let offered = plans.into_iter().flat_map(|plan| &plan.contents.provides).map(String::as_str);
+        let offered: Vec<&str> = offered.collect();
+        if !offered.contains(&entry.provision.as_str()) {
+            let like = hint(near(&entry.provision, offered));
+            let wanted = &entry.provision;
+            found.wrong.push(format!("{place}.provision: `{provider}` does not provide `{wanted}`{like}"));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crate::wire::plan::read_module_file;
+
+    use super::*;
+
+    fn file(text: &str) -> ModuleFile {
+        read_module_file(text.as_bytes()).unwrap().0
+    }
+
+    fn reference() -> Reference {
+        "file:/t".parse().unwrap()
+    }
+
+    fn faults(module: &str, text: &str, template: &str) -> Vec<String> {
+        let templates: Templates = [("t".to_owned(), Arc::from(template.as_bytes()))].into();
+        let plan = plan_for(&file(text), &Placement::new(), reference(), Digest::of(b""));
+        plan_faults("web1", module, &plan, &templates)
+    }
+
+    #[test]
+    fn a_file_of_consumers_is_private_owned_and_of_what_the_module_provides() {
+        let module = |write: &str, mode: &str, provides: &str| {
+            let text = format!(
+                r#"{{"files":[{{"path":"/a","template":"t","owner-at-runtime":"{write}","mode":"{mode}"}}],"provides":["{provides}"]}}"#
+            );
+            faults("db", &text, "${consumers:sql}")
+        };
+        assert_eq!(module("owned", "0600", "sql"), Vec::<String>::new());
+        for (write, mode, provides) in
+            [("owned", "0640", "sql"), ("seed", "0600", "sql"), ("owned", "0600", "other")]
+        {
+            assert_eq!(module(write, mode, provides).len(), 1, "{write} {mode} {provides}");
+        }
+    }
+
+    #[test]
+    fn a_provider_has_a_name_that_a_bucket_can_have() {
+        let text = r#"{"files":[],"provides":["sql"]}"#;
+        assert_eq!(faults("data.base", text, "").len(), 1);
+        assert_eq!(faults("data-base", text, ""), Vec::<String>::new());
+        assert_eq!(faults("data.base", r#"{"files":[]}"#, ""), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_machines_placement_goes_before_the_modules() {
+        let module = file(r#"{"placement":{"port":{"http":80,"admin":81},"dir":{"data":"/d"}}}"#);
+        let machine = file(r#"{"placement":{"port":{"http":3000}}}"#).placement;
+        let plan = plan_for(&module, &machine, reference(), Digest::of(b""));
+        let bytes = encode_assignment("web1", "forge", Some(plan)).unwrap();
+        let text = String::from_utf8(bytes).unwrap();
+        assert!(
+            text.contains(r#""placement":{"dir":{"data":"/d"},"port":{"admin":81,"http":3000}}"#),
+            "{text}"
+        );
+        assert_eq!(encode_assignment("web1", "x", None).unwrap(), br#"{"node":"web1","module":"x"}"#);
+    }
+
+    #[test]
+    fn a_catalogue_has_a_provider_for_everything() {
+        let uses = |provider: &str, provision: &str| {
+            let text = format!(
+                r#"{{"provisions":[{{"provision":"{provision}","provider":"{provider}","credential":"none"}}]}}"#
+            );
+            provision_faults(&[
+                ("forge".to_owned(), file(&text)),
+                ("db".to_owned(), file(r#"{"provides":["sql"]}"#)),
+            ])
+        };
+        assert_eq!(uses("db", "sql"), []);
+        let fault = |what: &str| vec![("forge".to_owned(), format!("provisions[0].{what}"))];
+        assert_eq!(uses("pg", "sql"), fault("provider: the catalogue has no module `pg`"));
+        assert_eq!(uses("db", "kv"), fault("provision: `db` does not provide `kv`"));
+    }
+
+    fn assignment(key: &str, plan: &str) -> Assignment {
+        let (node, module) = key.split_once('.').unwrap();
+        let templates =
+            format!(r#""templates":{{"reference":"file:/t","digest":"sha256:{}"}}"#, "0".repeat(64));
+        let plan = if plan.is_empty() {
+            String::new()
+        } else {
+            format!(r#","provisioning":{{{templates},{plan}}}"#)
+        };
+        let text = format!(r#"{{"node":"{node}","module":"{module}"{plan}}}"#);
+        read_assignment(key, text.as_bytes()).unwrap().0
+    }
+
+    fn check(entry: &str, wrong: &[&str], missing: &[&str]) {
+        let others = [
+            assignment("db1.db", r#""provides":["sql"]"#),
+            assignment("db1.bare", ""),
+            assignment("web2.app", r#""provisions":[]"#),
+        ];
+        let text = format!(r#""provisions":[{{"credential":"none",{entry}}}]"#);
+        let consumer = assignment("web1.web", &text);
+        let found = providers(consumer.plan().unwrap(), &others);
+        assert_eq!(
+            (found.wrong.as_slice(), found.missing.as_slice()),
+            (&owned(wrong)[..], &owned(missing)[..])
+        );
+    }
+
+    fn owned(texts: &[&str]) -> Vec<String> {
+        texts.iter().map(|text| (*text).to_owned()).collect()
+    }
+
+    #[test]
+    fn a_provider_is_there_or_not_and_provides_what_is_asked_of_it_or_not() {
+        check(r#""provision":"sql","provider":"db""#, &[], &[]);
+        check(r#""provision":"sql","provider":"db","at":"db1""#, &[], &[]);
+        check(r#""provision":"anything","provider":"bare""#, &[], &[]);
+        check(
+            r#""provision":"SQL","provider":"db""#,
+            &["provisions[0].provision: `db` does not provide `SQL`; did you mean `sql`?"],
+            &[],
+        );
+        check(
+            r#""provision":"kv","provider":"app""#,
+            &["provisions[0].provision: `app` does not provide `kv`"],
+            &[],
+        );
+        check(
+            r#""provision":"sql","provider":"DB""#,
+            &[],
+            &["provisions[0].provider: no machine has the module `DB`; did you mean `db`?"],
+        );
+        check(
+            r#""provision":"sql","provider":"db","at":"db2""#,
+            &[],
+            &["provisions[0].provider: db2 does not have the module `db`"],
+        );
+    }
+}

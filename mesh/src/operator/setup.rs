@@ -1,0 +1,277 @@
+//! Creates what a mesh needs on the broker: buckets, the object store, a stream, and the registry, which lists the owner of each
+//! kind of value.
+
+use async_nats::jetstream::{
+    self, ErrorCode,
+    context::{Context, CreateStreamErrorKind, GetStreamErrorKind, UpdateStreamError},
+    stream,
+};
+use futures::TryStreamExt as _;
+use serde_json::{Value, json};
+
+use super::MeshError;
+use super::entries::{api, put, read_entries, serial_after};
+use super::signer::SigningNkey;
+use crate::bus::Bus;
+use crate::service::Connections;
+use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use crate::wire::registry::{RegistryEntry, ValueSource};
+use crate::wire::signature::SignatureError;
+use crate::wire::{Kind, key};
+
+/// The buckets of every mesh. Each keeps only the latest value of a key.
+pub const BUCKETS: [&str; 6] =
+    [key::ASSIGNMENTS, key::REGISTRY, key::NEEDS, key::COLLECT, key::APPLIED, key::CONFIG];
+
+/// Maximum number of consumers per stream; the broker's default is 1,000. A node has at most two, which the broker enforces
+/// ([`crate::wire::accounts`]).
+const MAX_CONSUMERS: i32 = 1_000_000;
+
+/// Maximum size of each bucket that clients write.
+const MAX_CLIENT_BYTES: i64 = 1 << 30;
+
+/// Result for a bucket, an object store or a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreparedStore {
+    pub name: String,
+    pub is_new: bool,
+    /// How an existing one differs from the expected configuration. The difference is not corrected.
+    pub differs: Option<String>,
+}
+
+/// Creates what doesn't exist yet, with this number of replicas.
+pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, MeshError> {
+    let context = jetstream::new(bus.client().clone());
+    let mut stores = Vec::new();
+    for bucket in BUCKETS {
+        stores.push(make_bucket(&context, bucket, replicas).await?);
+    }
+    let objects = key::TEMPLATES;
+    let objects_config = stream::Config {
+        name: format!("OBJ_{objects}"),
+        subjects: vec![format!("$O.{objects}.C.>"), format!("$O.{objects}.M.>")],
+        discard: stream::DiscardPolicy::New,
+        allow_rollup: true,
+        allow_direct: true,
+        num_replicas: replicas,
+        ..stream::Config::default()
+    };
+    stores.push(make(&context, objects, objects_config, |_| None).await?);
+    let changed = stream::Config {
+        name: key::CHANGED_STREAM.to_owned(),
+        subjects: vec![format!("{}.>", key::SECRET_CHANGED)],
+        max_messages_per_subject: 1,
+        num_replicas: replicas,
+        ..stream::Config::default()
+    };
+    stores.push(make(&context, key::CHANGED_STREAM, changed, one_per_subject).await?);
+    Ok(stores)
+}
+
+/// Like [`prepare`], with everything for joining, groups and rollouts. Call it again after a provider's bucket was created.
+pub(crate) async fn prepare_service(
+    Connections { mesh, state }: &Connections,
+    replicas: usize,
+) -> Result<(), MeshError> {
+    prepare(mesh, replicas).await?;
+    let context = jetstream::new(mesh.client().clone());
+    for bucket in WRITTEN_BY_CLIENTS {
+        if let Some(config) =
+            stream_config(&context, &kv_stream(bucket)).await?.filter(|config| config.max_bytes <= 0)
+            && let Err(error) =
+                context.update_stream(stream::Config { max_bytes: MAX_CLIENT_BYTES, ..config }).await
+        {
+            tracing::warn!(component = "mesh", bucket, %error, "could not limit the size of a bucket, so a machine could fill the broker's disk");
+        }
+    }
+    let context = jetstream::new(state.client().clone());
+    for bucket in [key::DECLARED, key::MEMBERS, key::ROLLOUTS] {
+        make_bucket(&context, bucket, replicas).await?;
+    }
+    let queue = stream::Config {
+        name: key::ROLLOUT_QUEUE.to_owned(),
+        subjects: vec![format!("{}.>", key::ROLLOUT_QUEUE)],
+        retention: stream::RetentionPolicy::WorkQueue,
+        // A machine is in the queue only once, even if several workers add it.
+        max_messages_per_subject: 1,
+        discard: stream::DiscardPolicy::New,
+        discard_new_per_subject: true,
+        num_replicas: replicas,
+        ..stream::Config::default()
+    };
+    make(&context, key::ROLLOUT_QUEUE, queue, |_| None).await?;
+
+    prepare_machines_stream(mesh, replicas).await
+}
+
+/// Creates or updates the stream into which the broker copies everything that machines follow.
+async fn prepare_machines_stream(mesh: &Bus, replicas: usize) -> Result<(), MeshError> {
+    let streams: Result<Vec<String>, _> =
+        jetstream::new(mesh.client().clone()).stream_names().try_collect().await;
+    let streams = streams.map_err(|error| refused("the list of streams", &error))?;
+    let source = |stream: &str, prefix: String, token: &str| {
+        let to = format!("{}.{{{{wildcard(1)}}}}.{token}.>", key::MACHINES);
+        json!({"name": stream, "subject_transforms": [{"src": format!("{prefix}.*.>"), "dest": to}]})
+    };
+    let is_followed = |bucket: &&str| {
+        [key::ASSIGNMENTS, key::CONFIG, key::COLLECT].contains(bucket) || bucket.ends_with("_bound")
+    };
+    let buckets = streams.iter().filter_map(|stream| stream.strip_prefix("KV_")).filter(is_followed);
+    let mut sources: Vec<Value> =
+        buckets.map(|bucket| source(&kv_stream(bucket), format!("$KV.{bucket}"), bucket)).collect();
+    let changed = format!("{}.provisioner", key::SECRET_CHANGED);
+    sources.push(source(key::CHANGED_STREAM, changed, key::CHANGED_STREAM));
+    let existing = api(mesh, format!("STREAM.INFO.{}", key::MACHINES), Value::Null).await?;
+    let verb = if existing.is_some() { "UPDATE" } else { "CREATE" };
+    let mut config = existing.and_then(|info| info.get("config").cloned()).unwrap_or_else(|| {
+        json!({
+            "name": key::MACHINES, "sources": [], "max_msgs_per_subject": 1, "max_consumers": MAX_CONSUMERS,
+            "allow_rollup_hdrs": true, "num_replicas": replicas,
+        })
+    });
+    if let Some(known) = config.get_mut("sources").filter(|known| known.as_array() != Some(&sources)) {
+        *known = sources.into();
+        api(mesh, format!("STREAM.{verb}.{}", key::MACHINES), config).await?;
+    }
+    Ok(())
+}
+
+/// Creates the bucket of a provider, with as many replicas as the assignments bucket.
+pub async fn prepare_bound(bus: &Bus, provider: &str) -> Result<PreparedStore, MeshError> {
+    let context = jetstream::new(bus.client().clone());
+    let mirror = stream_config(&context, &kv_stream(key::ASSIGNMENTS)).await?;
+    let replicas = mirror.map_or(1, |mirror| mirror.num_replicas);
+    make_bucket(&context, &key::bound_bucket(provider), replicas).await
+}
+
+/// Creates a bucket with the standard configuration of the NATS key-value store.
+async fn make_bucket(context: &Context, bucket: &str, replicas: usize) -> Result<PreparedStore, MeshError> {
+    let config = stream::Config {
+        name: kv_stream(bucket),
+        subjects: vec![key::kv_subject(bucket, ">")],
+        max_messages_per_subject: 1,
+        discard: stream::DiscardPolicy::New,
+        // A message with the header `Nats-Rollup: all` would delete the entries of all machines.
+        allow_rollup: !WRITTEN_BY_CLIENTS.contains(&bucket) && !bucket.ends_with("_bound"),
+        deny_delete: true,
+        allow_direct: true,
+        num_replicas: replicas,
+        ..stream::Config::default()
+    };
+    make(context, bucket, config, one_per_subject).await
+}
+
+async fn make(
+    context: &Context,
+    name: &str,
+    config: stream::Config,
+    differs: impl FnOnce(&stream::Config) -> Option<String>,
+) -> Result<PreparedStore, MeshError> {
+    let name = name.to_owned();
+    if let Some(mut existing) = stream_config(context, &config.name).await? {
+        let mut differs = differs(&existing).into_iter().collect::<Vec<_>>();
+        if existing.max_consumers != MAX_CONSUMERS || existing.allow_rollup && !config.allow_rollup {
+            existing.allow_rollup &= config.allow_rollup;
+            existing.max_consumers = MAX_CONSUMERS;
+            if let Err(error) = context.update_stream(existing).await {
+                differs.push(keeps_limit(&name, &error)?);
+            }
+        }
+        let differs = (!differs.is_empty()).then(|| differs.join(", and "));
+        return Ok(PreparedStore { name, is_new: false, differs });
+    }
+    let created = context.create_stream(stream::Config { max_consumers: MAX_CONSUMERS, ..config }).await;
+    created.map_err(|error| refused(&name, &error))?;
+    Ok(PreparedStore { name, is_new: true, differs: None })
+}
+
+/// Describes a stream whose consumer limit can't be changed. Some versions of nats-server refuse that.
+fn keeps_limit(name: &str, error: &UpdateStreamError) -> Result<String, MeshError> {
+    match error.kind() {
+        CreateStreamErrorKind::JetStream(why) => Ok(format!(
+            "has a limit of consumers that is enough for 500 machines, because the broker refused a higher \
+             one ({why}). For more machines, update nats-server and run this command again"
+        )),
+        _ => Err(refused(name, error)),
+    }
+}
+
+fn refused(name: &str, error: &dyn std::error::Error) -> MeshError {
+    MeshError::Broker { what: name.to_owned(), why: error.to_string() }
+}
+
+fn one_per_subject(config: &stream::Config) -> Option<String> {
+    let history = config.max_messages_per_subject;
+    (history != 1).then(|| format!("has a history of {history} values for each key instead of one"))
+}
+
+async fn stream_config(context: &Context, stream: &str) -> Result<Option<stream::Config>, MeshError> {
+    match context.get_stream(stream).await {
+        Ok(stream) => Ok(Some(stream.cached_info().config.clone())),
+        Err(error) => match error.kind() {
+            GetStreamErrorKind::JetStream(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+                Ok(None)
+            }
+            GetStreamErrorKind::JetStream(error) => Err(refused(stream, &error)),
+            _ => Err(MeshError::NoAnswer(stream.to_owned())),
+        },
+    }
+}
+
+/// Writes the registry entries that are missing, invalid or not signed with this key, and updates those of the vault if its key
+/// has changed. `reset` resets all entries to their defaults. Returns the kinds that were written.
+pub async fn register(
+    bus: &Bus,
+    signer: &SigningNkey,
+    box_key: Option<&str>,
+    reset: bool,
+) -> Result<Vec<Kind>, MeshError> {
+    let public = signer.public();
+    let rows = read_entries(bus, key::REGISTRY, ">").await?;
+    for row in rows.iter().filter(|_| !reset) {
+        if let Err(newer @ SignatureError::Newer(_)) = row.serial(&public) {
+            let key = row.key.escape_debug();
+            return Err(MeshError::refused(format!("the registry's entry {key} is not replaced: {newer}")));
+        }
+    }
+    let mut written = Vec::new();
+    for default in RegistryEntry::defaults(box_key) {
+        let kind = default.kind;
+        let entries = rows.iter().filter(|row| row.key == kind.name());
+        let (last, row) = entries.rev().find_map(|row| Some((row.serial(&public).ok()?, row))).unzip();
+        let current = row.and_then(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());
+        let entry = match current.clone().filter(|_| !reset) {
+            Some(entry) => with_box_key(entry, box_key),
+            None => default,
+        };
+        // `reset` also rewrites unchanged entries: if the bucket was restored from a backup, readers that saw a newer entry wait
+        // for a higher serial number.
+        if reset || current.as_ref() != Some(&entry) {
+            let signing = Some((signer, serial_after(last.unwrap_or_default())));
+            put(bus, key::REGISTRY, kind.name(), entry.encode(), signing, None).await?;
+            written.push(kind);
+        }
+    }
+    Ok(written)
+}
+
+fn with_box_key(mut entry: RegistryEntry, key: Option<&str>) -> RegistryEntry {
+    if let (ValueSource::Vault(vault), Some(key)) = (&mut entry.source, key) {
+        vault.box_key = Some(key.to_owned());
+    }
+    entry
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broker_that_cannot_raise_the_limit_of_consumers_is_no_error() {
+        let answer = r#"{"code":500,"err_code":10052,"description":"stream configuration update can not change MaxConsumers"}"#;
+        let error: jetstream::Error = serde_json::from_str(answer).unwrap();
+        let said = keeps_limit("b", &error.into()).unwrap();
+        assert!(said.contains("can not change MaxConsumers"), "{said}");
+        assert!(keeps_limit("b", &UpdateStreamError::new(CreateStreamErrorKind::TimedOut)).is_err());
+    }
+}

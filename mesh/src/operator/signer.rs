@@ -1,0 +1,133 @@
+//! Signing keys: the controller's for assignments and the registry, and a node's for its requests to the vault.
+
+use std::fmt;
+use std::path::Path;
+
+use async_nats::HeaderMap;
+use aws_lc_rs::hmac;
+use nkeys::{KeyPair, KeyPairType, decode_seed};
+use quartermaster_kit::time::WallClock;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use zeroize::Zeroizing;
+
+use super::MeshError;
+use crate::wire::signature::{HEADER, PublicNkey, next_serial, public_of, sign};
+
+/// A private key. It is zeroed when dropped and never printed.
+#[derive(Clone)]
+pub struct SigningNkey(Zeroizing<[u8; 32]>);
+
+impl fmt::Debug for SigningNkey {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "SigningNkey({}, [redacted])", self.public())
+    }
+}
+
+impl Serialize for SigningNkey {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&self.text())
+    }
+}
+
+impl<'de> Deserialize<'de> for SigningNkey {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::parse(<&str>::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("not a user seed"))
+    }
+}
+
+impl SigningNkey {
+    pub fn from_seed(seed: impl Into<Zeroizing<[u8; 32]>>) -> Self {
+        Self(seed.into())
+    }
+
+    /// Reads a file with a user seed (`SU…`).
+    pub fn read(path: &Path) -> Result<Self, MeshError> {
+        let text = std::fs::read_to_string(path).map(Zeroizing::new).map_err(MeshError::read(path))?;
+        Self::parse(&text).ok_or_else(|| MeshError::NoSeed(path.to_owned()))
+    }
+
+    pub fn generate() -> Self {
+        Self::from_seed(rand::random::<[u8; 32]>())
+    }
+
+    /// Finds the line with a user seed.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let seed = text.lines().map(str::trim).find(|line| line.starts_with("SU"))?;
+        decode_seed(seed).ok().map(|(_, seed)| Self::from_seed(seed))
+    }
+
+    /// The user seed (`SU…`).
+    pub(crate) fn text(&self) -> Zeroizing<String> {
+        let seed = KeyPair::new_from_raw(KeyPairType::User, *self.0).and_then(|pair| pair.seed());
+        Zeroizing::new(seed.unwrap_or_default())
+    }
+
+    pub(crate) fn expose(&self) -> &[u8; 32] {
+        &self.0
+    }
+
+    /// Derives a key that reveals nothing about this one.
+    pub(crate) fn derive(&self, label: &str) -> Self {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, self.expose()), label.as_bytes());
+        let mut seed = Zeroizing::new([0; 32]);
+        seed.copy_from_slice(tag.as_ref());
+        Self(seed)
+    }
+
+    /// The public key with the prefix of an operator or an account of NATS.
+    pub(crate) fn public_as(&self, kind: KeyPairType) -> String {
+        KeyPair::new_from_raw(kind, *self.0).map(|pair| pair.public_key()).unwrap_or_default()
+    }
+
+    /// Returns the plain Ed25519 signature of a text.
+    pub(crate) fn sign_bytes(&self, text: &[u8]) -> Vec<u8> {
+        KeyPair::new_from_raw(KeyPairType::User, *self.0).and_then(|pair| pair.sign(text)).unwrap_or_default()
+    }
+
+    /// The public key, which others pin or register.
+    pub fn public(&self) -> PublicNkey {
+        public_of(&self.0)
+    }
+
+    /// Returns the signature header for a body that is published to this subject.
+    pub fn sign(&self, serial: u64, subject: &str, body: &[u8]) -> String {
+        sign(&self.0, serial, subject, body)
+    }
+
+    /// Returns the headers for a request that is sent now.
+    pub fn sign_request(&self, now: WallClock, subject: &str, body: &[u8]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(HEADER, self.sign(next_serial(0, now), subject, body).as_str());
+        headers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::wire::signature::verify;
+
+    use super::*;
+
+    #[test]
+    fn what_is_signed_is_believed_by_who_pins_the_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let pair = KeyPair::new_user();
+        let path = dir.path().join("key");
+        std::fs::write(&path, format!("{}\n", pair.seed().unwrap())).unwrap();
+        let signer = SigningNkey::read(&path).unwrap();
+        assert_eq!(signer.public().to_string(), pair.public_key());
+        let header = signer.sign(7, "a.b", b"{}");
+        assert_eq!(verify(Some(&header), &[signer.public()], "a.b", b"{}"), Ok(7));
+        assert!(!format!("{signer:?}").contains(&pair.seed().unwrap()));
+    }
+
+    #[test]
+    fn a_file_without_a_seed_is_named_and_not_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
+        std::fs::write(&path, "SUxyz").unwrap();
+        let error = SigningNkey::read(&path).unwrap_err().to_string();
+        assert!(error.contains("does not contain a user seed") && !error.contains("SUxyz"), "{error}");
+        assert!(matches!(SigningNkey::read(&dir.path().join("none")), Err(MeshError::Read { .. })));
+    }
+}

@@ -1,0 +1,357 @@
+//! The operator's folder: the controller's key, a key for each account, and the broker configuration generated from them.
+
+use std::fmt::Write as _;
+use std::fs::{self, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nkeys::KeyPair;
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+use zeroize::Zeroizing;
+
+use super::MeshError;
+use super::broker::{BrokerSettings, OwnBroker};
+use super::signer::SigningNkey;
+use crate::bus::{BusSettings, Credentials};
+use crate::format;
+use crate::wire::accounts::Account;
+use crate::wire::signature::PublicNkey;
+
+const CONTROLLER: &str = "controller.nk";
+const ACCOUNTS: &str = "accounts";
+const SETTINGS: &str = "site.json";
+const BROKER: &str = "broker.conf";
+
+/// Accounts that every mesh has.
+const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
+
+/// The operator's folder. Only the owner can read the keys in it.
+#[derive(Debug, Clone)]
+pub struct Site {
+    pub(super) dir: PathBuf,
+}
+
+/// Settings that are stored in the folder.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct SiteSettings {
+    /// Comma-separated addresses of the brokers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub servers: Option<String>,
+    /// Public key with which values are encrypted for the vault, as printed by `vault init`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub box_key: Option<String>,
+    /// Set if the mesh has its own broker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broker: Option<BrokerSettings>,
+}
+
+#[derive(Serialize)]
+struct SettingsFile<'a> {
+    format: u64,
+    #[serde(flatten)]
+    settings: &'a SiteSettings,
+}
+
+impl Site {
+    /// Creates the folder, or adds what is missing in it.
+    pub fn create(dir: &Path) -> Result<Self, MeshError> {
+        let site = Self { dir: dir.to_owned() };
+        site.check_format()?;
+        let accounts = site.dir.join(ACCOUNTS);
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&accounts);
+        created.map_err(MeshError::write(&accounts))?;
+        let controller = site.dir.join(CONTROLLER);
+        if !controller.exists() {
+            site.new_key(&controller)?;
+        }
+        for account in ALWAYS {
+            site.add(&account)?;
+        }
+        Ok(site)
+    }
+
+    pub fn open(dir: &Path) -> Result<Self, MeshError> {
+        let site = Self { dir: dir.to_owned() };
+        site.check_format()?;
+        if site.dir.join(CONTROLLER).exists() { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
+    }
+
+    /// The version in the settings is that of the whole folder. Earlier releases wrote none, and their folders need no conversion.
+    fn check_format(&self) -> Result<(), MeshError> {
+        Ok(format::check_file(&self.dir.join(SETTINGS), format::MEMBER)?)
+    }
+
+    pub fn signer(&self) -> Result<SigningNkey, MeshError> {
+        SigningNkey::read(&self.dir.join(CONTROLLER))
+    }
+
+    /// Reads the settings. They are empty if none were saved.
+    pub fn settings(&self) -> Result<SiteSettings, MeshError> {
+        let path = self.dir.join(SETTINGS);
+        match fs::read(&path) {
+            Ok(text) => serde_json::from_slice(&text).map_err(|_| MeshError::Settings(path)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(SiteSettings::default()),
+            Err(source) => Err(MeshError::Read { path, source }),
+        }
+    }
+
+    pub fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
+        let file = SettingsFile { format: format::CURRENT, settings };
+        let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";
+        self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
+    }
+
+    /// Returns all accounts that have a key in the folder, sorted by name.
+    pub fn accounts(&self) -> Result<Vec<Account>, MeshError> {
+        let folder = self.dir.join(ACCOUNTS);
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&folder).map_err(MeshError::read(&folder))? {
+            let entry = entry.map_err(MeshError::read(&folder))?;
+            names.extend(entry.file_name().into_string());
+        }
+        names.sort_unstable();
+        Ok(names.iter().filter_map(|name| Account::parse(name).ok()).collect())
+    }
+
+    /// Returns the path for an account's key, whether or not it exists.
+    pub fn path_of(&self, account: &Account) -> PathBuf {
+        self.dir.join(ACCOUNTS).join(account.name())
+    }
+
+    /// Returns the connection settings of an account. Fails if the folder has no valid credentials for it.
+    pub fn login(&self, account: &Account, servers: &str) -> Result<BusSettings, MeshError> {
+        let path = self.path_of(account);
+        if !path.exists() {
+            let help = match account {
+                Account::Controller | Account::Vault | Account::Config => {
+                    "create them with `quartermaster-mesh init`"
+                }
+                _ => "create them with `quartermaster-mesh machine add`",
+            };
+            return Err(MeshError::NoAccount { account: account.name(), help });
+        }
+        Credentials::read(&path).map_err(|_| MeshError::NoSeed(path.clone()))?;
+        Ok(BusSettings { servers: servers.to_owned(), account: account.clone(), credentials: Some(path) })
+    }
+
+    /// Creates a key for an account that has none. Returns true if it was created.
+    pub fn add(&self, account: &Account) -> Result<bool, MeshError> {
+        let path = self.path_of(account);
+        if path.exists() {
+            return Ok(false);
+        }
+        self.new_key(&path).map(|()| true)
+    }
+
+    /// Replaces the key of an account.
+    pub fn rotate(&self, account: &Account) -> Result<(), MeshError> {
+        self.revoke(account)?;
+        self.new_key(&self.path_of(account))
+    }
+
+    /// Deletes the key of an account. Returns true if there was one.
+    pub fn remove(&self, account: &Account) -> Result<bool, MeshError> {
+        self.revoke(account)?;
+        let path = self.path_of(account);
+        match fs::remove_file(&path) {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+            Err(source) => Err(MeshError::Write { path, source }),
+        }
+    }
+
+    /// Returns the accounts of a node: its client, its engine, its tool runner and the providers on it.
+    pub fn of_machine(&self, machine: &str) -> Result<Vec<Account>, MeshError> {
+        let is_its = |account: &Account| match account {
+            Account::Provisioner { node }
+            | Account::Engine { node }
+            | Account::ToolRunner { node }
+            | Account::Provider { node, .. } => node == machine,
+            _ => false,
+        };
+        Ok(self.accounts()?.into_iter().filter(is_its).collect())
+    }
+
+    /// Writes the broker's configuration and returns its path.
+    pub fn write_broker(&self) -> Result<PathBuf, MeshError> {
+        if let Some(broker) = OwnBroker::open(self)? {
+            return broker.write_files();
+        }
+        let user = |account: Account| {
+            let key = SigningNkey::read(&self.path_of(&account))?.public();
+            Ok(User { account, key })
+        };
+        let users = self.accounts()?.into_iter().map(user).collect::<Result<Vec<_>, MeshError>>()?;
+        let path = self.dir.join(BROKER);
+        let text = "# Written by `quartermaster-mesh`. Include this file in the broker's configuration, which must enable jetstream.\n"
+            .to_owned()
+            + &configuration(&users);
+        // The file contains only public keys, and the broker runs as a different user.
+        self.replace(&path, text.as_bytes(), 0o644)?;
+        Ok(path)
+    }
+
+    /// Waits until no other command changes the mesh. The lock ends when the file is closed.
+    pub fn lock(&self) -> Result<fs::File, MeshError> {
+        let path = self.dir.join(CONTROLLER);
+        fs::File::open(&path).and_then(|file| file.lock().map(|()| file)).map_err(MeshError::read(path))
+    }
+
+    /// Records that the key of an account is revoked. Its JWT never expires.
+    fn revoke(&self, account: &Account) -> Result<(), MeshError> {
+        match (OwnBroker::open(self)?, SigningNkey::read(&self.path_of(account))) {
+            (Some(mut broker), Ok(key)) => broker.revoke(&[key.public()], i64::from(u32::MAX)),
+            _ => Ok(()),
+        }
+    }
+
+    fn new_key(&self, path: &Path) -> Result<(), MeshError> {
+        let seed = KeyPair::new_user().seed().map(Zeroizing::new);
+        let seed = seed.map_err(|_| MeshError::NoSeed(path.to_owned()))?;
+        self.replace(path, &Zeroizing::new([seed.as_bytes(), b"\n"].concat()), 0o600)
+    }
+
+    /// Replaces a file atomically.
+    pub(super) fn replace(&self, path: &Path, content: &[u8], mode: u32) -> Result<(), MeshError> {
+        let written = || {
+            let mut file = NamedTempFile::new_in(&self.dir)?;
+            file.write_all(content)?;
+            file.as_file().set_permissions(Permissions::from_mode(mode))?;
+            file.as_file().sync_all()?;
+            file.persist(path).map(drop).map_err(|error| error.error)
+        };
+        written().map_err(MeshError::write(path))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct User {
+    /// The program that logs in. It determines the permissions.
+    pub account: Account,
+    /// Public key for the login.
+    pub key: PublicNkey,
+}
+
+/// Returns the part of a nats-server configuration that defines these users, each with the permissions in the table and no
+/// others.
+///
+/// All users belong to one account of the broker, which must have JetStream enabled.
+pub fn configuration(users: &[User]) -> String {
+    let mut text = String::from("authorization {\n  users = [\n");
+    for user in users {
+        let grant = user.account.grant();
+        // Writing to a string can't fail.
+        let _ = write!(
+            text,
+            "    # {}\n    {{\n      nkey: {}\n      permissions: {{\n        publish: {{ allow: [\n{}        ] }}\n        \
+             subscribe: {{ allow: [\n{}        ] }}\n      }}\n    }}\n",
+            user.account.name(),
+            user.key,
+            subjects(&grant.publish),
+            subjects(&grant.subscribe),
+        );
+    }
+    text.push_str("  ]\n}\n");
+    text
+}
+
+/// Quotes each subject, so that a dollar sign is literal.
+fn subjects(subjects: &[String]) -> String {
+    subjects.iter().fold(String::new(), |mut text, subject| {
+        let _ = writeln!(text, "          \"{subject}\"");
+        text
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn web1() -> Account {
+        Account::Provisioner { node: "web1.example".to_owned() }
+    }
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
+    #[test]
+    fn the_folder_is_made_once_and_keeps_its_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("mesh");
+        assert!(matches!(Site::open(&dir), Err(MeshError::NoSite(_))));
+        let public = Site::create(&dir).unwrap().signer().unwrap().public();
+        let site = Site::create(&dir).unwrap();
+        assert_eq!(site.signer().unwrap().public(), public);
+        assert_eq!(site.accounts().unwrap(), [Account::Config, Account::Controller, Account::Vault]);
+        assert_eq!(mode(&dir.join(CONTROLLER)), 0o600);
+        assert_eq!(mode(&site.path_of(&Account::Vault)), 0o600);
+        assert_eq!(mode(&dir), 0o700);
+    }
+
+    #[test]
+    fn a_machine_comes_changes_and_goes() {
+        let dir = tempfile::tempdir().unwrap();
+        let site = Site::create(dir.path()).unwrap();
+        let provider = Account::Provider { node: "web1.example".to_owned(), module: "postgres".to_owned() };
+        assert!(site.add(&web1()).unwrap() && site.add(&provider).unwrap());
+        assert!(!site.add(&web1()).unwrap(), "its key stays");
+        assert_eq!(site.of_machine("web1.example").unwrap(), [provider, web1()]);
+        let configured = || fs::read_to_string(site.write_broker().unwrap()).unwrap();
+        let first = configured();
+        assert!(first.contains("# provisioner.web1=2Eexample\n"), "{first}");
+        assert_eq!(mode(&dir.path().join(BROKER)), 0o644);
+        site.rotate(&web1()).unwrap();
+        assert_ne!(configured(), first);
+        assert!(site.remove(&web1()).unwrap() && !site.remove(&web1()).unwrap());
+        assert!(!configured().contains("# provisioner.web1"));
+        assert!(!first.contains("nkey: S"), "no seed is in it");
+    }
+
+    #[test]
+    fn who_has_no_key_is_told_what_makes_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let site = Site::create(dir.path()).unwrap();
+        let error = site.login(&web1(), "x").unwrap_err().to_string();
+        assert_eq!(
+            error,
+            "the account provisioner.web1=2Eexample has no credentials: create them with `quartermaster-mesh machine add`"
+        );
+        assert!(site.login(&Account::Vault, "x").is_ok());
+        fs::write(site.path_of(&Account::Vault), "x").unwrap();
+        assert!(matches!(site.login(&Account::Vault, "x"), Err(MeshError::NoSeed(_))));
+    }
+
+    #[test]
+    fn settings_are_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let site = Site::create(dir.path()).unwrap();
+        assert_eq!(site.settings().unwrap(), SiteSettings::default());
+        let settings = SiteSettings { servers: Some("a:4222".to_owned()), box_key: None, broker: None };
+        site.remember(&settings).unwrap();
+        assert_eq!(site.settings().unwrap(), settings);
+        fs::write(dir.path().join(SETTINGS), "x").unwrap();
+        assert!(matches!(site.settings(), Err(MeshError::Settings(_))));
+    }
+
+    #[test]
+    fn a_user_is_written_with_its_grant_alone() {
+        let user = User {
+            account: Account::ToolRunner { node: "web1.example".to_owned() },
+            key: PublicNkey::user([0; 32]),
+        };
+        let key = user.key.to_string();
+        assert_eq!(
+            configuration(&[user]),
+            format!(
+                "authorization {{\n  users = [\n    # toolrunner.web1=2Eexample\n    {{\n      nkey: {key}\n      permissions: \
+                 {{\n        publish: {{ allow: [\n          \"prov.ask.web1=2Eexample\"\n        ] }}\n        subscribe: {{ \
+                 allow: [\n          \"prov.changed.web1=2Eexample.>\"\n          \
+                 \"_INBOX_toolrunner.web1=2Eexample.>\"\n        ] }}\n      }}\n    }}\n  ]\n}}\n"
+            )
+        );
+    }
+}

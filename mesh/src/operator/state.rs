@@ -1,0 +1,129 @@
+//! Reads the state of a mesh, for display.
+
+use std::collections::BTreeMap;
+
+use super::MeshError;
+use super::entries::{BucketEntry, read_entries};
+use crate::bus::Bus;
+use crate::wire::plan::{Assignment, Planned, read_assignment};
+use crate::wire::records::Need;
+use crate::wire::registry::RegistryEntry;
+use crate::wire::report::Report;
+use crate::wire::signature::PublicNkey;
+use crate::wire::{Kind, esc, is_name, key};
+
+/// Selects modules. The comments of the fields are help texts of the command line.
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
+pub struct Selection {
+    /// Only of this machine
+    #[arg(value_name = "NODE")]
+    pub node: Option<String>,
+    /// Only this module
+    #[arg(value_name = "MODULE")]
+    pub module: Option<String>,
+}
+
+impl Selection {
+    /// A subject filter that includes the selected keys.
+    fn keys(&self) -> String {
+        self.node
+            .as_deref()
+            .filter(|node| is_name(node))
+            .map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)))
+    }
+
+    pub fn takes(&self, node: &str, module: &str) -> bool {
+        self.node.as_deref().is_none_or(|wanted| wanted == node)
+            && self.module.as_deref().is_none_or(|wanted| wanted == module)
+    }
+}
+
+/// A module that is assigned to a node.
+#[derive(Debug, Clone)]
+pub struct AssignedModule {
+    pub assignment: Assignment,
+    /// Revision in the assignments bucket.
+    pub revision: u64,
+    /// Serial number of the signature; 0 if there is no valid one.
+    pub serial: u64,
+    /// Why the signature is invalid. Readers that pin the controller's key ignore such an assignment.
+    pub signature_error: Option<String>,
+    /// Latest report of the node's client.
+    pub report: Option<Report>,
+}
+
+impl AssignedModule {
+    /// Returns the reason if the plan can't be parsed.
+    pub fn fault(&self) -> Option<String> {
+        if let Planned::Unreadable(fault) = &self.assignment.planned { Some(fault.to_string()) } else { None }
+    }
+}
+
+/// Returns the latest reports, sorted by node and module.
+pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, MeshError> {
+    let found = read_entries(bus, key::APPLIED, &selection.keys()).await?;
+    let read = |row: BucketEntry| Report::read(&row.value?).ok();
+    let mut found: Vec<Report> = found.into_iter().filter_map(read).collect();
+    found.retain(|report| selection.takes(&report.node, &report.module));
+    found.sort_by_cached_key(|report| (report.node.clone(), report.module.clone()));
+    Ok(found)
+}
+
+/// Returns the needs, sorted by node, module, kind and name.
+pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshError> {
+    let found = read_entries(bus, key::NEEDS, &selection.keys()).await?;
+    let mut found: Vec<Need> = found.into_iter().filter_map(|row| Need::read(&row.value?).ok()).collect();
+    found.retain(|need| selection.takes(&need.node, &need.module));
+    found.sort_by_cached_key(|need| [&need.node, &need.module, &need.kind, &need.name].map(Clone::clone));
+    Ok(found)
+}
+
+/// Returns all assigned modules with their latest reports, sorted by node and module.
+pub async fn modules(
+    bus: &Bus,
+    controller: &PublicNkey,
+    selection: &Selection,
+) -> Result<Vec<AssignedModule>, MeshError> {
+    let latest = reports(bus, selection).await?;
+    let mut latest: BTreeMap<(String, String), Report> =
+        latest.into_iter().map(|report| ((report.node.clone(), report.module.clone()), report)).collect();
+    let mut found = Vec::new();
+    for row in read_entries(bus, key::ASSIGNMENTS, &selection.keys()).await? {
+        let Some(value) = &row.value else { continue };
+        // Entries that are not assignments are ignored.
+        let Ok((assignment, _)) = read_assignment(&row.key, value) else { continue };
+        if selection.takes(&assignment.node, &assignment.module) {
+            let report = latest.remove(&(assignment.node.clone(), assignment.module.clone()));
+            let signed = row.serial(controller);
+            let signature_error = signed.err().map(|error| error.to_string());
+            let serial = signed.unwrap_or_default();
+            found.push(AssignedModule {
+                revision: row.revision,
+                serial,
+                signature_error,
+                report,
+                assignment,
+            });
+        }
+    }
+    found.sort_by_cached_key(|placed| (placed.assignment.node.clone(), placed.assignment.module.clone()));
+    Ok(found)
+}
+
+/// Returns the problems in the registry, each with its kind.
+pub async fn registry_faults(
+    bus: &Bus,
+    controller: &PublicNkey,
+) -> Result<Vec<(&'static str, String)>, MeshError> {
+    let found: BTreeMap<String, BucketEntry> =
+        read_entries(bus, key::REGISTRY, ">").await?.into_iter().map(|row| (row.key.clone(), row)).collect();
+    let fault = |kind: Kind| {
+        let row = found.get(kind.name());
+        let Some((row, value)) = row.and_then(|row| Some((row, row.value.as_deref()?))) else {
+            return Some("has no entry".to_owned());
+        };
+        let read = RegistryEntry::read(&row.key, value).err().map(|fault| fault.to_string());
+        read.or_else(|| row.serial(controller).err().map(|error| error.to_string()))
+    };
+    Ok(Kind::ALL.into_iter().filter_map(|kind| Some((kind.name(), fault(kind)?))).collect())
+}

@@ -1,0 +1,181 @@
+//! Fuzz targets for the mesh, like those of [`quartermaster_proto::fuzzing`].
+#![expect(clippy::missing_panics_doc, reason = "a panic is how a fuzz body reports a finding")]
+
+use quartermaster_proto::fuzzing::{Body, assert_printable};
+
+use crate::wire::accounts::Account;
+use crate::wire::ask::{ConfigChanged, ConfigRequest};
+use crate::wire::fill::{Reply, Request};
+use crate::wire::join::{JoinRequest, RenewRequest};
+use crate::wire::key::{self, ConfigKey};
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::{Planned, read_assignment, read_module_file};
+use crate::wire::records::{Bound, CollectionItem, Need};
+use crate::wire::registry::RegistryEntry;
+use crate::wire::report::Report;
+use crate::wire::rollout::ModuleHealth;
+use crate::wire::signature::{self, PublicNkey};
+use crate::wire::value::Json;
+use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged, SecretName};
+use crate::wire::{esc, unesc};
+
+/// All fuzz targets of the mesh.
+pub const BODIES: [Body; 5] = [
+    ("mesh_keys", mesh_keys),
+    ("mesh_plan", mesh_plan),
+    ("mesh_values", mesh_values),
+    ("mesh_messages", mesh_messages),
+    ("mesh_fill", mesh_fill),
+];
+
+/// Names, keys and accounts stay the same when parsed and written again.
+pub fn mesh_keys(bytes: &[u8]) {
+    let Ok(text) = std::str::from_utf8(bytes) else { return };
+    let token = esc(text);
+    assert_eq!(unesc(&token).as_deref(), Some(text).filter(|text| !text.is_empty()));
+    if let Some(back) = unesc(text) {
+        assert_eq!(esc(&back), text);
+    }
+    if let Some([node, module]) = key::parts::<2>(text) {
+        assert_eq!(key::module_key(&node, &module).as_deref(), Ok(text));
+    }
+    if let Some(ConfigKey { node, module, name, dotted: false }) = ConfigKey::read(text) {
+        assert_eq!(key::config_key(&node, &module, &name).as_deref(), Ok(text));
+    }
+    match text.parse::<SecretName>() {
+        Ok(name) => assert_eq!(name.to_string(), text),
+        Err(fault) => assert_printable(&fault),
+    }
+    match Account::parse(text) {
+        Ok(account) => assert_eq!(account.name(), text),
+        Err(fault) => assert_printable(&fault),
+    }
+    match text.parse::<PublicNkey>() {
+        Ok(key) => assert_eq!(key.to_string(), text),
+        Err(error) => assert_printable(&error),
+    }
+    if let Err(error) = signature::verify(Some(text), &[], "a", b"") {
+        assert_printable(&error);
+    }
+}
+
+/// Plans stay the same when encoded and decoded again. Errors and unknown members are printable.
+pub fn mesh_plan(bytes: &[u8]) {
+    match read_assignment("web1.forge", bytes) {
+        Ok((assignment, unknown)) => {
+            assert!(unknown.iter().all(|place| !place.contains(char::is_control)), "{unknown:?}");
+            if let Planned::Unreadable(fault) = &assignment.planned {
+                assert_printable(fault);
+                return;
+            }
+            let again = read_assignment("web1.forge", &assignment.encode());
+            assert_eq!(again, Ok((assignment, vec![])));
+        }
+        Err(fault) => assert_printable(&fault),
+    }
+    if let Err(fault) = read_module_file(bytes) {
+        assert_printable(&fault);
+    }
+}
+
+/// Values and bucket entries stay the same when encoded and decoded again.
+pub fn mesh_values(bytes: &[u8]) {
+    match Json::from_bucket(bytes) {
+        Ok(value) => {
+            assert_eq!(Json::from_bucket(value.get().as_bytes()), Ok(value.clone()));
+            if let Err(error) = value.text() {
+                assert_printable(&error);
+            }
+        }
+        Err(error) => assert_printable(&error),
+    }
+    match Bound::read(bytes) {
+        Ok(bound) => assert_eq!(Bound::read(&bound.encode()), Ok(bound)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match CollectionItem::read("web1.c.forge", bytes) {
+        Ok(item) => assert_eq!(CollectionItem::read("web1.c.forge", &item.encode()), Ok(item)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match Need::read(bytes) {
+        Ok(need) => assert_eq!(Need::read(&need.encode()), Ok(need)),
+        Err(fault) => assert_printable(&fault),
+    }
+    for kind in ["config", "secret", "dir"] {
+        match RegistryEntry::read(kind, bytes) {
+            Ok(entry) => assert_eq!(RegistryEntry::read(kind, &entry.encode()), Ok(entry)),
+            Err(fault) => assert_printable(&fault),
+        }
+    }
+    let _ = signature::is_broker_answer(bytes);
+}
+
+/// Messages between the mesh's programs stay the same when encoded and decoded again.
+pub fn mesh_messages(bytes: &[u8]) {
+    fn same<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
+        match decode::<T>(bytes) {
+            Ok(message) => assert_eq!(decode(&encode(&message)), Ok(message)),
+            Err(fault) => assert_printable(&fault),
+        }
+    }
+    same::<JoinRequest>(bytes);
+    same::<RenewRequest>(bytes);
+    same::<ModuleHealth>(bytes);
+    match GetRequest::read(bytes) {
+        Ok(request) => assert_eq!(GetRequest::read(&request.encode()), Ok(request)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match GetReply::read(bytes) {
+        Ok(reply) => assert_eq!(GetReply::read(&reply.encode()), Ok(reply)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match PutRequest::read(bytes) {
+        Ok(request) => assert_eq!(PutRequest::read(&request.encode()), Ok(request)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match PutReply::read(bytes) {
+        Ok(reply) => assert_eq!(PutReply::read(&reply.encode()), Ok(reply)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match SecretChanged::read(bytes) {
+        // Times are written in milliseconds, so only the second round trip is exact.
+        Ok(changed) => {
+            let Ok(once) = SecretChanged::read(&changed.encode()) else {
+                unreachable!("what we write is read")
+            };
+            assert_eq!(SecretChanged::read(&once.encode()), Ok(once));
+        }
+        Err(fault) => assert_printable(&fault),
+    }
+    match ConfigRequest::read(bytes) {
+        Ok(ask) => assert_eq!(ConfigRequest::read(&ask.encode()), Ok(ask)),
+        Err(error) => assert_printable(&error),
+    }
+    match ConfigChanged::read(bytes) {
+        Ok(changed) => assert_eq!(ConfigChanged::read(&changed.encode()), Ok(changed)),
+        Err(fault) => assert_printable(&fault),
+    }
+    match Report::read(bytes) {
+        Ok(report) => {
+            let Ok(once) = Report::read(&report.encode()) else { unreachable!("what we write is read") };
+            assert_eq!(Report::read(&once.encode()), Ok(once));
+        }
+        Err(fault) => assert_printable(&fault),
+    }
+}
+
+/// Requests and replies on the engine's socket.
+pub fn mesh_fill(bytes: &[u8]) {
+    match Request::read(bytes) {
+        Ok(request) => {
+            let line = request.encode();
+            assert_eq!(line.split(|byte| *byte == b'\n').count(), 2, "one line");
+            assert_eq!(Request::read(&line), Ok(request));
+        }
+        Err((_, fault)) => assert_printable(&fault),
+    }
+    match Reply::read(bytes) {
+        Ok(reply) => drop(reply.encode()),
+        Err(fault) => assert_printable(&fault),
+    }
+}

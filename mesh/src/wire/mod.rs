@@ -1,0 +1,29 @@
+//! The mesh: contents of its buckets, messages between its programs, and the protocol of the engine's socket. See docs/node.md.
+//!
+//! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners; [`value`]s;
+//! the [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket ([`fill`]); how machines [`join`]; and
+//! how changes reach them in a [`rollout`].
+//!
+//! Unknown members are ignored, except in plans, where they are reported for the log. Every error contains a place, and none
+//! repeats a value.
+
+pub mod accounts;
+pub mod ask;
+pub mod fill;
+pub mod fuzzing;
+pub mod join;
+pub mod key;
+pub mod message;
+pub mod plan;
+pub mod records;
+pub mod registry;
+pub mod report;
+pub mod rollout;
+pub mod signature;
+pub mod stamp;
+pub mod value;
+pub mod vault;
+
+pub use key::{esc, is_bucket_name, is_name, unesc};
+pub use message::FieldError;
+pub use registry::Kind;

@@ -1,0 +1,391 @@
+//! Decodes and validates plans. Errors contain the place, and unknown members are reported.
+
+use std::collections::BTreeSet;
+
+use quartermaster_kit::json::Limits;
+
+use super::shape::{
+    Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
+    MarkerPlace, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
+};
+use super::{Digest, Reference};
+use crate::wire::key::{is_bucket_name, is_name};
+use crate::wire::message::{Fields, ensure};
+use crate::wire::registry::Kind;
+use crate::wire::rollout::RolloutPolicy;
+use crate::wire::value::Json;
+use crate::wire::{FieldError, key};
+
+/// Places of unknown members.
+type Unknown = Vec<String>;
+
+/// Decodes an entry of the assignments bucket.
+///
+/// Returns the assignment and the places of unknown members, for the log. If only the plan is invalid, the assignment is still
+/// returned, with [`Planned::Unreadable`].
+///
+/// # Errors
+/// The entry is not valid JSON, or doesn't match the machine and module in its key.
+pub fn read_assignment(key: &str, value: &[u8]) -> Result<(Assignment, Vec<String>), FieldError> {
+    let [node, module] = key::parts(key)
+        .ok_or_else(|| FieldError::new("", "the key does not consist of a machine and a module"))?;
+    let mut fields = Fields::read(value, &Limits::FRAME)?;
+    for (member, expected) in [("node", &node), ("module", &module)] {
+        if fields.text(member)?.as_ref() != Some(expected) {
+            return Err(fields.fault(member, "does not match the key"));
+        }
+        check_name(expected).map_err(|what| fields.fault(member, what))?;
+    }
+    let mut unknown = Unknown::new();
+    let place = fields.at("provisioning");
+    let planned = match fields.take("provisioning") {
+        None => Planned::Nothing,
+        Some(value) => match Fields::of(value, place).and_then(|fields| plan(fields, &mut unknown)) {
+            Ok(plan) => Planned::Plan(Box::new(plan)),
+            Err(fault) => Planned::Unreadable(fault),
+        },
+    };
+    Ok((Assignment { node, module, planned }, unknown))
+}
+
+/// A module's file: a plan without the parts that depend on the machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ModuleFile {
+    /// Location of the templates, if set.
+    pub reference: Option<Reference>,
+    /// Hash of the templates, if set.
+    pub digest: Option<Digest>,
+    /// Placement values for all machines.
+    pub placement: Placement,
+    pub contents: Contents,
+}
+
+/// Decodes a module's file. Also returns the places of unknown members.
+///
+/// # Errors
+/// The first problem found.
+pub fn read_module_file(text: &[u8]) -> Result<(ModuleFile, Vec<String>), FieldError> {
+    let mut fields = Fields::read(text, &Limits::FRAME)?;
+    let mut unknown = Unknown::new();
+    let (reference, digest) = templates(&mut fields, &mut unknown)?;
+    let placement = placement(&mut fields, &mut unknown)?;
+    let contents = contents(&mut fields, &mut unknown)?;
+    fields.note_unknown(&mut unknown);
+    Ok((ModuleFile { reference, digest, placement, contents }, unknown))
+}
+
+fn plan(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Plan, FieldError> {
+    let templates = match templates(&mut fields, unknown)? {
+        (Some(reference), Some(digest)) => Templates { reference, digest },
+        (None, _) => return Err(fields.fault("templates.reference", "is missing")),
+        (_, None) => return Err(fields.fault("templates.digest", "is missing")),
+    };
+    let placement = placement(&mut fields, unknown)?;
+    let contents = contents(&mut fields, unknown)?;
+    fields.note_unknown(unknown);
+    Ok(Plan { templates, placement, contents })
+}
+
+fn templates(
+    fields: &mut Fields<'_>,
+    unknown: &mut Unknown,
+) -> Result<(Option<Reference>, Option<Digest>), FieldError> {
+    let Some(mut inner) = fields.object("templates")? else { return Ok((None, None)) };
+    let reference = inner.parsed("reference", str::parse)?;
+    let digest = inner.parsed("digest", str::parse)?;
+    inner.note_unknown(unknown);
+    Ok((reference, digest))
+}
+
+fn placement(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Placement, FieldError> {
+    let Some(mut inner) = fields.object("placement")? else { return Ok(Placement::new()) };
+    let mut placement = Placement::new();
+    for kind in Kind::PLACEMENT {
+        if let Some(values) = inner.object(kind.name())? {
+            placement.insert(kind, values.rest().map(|(name, value)| (name, Json::from(value))).collect());
+        }
+    }
+    inner.note_unknown(unknown);
+    Ok(placement)
+}
+
+/// Values that must be unique in a plan.
+#[derive(Default)]
+struct UsedNames {
+    paths: BTreeSet<String>,
+    secrets: BTreeSet<String>,
+    provisions: BTreeSet<(String, Option<String>)>,
+}
+
+impl UsedNames {
+    fn path(&mut self, fields: &Fields<'_>, path: &str) -> Result<(), FieldError> {
+        fields.ensure(self.paths.insert(path.to_owned()), "path", "is listed twice")
+    }
+
+    fn secret(&mut self, fields: &Fields<'_>, name: &str) -> Result<(), FieldError> {
+        let is_new = self.secrets.insert(name.to_owned());
+        fields.ensure(is_new, "name", "is already used by another secret of this plan")
+    }
+}
+
+fn contents(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Contents, FieldError> {
+    let mut seen = UsedNames::default();
+    let files = each(fields, "files", unknown, |inner, unknown| file(inner, unknown, &mut seen))?;
+    let secrets = each(fields, "secrets", unknown, |inner, unknown| secret(inner, unknown, &mut seen))?;
+    let provisions =
+        each(fields, "provisions", unknown, |inner, unknown| provision(inner, unknown, &mut seen))?;
+    let mut provides = Vec::new();
+    for (place, name) in fields.texts("provides")? {
+        check_name(&name).map_err(|what| FieldError::new(place, what))?;
+        provides.push(name);
+    }
+    let mut once = BTreeSet::new();
+    let items = each(fields, "items", unknown, |inner, _| {
+        let item = ItemPlan {
+            collection: inner.needed_checked("collection", check_line)?,
+            template: inner.needed_checked("template", check_line)?,
+            format: text_format(inner)?,
+        };
+        inner.ensure(once.insert(item.collection.clone()), "collection", "is listed twice")?;
+        Ok(item)
+    })?;
+    once.clear();
+    let collections = each(fields, "collections", unknown, |inner, _| {
+        let found = CollectionPlan {
+            collection: inner.needed_checked("collection", check_line)?,
+            comment: inner.needed_checked("comment", check_comment)?,
+            comment_end: inner.checked("comment-end", check_comment)?.filter(|end| !end.is_empty()),
+        };
+        inner.ensure(once.insert(found.collection.clone()), "collection", "is listed twice")?;
+        Ok(found)
+    })?;
+    let rollout = fields.object("rollout")?.map(RolloutPolicy::read).transpose()?;
+    Ok(Contents { files, secrets, provisions, provides, items, collections, rollout })
+}
+
+/// Reads a list of objects.
+fn each<T>(
+    fields: &mut Fields<'_>,
+    member: &str,
+    unknown: &mut Unknown,
+    mut read: impl FnMut(&mut Fields<'_>, &mut Unknown) -> Result<T, FieldError>,
+) -> Result<Vec<T>, FieldError> {
+    let mut found = Vec::new();
+    for (place, item) in fields.list(member)? {
+        let mut inner = Fields::of(item, place)?;
+        found.push(read(&mut inner, unknown)?);
+        inner.note_unknown(unknown);
+    }
+    Ok(found)
+}
+
+fn file(
+    fields: &mut Fields<'_>,
+    unknown: &mut Unknown,
+    seen: &mut UsedNames,
+) -> Result<FilePlan, FieldError> {
+    let path = fields.needed_checked("path", check_path)?;
+    seen.path(fields, &path)?;
+    let template = fields.needed_checked("template", check_line)?;
+    let mode = fields.needed("owner-at-runtime")?;
+    let managed = fields.object("managed")?;
+    let format = text_format(fields)?;
+    fields.ensure(format.is_none() || managed.is_none(), "format", "is already set in `managed`")?;
+    let write = match (mode.as_str(), managed) {
+        ("owned", None) => WriteMode::Owned,
+        ("seed", None) => WriteMode::Seed,
+        ("managed", Some(inner)) => WriteMode::Managed(managed_part(inner, unknown)?),
+        ("managed", None) => return Err(fields.fault("managed", "is missing")),
+        ("owned" | "seed", Some(_)) => {
+            return Err(fields.fault("managed", "requires owner-at-runtime `managed`"));
+        }
+        _ => return Err(fields.fault("owner-at-runtime", "must be owned, seed or managed")),
+    };
+    Ok(FilePlan {
+        path,
+        template,
+        write,
+        attributes: attributes(fields)?,
+        on_change: on_change(fields, unknown)?,
+        filters: fields.flag("filters")?,
+        format,
+    })
+}
+
+/// The format of a file or item that isn't managed.
+fn text_format(fields: &mut Fields<'_>) -> Result<Option<Format>, FieldError> {
+    let Some(word) = fields.text("format")? else { return Ok(None) };
+    format_named(fields, &word, Format::as_text_str).map(Some)
+}
+
+fn format_named(
+    fields: &Fields<'_>,
+    word: &str,
+    name: fn(Format) -> &'static str,
+) -> Result<Format, FieldError> {
+    let format = Format::ALL.into_iter().find(|format| name(*format) == word);
+    format
+        .ok_or_else(|| fields.fault("format", format!("must be one of {}", Format::ALL.map(name).join(", "))))
+}
+
+fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed, FieldError> {
+    let word = fields.needed("format")?;
+    let format = format_named(&fields, &word, Format::name)?;
+    let comment = fields.checked("comment", check_comment)?.filter(|comment| !comment.is_empty());
+    fields.ensure(format != Format::Block || comment.is_some(), "comment", "is missing")?;
+    let place = match fields.text("at")?.as_deref() {
+        None | Some("end") => MarkerPlace::End,
+        Some("start") => MarkerPlace::Start,
+        Some(_) => return Err(fields.fault("at", "must be `start` or `end`")),
+    };
+    let comment_end = fields.checked("comment-end", check_comment)?.filter(|end| !end.is_empty());
+    fields.note_unknown(unknown);
+    Ok(Managed { format, comment, comment_end, place })
+}
+
+fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
+    let owner = fields.checked("owner", check_account)?;
+    let group = fields.checked("group", check_account)?;
+    let mode =
+        fields.parsed("mode", |text| Mode::parse(text).ok_or("must be three octal digits, such as 0640"))?;
+    Ok(Attributes { owner, group, mode })
+}
+
+/// The attributes of a file that contains only a secret.
+fn private_attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {
+    let attributes = attributes(fields)?;
+    let is_private = !attributes.mode.is_some_and(Mode::is_open_to_others);
+    fields.ensure(is_private, "mode", "allows others to read a file with a secret")?;
+    Ok(attributes)
+}
+
+fn on_change(fields: &mut Fields<'_>, unknown: &mut Unknown) -> Result<Option<OnChange>, FieldError> {
+    let Some(mut inner) = fields.object("on-change")? else { return Ok(None) };
+    let restart = inner.checked("restart", check_unit)?;
+    let reload = inner.checked("reload", check_unit)?;
+    let command: Vec<String> = inner.texts("command")?.into_iter().map(|(_, word)| word).collect();
+    let start = inner.flag("start")?;
+    let found = match (restart, reload, command.first()) {
+        (Some(unit), None, None) => OnChange::Restart { unit, start },
+        (None, Some(unit), None) => OnChange::Reload { unit, start },
+        (None, None, Some(program)) => {
+            check_path(program).map_err(|what| inner.fault("command[0]", what))?;
+            inner.ensure(
+                !command.iter().any(|word| word.contains('\0')),
+                "command",
+                "contains a NUL byte",
+            )?;
+            OnChange::Command(command)
+        }
+        _ => return Err(fields.fault("on-change", "must have exactly one of restart, reload and command")),
+    };
+    inner.note_unknown(unknown);
+    Ok(Some(found))
+}
+
+fn secret(
+    fields: &mut Fields<'_>,
+    unknown: &mut Unknown,
+    seen: &mut UsedNames,
+) -> Result<SecretPlan, FieldError> {
+    let name = fields.needed_checked("name", check_name)?;
+    seen.secret(fields, &name)?;
+    let path = fields.checked("path", check_path)?;
+    if let Some(path) = &path {
+        seen.path(fields, path)?;
+    }
+    let attributes = private_attributes(fields)?;
+    Ok(SecretPlan { name, path, attributes, on_change: on_change(fields, unknown)? })
+}
+
+fn provision(
+    fields: &mut Fields<'_>,
+    unknown: &mut Unknown,
+    seen: &mut UsedNames,
+) -> Result<ProvisionPlan, FieldError> {
+    let provision = fields.needed_checked("provision", check_name)?;
+    let provider = fields.needed_checked("provider", check_provider)?;
+    let word = fields.needed("credential")?;
+    let credential = Credential::from_name(&word);
+    let credential = credential.ok_or_else(|| fields.fault("credential", "must be none, pair or issued"))?;
+    let local = fields.checked("local", check_name)?;
+    let is_new = seen.provisions.insert((provision.clone(), local.clone()));
+    fields.ensure(is_new, "provision", "is listed twice with the same `local`")?;
+    let name = fields.checked("name", check_name)?;
+    let path = fields.checked("path", check_path)?;
+    if credential == Credential::None && (name.is_some() || path.is_some()) {
+        let member = if name.is_some() { "name" } else { "path" };
+        return Err(fields.fault(member, "is not allowed with credential `none`"));
+    }
+    match (&name, &path) {
+        (Some(name), _) => seen.secret(fields, name)?,
+        (None, Some(_)) => return Err(fields.fault("name", "is missing; it is required with `path`")),
+        (None, None) => {}
+    }
+    if let Some(path) = &path {
+        seen.path(fields, path)?;
+    }
+    Ok(ProvisionPlan {
+        provision,
+        provider,
+        credential,
+        local,
+        name,
+        at: fields.checked("at", check_name)?,
+        path,
+        attributes: private_attributes(fields)?,
+        on_change: on_change(fields, unknown)?,
+    })
+}
+
+/// Maximum length of a path, in bytes.
+const MAX_PATH: usize = 4_095;
+
+type Checked = Result<(), &'static str>;
+
+/// An absolute path without `.`, `..`, empty parts and control characters.
+pub(super) fn check_path(text: &str) -> Checked {
+    let parts = || text.split('/').skip(1);
+    ensure(text.starts_with('/'), "is not an absolute path")?;
+    ensure(text.len() <= MAX_PATH, "is longer than the maximum length of a path")?;
+    ensure(!text.contains(char::is_control), "contains control characters")?;
+    ensure(!parts().any(|part| matches!(part, "" | "." | "..")), "must not have empty parts, `.` or `..`")?;
+    ensure(parts().all(|part| part.len() <= 255), "has a part of more than 255 bytes")
+}
+
+fn check_name(text: &str) -> Checked {
+    ensure(is_name(text), "must be 1 to 255 bytes without `/` and control characters")
+}
+
+fn check_provider(text: &str) -> Checked {
+    ensure(is_bucket_name(text), "is not a valid provider name: use only letters, digits, `_` and `-`")
+}
+
+/// Any text on one line, such as the name of a template or a collection.
+fn check_line(text: &str) -> Checked {
+    let is_good = (1..=1_024).contains(&text.len()) && !text.contains(char::is_control);
+    ensure(is_good, "must be 1 to 1,024 bytes without control characters")
+}
+
+/// The start or end of a comment. May be empty.
+fn check_comment(text: &str) -> Checked {
+    let is_good = text.len() <= 64 && !text.contains(char::is_control);
+    ensure(is_good, "must be at most 64 bytes without control characters")
+}
+
+/// The name of a user or group.
+fn check_account(text: &str) -> Checked {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.' | b'$');
+    let is_good = (1..=64).contains(&text.len()) && !text.starts_with('-') && text.bytes().all(is_plain);
+    ensure(is_good, "is not a valid user or group name")
+}
+
+fn check_unit(text: &str) -> Checked {
+    let is_plain =
+        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b':' | b'_' | b'.' | b'\\' | b'@' | b'-');
+    let is_good = (1..=255).contains(&text.len())
+        && !text.starts_with('-')
+        && text.contains('.')
+        && text.bytes().all(is_plain);
+    ensure(is_good, "is not a valid unit name, such as forge.service")
+}

@@ -1,0 +1,325 @@
+//! The content of a plan. The types that can be deserialized are also stored in the engine's ledger.
+
+use std::{collections::BTreeMap, fmt};
+
+use quartermaster_kit::{json, named_enum};
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::{Digest, Reference, write};
+use crate::wire::FieldError;
+use crate::wire::registry::Kind;
+use crate::wire::rollout::RolloutPolicy;
+use crate::wire::value::Json;
+
+/// An entry of the assignments bucket: a module that is assigned to a machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Assignment {
+    pub node: String,
+    pub module: String,
+    /// What the machine's client must fill.
+    pub planned: Planned,
+}
+
+impl Assignment {
+    /// The plan, if there is one and it is valid.
+    pub fn plan(&self) -> Option<&Plan> {
+        if let Planned::Plan(plan) = &self.planned { Some(plan) } else { None }
+    }
+}
+
+/// The plan of an assignment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Planned {
+    /// No plan: the module is assigned, but has no files to fill.
+    Nothing,
+    Plan(Box<Plan>),
+    /// An invalid plan. The module is still assigned.
+    Unreadable(FieldError),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// Archive with the module's templates.
+    pub templates: Templates,
+    pub placement: Placement,
+    /// The content that the module itself declares.
+    pub contents: Contents,
+}
+
+/// Placement values by kind and name.
+pub type Placement = BTreeMap<Kind, BTreeMap<String, Json>>;
+
+/// An archive with templates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Templates {
+    #[serde(serialize_with = "json::as_text")]
+    pub reference: Reference,
+    /// Expected hash of the archive.
+    #[serde(serialize_with = "json::as_text")]
+    pub digest: Digest,
+}
+
+/// The part of a plan that is the same on every machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Contents {
+    /// Encoded separately, because they come before the placement.
+    #[serde(skip)]
+    pub files: Vec<FilePlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<SecretPlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub provisions: Vec<ProvisionPlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub provides: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub items: Vec<ItemPlan>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub collections: Vec<CollectionPlan>,
+    /// Without a policy, a change reaches all machines at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<RolloutPolicy>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct FilePlan {
+    /// Absolute path.
+    pub path: String,
+    /// Name of the template in the archive.
+    pub template: String,
+    /// Who may change the content after it was written.
+    #[serde(flatten, serialize_with = "write::write_mode")]
+    pub write: WriteMode,
+    /// What to do after a change; `None` if the program notices changes itself.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
+    pub on_change: Option<OnChange>,
+    #[serde(flatten)]
+    pub attributes: Attributes,
+    /// Whether placeholders can have filters.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub filters: bool,
+    /// The format of a file that isn't managed, if declared.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::text_format")]
+    pub format: Option<Format>,
+}
+
+impl FilePlan {
+    /// The required format of the filled template.
+    pub const fn filled_format(&self) -> Option<Format> {
+        if let WriteMode::Managed(managed) = &self.write { Some(managed.format) } else { self.format }
+    }
+}
+
+/// How a file is written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum WriteMode {
+    /// The whole file. Changes by others are reverted.
+    Owned,
+    /// Only if the file doesn't exist.
+    Seed,
+    /// Only our keys or our block; the rest of the file is kept.
+    Managed(Managed),
+}
+
+impl WriteMode {
+    /// The name used in plans.
+    pub const fn as_str(&self) -> &'static str {
+        match self {
+            Self::Owned => "owned",
+            Self::Seed => "seed",
+            Self::Managed(_) => "managed",
+        }
+    }
+}
+
+/// Which part of a managed file belongs to us.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Managed {
+    /// The format of the file.
+    pub format: Format,
+    /// Start of a comment line. Always set for [`Format::Block`].
+    pub comment: Option<String>,
+    /// End of a comment line.
+    pub comment_end: Option<String>,
+    /// Where to insert a new block.
+    pub place: MarkerPlace,
+}
+
+impl From<Format> for Managed {
+    /// Manages individual keys of a file, without markers.
+    fn from(format: Format) -> Self {
+        Self { format, comment: None, comment_end: None, place: MarkerPlace::End }
+    }
+}
+
+/// Where a new block is inserted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MarkerPlace {
+    Start,
+    End,
+}
+
+named_enum! {
+    /// The format of a file, or of our part of it.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Format {
+        /// Independent lines. In managed files, between two marker lines.
+        Block = "block",
+        /// Keys in sections.
+        Ini = "ini",
+        /// Keys with values that are not tables.
+        Toml = "toml",
+        /// Values by path.
+        Json = "json",
+        /// Top-level keys.
+        Yaml = "yaml",
+    }
+}
+
+impl Format {
+    /// The name used in plans for files and items that aren't managed.
+    pub const fn as_text_str(self) -> &'static str {
+        if let Self::Block = self { "lines" } else { self.name() }
+    }
+}
+
+/// Unix attributes. Missing ones are not changed; a new file gets root, root, 0644 (0600 if sensitive).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Attributes {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<Mode>,
+}
+
+/// Permissions from 0 to 0777.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mode(u16);
+
+impl Mode {
+    /// The default for sensitive files.
+    pub const PRIVATE: Self = Self(0o600);
+
+    /// Parses three or four octal digits. With four digits, the first must be `0`: setuid, setgid and sticky bits are not
+    /// allowed.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_octal = text.bytes().all(|digit| matches!(digit, b'0'..=b'7'));
+        let bits = u16::from_str_radix(text, 8).ok().filter(|bits| *bits <= 0o777)?;
+        (is_octal && (text.len() == 3 || (text.len() == 4 && text.starts_with('0')))).then_some(Self(bits))
+    }
+
+    pub const fn bits(self) -> u16 {
+        self.0
+    }
+
+    /// Whether users other than the owner and the group have any permission.
+    pub const fn is_open_to_others(self) -> bool {
+        self.0 & 0o007 != 0
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:04o}", self.0)
+    }
+}
+
+impl Serialize for Mode {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_str(self)
+    }
+}
+
+/// What to do after a file changed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OnChange {
+    /// Restart a unit. With `start`, a stopped one is started.
+    Restart { unit: String, start: bool },
+    /// Reload a unit. With `start`, a stopped one is started.
+    Reload { unit: String, start: bool },
+    /// Run a program with arguments.
+    Command(Vec<String>),
+}
+
+/// A secret of the module.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct SecretPlan {
+    /// Unique within the module.
+    pub name: String,
+    /// File that contains only the secret, if needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
+    pub on_change: Option<OnChange>,
+    #[serde(flatten)]
+    pub attributes: Attributes,
+}
+
+/// A provision that the module needs from a provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct ProvisionPlan {
+    pub provision: String,
+    /// The module that provides it.
+    pub provider: String,
+    pub credential: Credential,
+    /// Distinguishes several uses of the same provision by one module.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local: Option<String>,
+    /// Name of the credential in templates; `None` if there is no credential or templates don't use it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Only use the provider on this machine; `None` allows all machines.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+    /// File that contains only the credential, if needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
+    pub on_change: Option<OnChange>,
+    #[serde(flatten)]
+    pub attributes: Attributes,
+}
+
+named_enum! {
+    /// Who creates a credential.
+    #[derive(Serialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum Credential {
+        /// There is no credential.
+        None = "none",
+        /// The vault creates it, and both sides can read it.
+        Pair = "pair",
+        /// The provider's software creates it and stores it in the vault.
+        Issued = "issued",
+    }
+}
+
+/// An item that the module contributes to a collection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ItemPlan {
+    pub collection: String,
+    /// Name of the template in the archive.
+    pub template: String,
+    /// The format of the item, if declared.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::text_format")]
+    pub format: Option<Format>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct CollectionPlan {
+    pub collection: String,
+    /// Start of the comment line that names the contributor; empty for no such line.
+    pub comment: String,
+    /// End of this comment line.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub comment_end: Option<String>,
+}

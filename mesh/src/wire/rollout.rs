@@ -1,0 +1,230 @@
+//! Rollouts: their policy in a plan, and what `quartermaster-mesh serve` asks machines and the vault.
+
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::{FieldError, join::MeshMember, message::Fields, message::as_string};
+
+/// How changes of a module reach its machines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RolloutPolicy {
+    pub max_parallel: MaxParallel,
+    pub min_healthy_time: PolicyDuration,
+    /// The change is rolled back when this many machines have failed.
+    pub max_failures: u64,
+    /// How long to wait for machines that are offline, after all others are done.
+    pub offline_timeout: PolicyDuration,
+    /// A command in the engine's folder of commands, with its arguments. It exits with 0 if the module works.
+    pub check: Vec<String>,
+}
+
+impl RolloutPolicy {
+    pub(super) fn read(mut fields: Fields<'_>) -> Result<Self, FieldError> {
+        let policy = Self {
+            max_parallel: parsed(&mut fields, "max_parallel", "1%")?,
+            min_healthy_time: parsed(&mut fields, "min_healthy_time", "30s")?,
+            max_failures: fields.count("max_failures")?.unwrap_or(1),
+            offline_timeout: parsed(&mut fields, "offline_timeout", "10m")?,
+            check: fields.texts("check")?.into_iter().map(|(_, word)| word).collect(),
+        };
+        fields.ensure(policy.max_failures > 0, "max_failures", "must be at least 1")?;
+        // Ignoring a misspelled member would silently turn off a safeguard.
+        let mut unknown = Vec::new();
+        fields.note_unknown(&mut unknown);
+        let known = "is not one of max_parallel, min_healthy_time, max_failures, offline_timeout and check";
+        unknown.pop().map_or(Ok(policy), |place| Err(FieldError::new(place, known)))
+    }
+}
+
+fn parsed<T: FromStr<Err = &'static str>>(
+    fields: &mut Fields<'_>,
+    member: &str,
+    default: &str,
+) -> Result<T, FieldError> {
+    let text = fields.take(member).map_or(default, |value| value.get().trim_matches('"'));
+    text.parse().map_err(|what| fields.fault(member, what))
+}
+
+/// How many machines may be changed and not yet healthy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MaxParallel {
+    Count(usize),
+    Percent(usize),
+}
+
+impl MaxParallel {
+    /// The limit for this many machines. It is rounded down, but at least 1.
+    pub fn of(self, machines: usize) -> usize {
+        match self {
+            Self::Count(count) => count.min(machines).max(1),
+            Self::Percent(percent) => (machines.saturating_mul(percent) / 100).max(1),
+        }
+    }
+}
+
+impl FromStr for MaxParallel {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match (text.parse(), text.strip_suffix('%').map(str::parse)) {
+            (Ok(count @ 1..), _) => Ok(Self::Count(count)),
+            (_, Some(Ok(percent @ 1..=100))) => Ok(Self::Percent(percent)),
+            _ => Err("must be a positive number, or a percentage from 1% to 100%"),
+        }
+    }
+}
+
+impl fmt::Display for MaxParallel {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Count(count) => write!(out, "{count}"),
+            Self::Percent(percent) => write!(out, "{percent}%"),
+        }
+    }
+}
+
+as_string!(MaxParallel);
+
+/// A whole number with a unit, such as `30s`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PolicyDuration(pub Duration);
+
+/// Units with their milliseconds, the largest first.
+const UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+
+impl FromStr for PolicyDuration {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let millis = |(unit, millis)| Some(u64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * millis);
+        let millis =
+            UNITS.into_iter().find_map(millis).ok_or("must be a time such as 500ms, 30s, 5m or 1h")?;
+        Ok(Self(Duration::from_millis(millis)))
+    }
+}
+
+impl fmt::Display for PolicyDuration {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let total = quartermaster_kit::time::whole_ms(self.0);
+        let (unit, millis) =
+            UNITS.into_iter().find(|(_, millis)| total.is_multiple_of(*millis)).unwrap_or(("ms", 1));
+        write!(out, "{}{unit}", total / millis)
+    }
+}
+
+as_string!(PolicyDuration);
+
+/// Asks a client how a module is doing with these inputs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthRequest {
+    pub module: String,
+    pub expected: Vec<ExpectedInput>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ExpectedInput {
+    /// The assignment, or the config value with this name. `sha256` is `None` if it was removed.
+    Entry { config: Option<String>, sha256: Option<String> },
+    /// A secret in this version or a later one.
+    Secret { name: String, version: u64 },
+}
+
+/// The reply to a [`HealthRequest`]. The texts are reasons.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ModuleHealth {
+    /// The client hasn't received or processed all inputs yet.
+    Pending(String),
+    /// Nobody has set a value that the module needs.
+    Incomplete(String),
+    Failed(String),
+    /// The files are written.
+    Applied(ProgramHealth),
+}
+
+/// The state of a module's programs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProgramHealth {
+    /// The units that the plan restarts or reloads. Those that are active have an ID, which changes with each start.
+    pub units: BTreeMap<String, Option<String>>,
+    /// Why the check command failed.
+    pub check_error: Option<String>,
+}
+
+/// A new value of a secret that the vault gives only to the machines that a rollout names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StagedSecret {
+    pub name: String,
+    pub version: u64,
+}
+
+/// A request to the vault. None of these can read or choose a value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ServiceRequest {
+    /// Register or remove the key of a machine. The vault verifies the proof itself.
+    Member(Box<MeshMember>),
+    ListStaged,
+    Staged(StagedSecret, StagingAction),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StagingAction {
+    ListMachines,
+    /// Give this machine the new value.
+    Apply(String),
+    /// Give this machine the old value again.
+    Revert(String),
+    /// Replace the old value for all machines.
+    Commit,
+    Discard,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ServiceReply {
+    Done,
+    /// The version that the machine gets now.
+    Version(u64),
+    Staged(Vec<StagedSecret>),
+    Machines(Vec<String>, RolloutPolicy),
+    Refused(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::message::encode;
+    use crate::wire::plan::read_module_file;
+
+    fn read(policy: &str) -> Result<RolloutPolicy, String> {
+        let file = read_module_file(format!(r#"{{"rollout":{policy}}}"#).as_bytes());
+        file.map(|(file, _)| file.contents.rollout.unwrap()).map_err(|error| error.place)
+    }
+
+    #[test]
+    fn a_policy_has_defaults_and_is_read_as_it_was_written() {
+        let policy = read("{}").unwrap();
+        assert_eq!([50, 1_099].map(|machines| policy.max_parallel.of(machines)), [1, 10]);
+        assert_eq!((policy.min_healthy_time.0.as_secs(), policy.max_failures), (30, 1));
+        let policy = read(r#"{"max_parallel":7,"min_healthy_time":"1500ms","check":["a"]}"#).unwrap();
+        assert_eq!((policy.max_parallel.of(100), policy.min_healthy_time.0.as_millis()), (7, 1_500));
+        assert_eq!(read(&String::from_utf8(encode(&policy)).unwrap()), Ok(policy));
+    }
+
+    #[test]
+    fn errors_in_a_policy_have_their_place() {
+        for (member, value) in [
+            ("max_parallel", "0"),
+            ("max_parallel", "\"101%\""),
+            ("min_healthy_time", "30"),
+            ("max_failures", "0"),
+            ("checks", "[]"),
+        ] {
+            assert_eq!(read(&format!(r#"{{"{member}":{value}}}"#)), Err(format!("rollout.{member}")));
+        }
+    }
+}

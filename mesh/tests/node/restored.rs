@@ -1,0 +1,158 @@
+//! Tests replayed assignments, and a vault and a broker restored from a backup: old data is reported but not applied, and new
+//! changes arrive.
+
+use std::fs;
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use quartermaster_mesh::wire::key;
+use quartermaster_mesh::wire::signature::{HEADER, sign};
+use quartermaster_mesh::wire::vault::GetReply;
+
+use crate::support::{Site, eventually, never};
+
+/// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file comes back, and the
+/// vault doesn't return secrets that only the old plan names.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
+    let mut site = Site::running(&["web1"], 1).await;
+    site.store("own/forge/old", b"t25-old-secret");
+    let old = site.web1().module("forge").file("a", "${secret:old}").secret("old");
+    let serial = site.next_serial() + 1;
+    site.assign(&old).await;
+    site.says("web1", "forge", "applied a=written").await;
+    site.assign(&site.web1().module("forge").file("a", "new")).await;
+    site.web1().holds("a", "new").await;
+
+    let subject = key::kv_subject(key::ASSIGNMENTS, "web1.forge");
+    let value = old.assignment().to_string();
+    let mut again = HeaderMap::new();
+    again.insert(HEADER, sign(&[7; 32], serial, &subject, value.as_bytes()).as_str());
+    for is_removed in [false, true] {
+        let refused = |site: &Site| site.web1().log().matches("is older than").count();
+        let before = refused(&site);
+        if is_removed {
+            site.unassign("web1", "forge").await;
+            eventually("the files are gone", || site.web1().files().is_empty().then_some(())).await;
+        } else {
+            site.bus.delete(key::ASSIGNMENTS, "web1.forge").await;
+        }
+        site.bus.publish(&subject, again.clone(), value.clone().into()).await;
+        eventually("the client refuses it", || (refused(&site) > before).then_some(())).await;
+        // Restarted programs only know what they stored.
+        site.stop_vault().await;
+        site.start_vault().await;
+        site.web1_mut().engine = None;
+        site.web1_mut().start_engine().await;
+        let before = refused(&site);
+        site.web1_mut().restart_client();
+        eventually("the next one refuses it", || (refused(&site) > before).then_some(())).await;
+        let reply = site.get("web1", "own/forge/old").await;
+        assert!(matches!(reply, GetReply::Refused { .. }), "{reply:?}");
+        let expected = if is_removed { vec![] } else { vec!["new".to_owned()] };
+        never(Duration::from_secs(2), || {
+            let files: Vec<String> = site.web1().files().into_values().collect();
+            (files != expected).then(|| format!("{files:?}"))
+        })
+        .await;
+        if !is_removed {
+            let said = site.is("web1", "forge", "failed").await;
+            assert!(said.contains("its assignment disappeared from the bucket"), "{said}");
+        }
+    }
+    site.assign(&site.web1().module("forge").file("a", "again")).await;
+    site.web1().holds("a", "again").await;
+    site.check_secrets();
+}
+
+/// A vault restored from a backup reports it. A client that starts afterwards keeps the newer secret in its file. New values
+/// arrive, also at clients that were running all the time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
+    let mut site = Site::running(&["web1", "web2"], 1).await;
+    site.store("own/forge/pw", b"t25-first");
+    for machine in &site.machines {
+        site.assign(&machine.module("forge").file("a", "${secret:pw}").secret("pw")).await;
+        machine.holds("a", "t25-first").await;
+    }
+    site.stop_vault().await;
+    fs::copy(site.at("store"), site.at("store.old")).unwrap();
+    site.start_vault().await;
+    site.store("own/forge/pw", b"t25-second");
+    for machine in &site.machines {
+        machine.holds("a", "t25-second").await;
+    }
+    // The client saves its knowledge every second.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    site.stop_vault().await;
+    fs::copy(site.at("store.old"), site.at("store")).unwrap();
+    site.start_vault().await;
+    eventually("the vault says so", || {
+        site.vault().unwrap().log().contains("the vault's store was restored from a backup").then_some(())
+    })
+    .await;
+    site.web1_mut().restart_client();
+    site.says("web1", "forge", "waiting secret pw outdated").await;
+    assert_eq!(site.web1().read("a").unwrap(), "t25-second");
+    assert!(site.web1().log().contains("ignoring a value from the vault that is older than the one in use"));
+    site.store("own/forge/pw", b"t25-third");
+    for machine in &site.machines {
+        machine.holds("a", "t25-third").await;
+    }
+    site.check_secrets();
+}
+
+/// With a broker restored from a backup, removed modules and old plans and values don't come back, no matter whether a program
+/// was running or is started afterwards. Each is reported, and new changes arrive.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
+    let mut site = Site::running(&["web1", "web2"], 1).await;
+    for machine in &site.machines {
+        let name = machine.name.clone();
+        site.config(&name, "value", "a", "\"old\"").await;
+        site.assign(&machine.module("value").file("value", "${config:a}")).await;
+        site.assign(&machine.module("plan").file("plan", "old")).await;
+        site.assign(&machine.module("gone").file("gone", "x")).await;
+        site.says(&name, "gone", "applied gone=written").await;
+        machine.holds("plan", "old").await;
+        machine.holds("value", "old").await;
+    }
+    site.broker.kill();
+    site.broker.back_up();
+    site.broker.start_again();
+    for machine in &site.machines {
+        site.config(&machine.name, "value", "a", "\"new\"").await;
+        site.assign(&machine.module("plan").file("plan", "new")).await;
+        site.unassign(&machine.name, "gone").await;
+        machine.holds("plan", "new").await;
+        machine.holds("value", "new").await;
+        eventually("the file is gone", || machine.read("gone").is_none().then_some(())).await;
+    }
+    // The client saves its knowledge every second.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    site.broker.kill();
+    site.broker.restore();
+    site.broker.start_again();
+    // Restart the programs of web1; those of web2 keep running.
+    site.web1_mut().engine = None;
+    site.web1_mut().start_engine().await;
+    site.web1_mut().restart_client();
+    site.says("web1", "value", "waiting config a outdated").await;
+    let said = site.is("web1", "plan", "failed").await;
+    assert!(said.contains("its assignment disappeared from the bucket"), "{said}");
+    for machine in &site.machines {
+        eventually("it is said", || machine.log().contains("restored from a backup").then_some(())).await;
+    }
+    never(Duration::from_secs(2), || {
+        let files = site.machines.iter().map(|machine| machine.files().into_values().collect::<Vec<_>>());
+        let files: Vec<_> = files.collect();
+        files.iter().any(|files| *files != ["new", "new"]).then(|| format!("{files:?}"))
+    })
+    .await;
+    for machine in &site.machines {
+        site.config(&machine.name, "value", "a", "\"newer\"").await;
+        site.assign(&machine.module("plan").file("plan", "newer")).await;
+        machine.holds("value", "newer").await;
+        machine.holds("plan", "newer").await;
+    }
+}
