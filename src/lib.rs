@@ -2,15 +2,11 @@
 
 pub mod account;
 pub mod app;
-pub mod check;
 pub mod cli;
+pub mod commands;
 pub mod compat;
 pub mod config;
-pub mod control;
 pub mod machine;
 pub mod operate;
+mod redact;
 pub mod web;
-
-pub mod helper_test;
-pub mod provider;
-pub mod steps;

@@ -26,7 +26,7 @@ use super::service::ControlService;
 use super::steps::{site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
 use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
-use crate::helper_test::redact;
+use crate::redact::redact;
 
 /// The component of ordinary Choria servers in lifecycle events.
 const SERVER: &str = "server";

@@ -4,11 +4,13 @@ mod build;
 mod cluster;
 mod connect;
 pub(crate) mod providers;
+pub mod responder;
 mod rollout;
 mod service;
 pub(crate) mod settings;
 mod shutdown;
 pub(crate) mod steps;
+pub mod trace;
 pub(crate) mod web;
 
 use std::path::{Path, PathBuf};
@@ -62,7 +64,7 @@ pub enum AppError {
     #[error(transparent)]
     Web(#[from] WebError),
     #[error(transparent)]
-    Trace(#[from] crate::provider::TraceError),
+    Trace(#[from] crate::app::trace::TraceError),
     #[error("could not write the process id to {}", path.display())]
     Pid {
         path: PathBuf,

@@ -15,8 +15,10 @@ use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use secrecy::ExposeSecret as _;
 use serde_json::Value;
 
-use crate::config::{Config, PinMode, PingMode, ProviderConfig, ProviderSource, StartMode, StrayStdout};
-use crate::provider::{TraceError, TraceFile, launcher};
+use crate::app::trace::{TraceError, TraceFile};
+use crate::config::{
+    Config, PinMode, PingMode, ProviderConfig, ProviderConfine, ProviderSource, StartMode, StrayStdout,
+};
 
 /// Creates the providers of an instance.
 pub(super) struct ProviderFactory {
@@ -123,4 +125,29 @@ pub fn settings(config: &Config, provider: &ProviderConfig) -> ProviderSettings 
     settings.install_hint.clone_from(&provider.install_hint);
     settings.probed.clone_from(&provider.probed);
     settings
+}
+
+/// This program, even if its file has been replaced or deleted.
+const SELF: &str = "/proc/self/exe";
+
+/// The command line prefix that applies these restrictions to a program. Empty if there are none.
+fn launcher(confine: &ProviderConfine) -> Vec<OsString> {
+    if *confine == ProviderConfine::default() {
+        return Vec::new();
+    }
+    let mut words: Vec<OsString> = [SELF, "provider", "confined"].map(OsString::from).to_vec();
+    if confine.no_new_privileges {
+        words.push("--no-new-privileges".into());
+    }
+    let numbers = [
+        ("uid", confine.uid.map(u64::from)),
+        ("gid", confine.gid.map(u64::from)),
+        ("open-files", confine.open_files),
+        ("memory", confine.memory.map(|size| size.0)),
+        ("processes", confine.processes),
+    ];
+    let given = numbers.into_iter().filter_map(|(name, number)| Some((name, number?)));
+    words.extend(given.map(|(name, number)| format!("--{name}={number}").into()));
+    words.push("--".into());
+    words
 }

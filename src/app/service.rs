@@ -14,8 +14,8 @@ use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, Supervised
 
 use super::build::AppParts;
 use super::settings;
+use crate::app::responder::{self, ControlResponder};
 use crate::config::{Choice as _, Config};
-use crate::control::{self, ControlResponder};
 use crate::operate::{Audit, AuditPublisher, Operator};
 
 /// The control service of one instance.
@@ -64,11 +64,11 @@ fn service(config: &Config, link: &LinkHandle, responder: &ControlResponder) -> 
     let (prefix, instance) = (config.control.subject_prefix.clone(), config.identity.clone());
     let metadata = [("site", config.site.clone()), ("instance", instance.clone())];
     ServiceSettings {
-        name: control::SERVICE,
+        name: responder::SERVICE,
         version: env!("CARGO_PKG_VERSION"),
         description: "Provisions Choria servers",
         metadata: BTreeMap::from(metadata.map(|(key, value)| (key.to_owned(), value))),
-        endpoints: control::endpoints(&prefix, &instance),
+        endpoints: responder::endpoints(&prefix, &instance),
         started: rfc3339(quartermaster_runtime::clock::now().seconds()),
         handler: responder.handler(),
         busy: responder.busy(),

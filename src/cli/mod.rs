@@ -16,12 +16,13 @@ use quartermaster_runtime::telemetry::{LogConfig, LogLevel};
 use quartermaster_runtime::text::causes;
 
 use crate::app::RunOptions;
-use crate::check::{CheckArgs, Style, load_and_examine, render};
+use crate::commands::check::{CheckArgs, Style, load_and_examine, render};
+use crate::commands::helper::HelperTestArgs;
+use crate::commands::provider::ProviderCommand;
+use crate::commands::steps::StepsCommand;
+use crate::commands::{check, control, helper, provider, steps};
 use crate::config::Faults;
-use crate::helper_test::HelperTestArgs;
-use crate::provider::ProviderCommand;
-use crate::steps::StepsCommand;
-use crate::{app, check, control, helper_test, machine, provider, steps};
+use crate::{app, machine};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
 pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
@@ -100,7 +101,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
         match self {
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),
-            Self::Helper { command: HelperSubcommand::Test(args) } => helper_test::run(args, &mut out),
+            Self::Helper { command: HelperSubcommand::Test(args) } => helper::run(args, &mut out),
             Self::Control(command) => control::run(command, &machine::system_context(), &mut out),
             Self::Watch(args) => control::watch(args, &machine::system_context(), &mut out),
             Self::Provider { command } => provider::run(command, &mut out),

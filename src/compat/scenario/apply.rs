@@ -19,11 +19,12 @@ use super::teardown::Teardowns;
 use super::values::{Values, known_members, line_of};
 use super::view::{SENSITIVE, ScenarioView, emit, emit_step, end};
 use super::{ApplyArgs, OnFailure, OnInterrupt};
-use crate::provider::{TraceFile, explained};
-use crate::steps::output::{RunEvent, RunOutput};
-use crate::steps::record::{RunHeader, RunRecord, RunSecrets};
-use crate::steps::session::{RunProviders, StepsSession};
-use crate::steps::{Interrupts, StepsError, key, run_id};
+use crate::app::trace::TraceFile;
+use crate::commands::provider::explained;
+use crate::commands::steps::output::{RunEvent, RunOutput};
+use crate::commands::steps::record::{RunHeader, RunRecord, RunSecrets};
+use crate::commands::steps::session::{RunProviders, StepsSession};
+use crate::commands::steps::{Interrupts, StepsError, key, run_id};
 
 const INTERRUPTED: &str = "interrupted";
 

@@ -11,9 +11,9 @@ use super::load::{Loaded, folder_of};
 use super::order::order;
 use super::read::not_required;
 use super::values::{Evaluated, EvaluatedAttrs, known_members};
-use crate::steps::StepsError;
-use crate::steps::record::RunSecrets;
-use crate::steps::session::Schemas;
+use crate::commands::steps::StepsError;
+use crate::commands::steps::record::RunSecrets;
+use crate::commands::steps::session::Schemas;
 
 #[derive(Debug)]
 pub struct Plan {

@@ -6,8 +6,8 @@ use std::path::Path;
 use quartermaster_runtime::child::printable;
 use quartermaster_runtime::cli::out::say;
 
-use crate::steps::StepsError;
-use crate::steps::record::RunSecrets;
+use crate::commands::steps::StepsError;
+use crate::commands::steps::record::RunSecrets;
 
 /// Each has a line, from 1, and a text that contains no values, which may be secret.
 #[derive(Debug, Default)]

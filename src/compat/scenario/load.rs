@@ -15,11 +15,11 @@ use super::faults::LineFaults;
 use super::read::read;
 use super::values::{EvaluatedAttrs, Values, known_members};
 use crate::app::providers;
+use crate::commands::provider::{cached_schema, explained};
+use crate::commands::steps::StepsError;
+use crate::commands::steps::record::RunSecrets;
+use crate::commands::steps::session::Schemas;
 use crate::config::{Config, Severity, load_providers};
-use crate::provider::{cached_schema, explained};
-use crate::steps::StepsError;
-use crate::steps::record::RunSecrets;
-use crate::steps::session::Schemas;
 
 /// Maximum size of a scenario or a file of variables.
 pub const MAX_BYTES: usize = 16 << 20;

@@ -30,9 +30,9 @@ use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::exit::Exit;
 
 use self::view::ScenarioView;
-use crate::steps::record::RunHeader;
-use crate::steps::undo::{UndoOptions, undo};
-use crate::steps::{self, OutputArgs, UndoArgs};
+use crate::commands::steps::record::RunHeader;
+use crate::commands::steps::undo::{UndoOptions, undo};
+use crate::commands::steps::{self, OutputArgs, UndoArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum ScenarioCommand {

@@ -12,8 +12,8 @@ use super::check::{Plan, PlannedAction, check};
 use super::load::Loaded;
 use super::values::Evaluated;
 use super::view::SENSITIVE;
-use crate::steps::StepsError;
-use crate::steps::record::RunSecrets;
+use crate::commands::steps::StepsError;
+use crate::commands::steps::record::RunSecrets;
 
 pub async fn plan(args: &PlanArgs) -> Result<Exit, StepsError> {
     let secrets = RunSecrets::default();

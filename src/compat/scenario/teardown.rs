@@ -14,11 +14,11 @@ use super::faults::LineFaults;
 use super::load::{Loaded, folder_of, read_scenario};
 use super::values::{Values, known_members};
 use super::variables::{Resumed, VariableArgs};
+use crate::commands::steps::StepsError;
+use crate::commands::steps::output::{RunEvent, RunOutput};
+use crate::commands::steps::record::RunHeader;
+use crate::commands::steps::session::{INCOMPLETE, Schemas, UndoOverride};
 use crate::config::Config;
-use crate::steps::StepsError;
-use crate::steps::output::{RunEvent, RunOutput};
-use crate::steps::record::RunHeader;
-use crate::steps::session::{INCOMPLETE, Schemas, UndoOverride};
 
 /// The teardowns of a scenario, and what they need.
 #[derive(Debug)]

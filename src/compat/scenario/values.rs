@@ -12,7 +12,7 @@ use quartermaster_providers::steps::{PartialValue, Scope};
 use super::document::Attributes;
 use super::expression::{Expression, name_of};
 use super::faults::LineFaults;
-use crate::steps::record::RunSecrets;
+use crate::commands::steps::record::RunSecrets;
 
 /// How similar a known name must be to be suggested, from 0 to 1.
 const SIMILAR: f64 = 0.8;

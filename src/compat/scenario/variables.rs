@@ -15,8 +15,8 @@ use super::faults::LineFaults;
 use super::load::{MAX_BYTES, read_text};
 use super::read::Reader;
 use super::values::{Evaluated, EvaluatedAttrs, constant};
-use crate::steps::StepsError;
-use crate::steps::record::{RecordedVariables, RunSecrets};
+use crate::commands::steps::StepsError;
+use crate::commands::steps::record::{RecordedVariables, RunSecrets};
 
 /// The prefix of variables in the environment. Providers never get them.
 const PREFIX: &str = "QM_VAR_";

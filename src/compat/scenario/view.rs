@@ -9,8 +9,8 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::provider::CallError;
 use quartermaster_providers::steps::{EntryState, Ledger, LedgerRecord, StepEntry};
 
-use crate::steps::output::{RunEvent, RunOutput, RunView};
-use crate::steps::undo::NOTHING_TO_UNDO;
+use crate::commands::steps::output::{RunEvent, RunOutput, RunView};
+use crate::commands::steps::undo::NOTHING_TO_UNDO;
 
 /// Shown in place of a secret value.
 pub const SENSITIVE: &str = "(sensitive)";

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
-use super::service::{ErrorBody, ErrorReply};
+use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
 use crate::operate::RequestFields;
 

@@ -11,8 +11,8 @@ use super::outcome::{
     CertificateProblems, HelperDecision, HelperOutcome, ReplyContext, ServerInput, examine_certificate,
     outcome, unknown_keys,
 };
-use super::report::{REDACTED, redact};
 use super::sample;
+use crate::redact::{REDACTED, redact};
 
 const NAME: &str = "web1.example.net";
 const NOW: i64 = 1_800_000_000;

@@ -8,8 +8,6 @@ mod sample;
 #[cfg(test)]
 mod tests;
 
-pub use report::{REDACTED, redact};
-
 use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -34,7 +32,7 @@ use zeroize::Zeroizing;
 use self::outcome::{ReplyContext, ServerInput};
 use self::report::HelperReport;
 use crate::app::settings;
-use crate::check::{Style, render};
+use crate::commands::check::{Style, render};
 use crate::config::{Config, Faults, HelperProtocol, PACKAGED_FILE, load};
 
 /// Maximum size of the recorded input, in bytes.

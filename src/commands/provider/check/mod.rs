@@ -20,7 +20,7 @@ use quartermaster_runtime::exit::Exit;
 use serde::Serialize;
 
 use self::process::{LIMITS, TestedProcess};
-use crate::provider::{CommandResult, explained, json_object, settings};
+use crate::commands::provider::{CommandResult, explained, json_object, settings};
 
 /// Maximum number of concurrent calls in a test.
 const MAX_IN_FLIGHT: u32 = 64;

@@ -11,8 +11,8 @@ use quartermaster_runtime::cli::out::{Out, say};
 
 use super::record::RunSecrets;
 use super::undo::NOTHING_TO_UNDO;
-use crate::check::steps::PlannedStep;
-use crate::provider::explained;
+use crate::commands::check::steps::PlannedStep;
+use crate::commands::provider::explained;
 
 /// The steps as text, in order, with their attributes and how they are undone.
 pub fn to_text(steps: &[PlannedStep<'_>]) -> String {

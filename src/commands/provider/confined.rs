@@ -12,9 +12,6 @@ use rustix::thread::{set_no_new_privs, set_thread_groups};
 use super::CommandResult;
 use crate::config::ProviderConfine;
 
-/// This program, even if its file has been replaced or deleted.
-const SELF: &str = "/proc/self/exe";
-
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConfinedArgs {
     /// Prevent started programs from gaining privileges
@@ -38,28 +35,6 @@ pub struct ConfinedArgs {
     /// The program and its arguments
     #[arg(last = true, required = true)]
     pub command: Vec<OsString>,
-}
-
-/// The command line prefix that applies these restrictions to a program. Empty if there are none.
-pub fn launcher(confine: &ProviderConfine) -> Vec<OsString> {
-    if *confine == ProviderConfine::default() {
-        return Vec::new();
-    }
-    let mut words: Vec<OsString> = [SELF, "provider", "confined"].map(OsString::from).to_vec();
-    if confine.no_new_privileges {
-        words.push("--no-new-privileges".into());
-    }
-    let numbers = [
-        ("uid", confine.uid.map(u64::from)),
-        ("gid", confine.gid.map(u64::from)),
-        ("open-files", confine.open_files),
-        ("memory", confine.memory.map(|size| size.0)),
-        ("processes", confine.processes),
-    ];
-    let given = numbers.into_iter().filter_map(|(name, number)| Some((name, number?)));
-    words.extend(given.map(|(name, number)| format!("--{name}={number}").into()));
-    words.push("--".into());
-    words
 }
 
 /// Applies the restrictions and replaces this process with the program. Returns only if that fails.

@@ -21,8 +21,9 @@ use tokio_util::sync::CancellationToken;
 use super::output::{RunEvent, RunOutput};
 use super::record::{RecordError, RunRecord, RunSecrets};
 use crate::app::providers;
+use crate::app::trace::TraceFile;
+use crate::commands::provider::explained;
 use crate::config::Config;
-use crate::provider::{TraceFile, explained};
 
 /// Maximum number of attempts to undo a step.
 const UNDO_TRIES: u32 = 3;

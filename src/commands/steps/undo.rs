@@ -12,9 +12,9 @@ use super::output::{RunEvent, RunOutput, RunView, StepsView};
 use super::record::{OpenedRecord, RecordedProvider, RunHeader, RunRecord, RunSecrets};
 use super::session::{RunProviders, Schemas, StepsSession};
 use super::{Interrupts, StepsError, UndoArgs, key, load, print};
+use crate::app::trace::TraceFile;
 use crate::compat::scenario::{self, VariableArgs};
 use crate::config::Config;
-use crate::provider::TraceFile;
 
 /// The status of an undo that had nothing to do.
 pub const NOTHING_TO_UNDO: &str = "nothing to undo";

@@ -39,11 +39,12 @@ use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
 use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::{UndoOptions, undo};
 use crate::app::steps::site;
-use crate::check::steps::{PlannedSteps, complain, plan};
-use crate::check::{Style, render};
+use crate::app::trace::{TraceError, TraceFile};
+use crate::commands::check::steps::{PlannedSteps, complain, plan};
+use crate::commands::check::{Style, render};
+use crate::commands::provider::{explained, json_object};
 use crate::config::{Config, Faults, load_steps};
 use crate::machine::system_context;
-use crate::provider::{TraceError, TraceFile, explained, json_object};
 
 #[derive(Debug, Subcommand)]
 pub enum StepsCommand {

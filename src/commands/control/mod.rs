@@ -5,10 +5,7 @@
 
 mod args;
 mod ask;
-mod service;
 mod show;
-#[cfg(test)]
-mod tests;
 
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
@@ -21,13 +18,12 @@ use serde_json::Value;
 
 use self::args::similar_host;
 pub use self::args::{AccessArgs, VerbCommand, WatchArgs};
-use self::ask::{InstanceReplies, InstanceReply, Instances};
-pub use self::service::{ControlResponder, ErrorBody, ErrorReply, SERVICE, endpoints};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 
+use self::ask::{InstanceReplies, InstanceReply, Instances};
 use crate::app::Route;
-use crate::check::{Style, render};
+use crate::commands::check::{Style, render};
 use crate::config::{Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, load};
 use crate::operate::RequestFields;
 

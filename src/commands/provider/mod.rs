@@ -2,13 +2,11 @@
 
 mod check;
 mod confined;
+mod replay;
 mod schema;
 mod serve;
-mod trace;
 
-pub use confined::launcher;
 pub(crate) use schema::{SchemaWithWarnings, cached_schema};
-pub use trace::{TraceError, TraceFile};
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -34,7 +32,7 @@ pub enum ProviderCommand {
     /// Run a builtin provider as a separate process, for other hosts and tests
     Builtin(serve::BuiltinArgs),
     /// Replay the responses of a recorded provider
-    Replay(trace::ReplayArgs),
+    Replay(replay::ReplayArgs),
     /// Save the digests of providers, or compare them with the saved ones
     Lock(schema::LockArgs),
     /// Drop privileges, then run another program
@@ -49,7 +47,7 @@ pub fn run(command: &ProviderCommand, out: &mut Out) -> Exit {
         ProviderCommand::Lock(args) => block_on(schema::lock(args, out)),
         ProviderCommand::Wrap(args) => block_on(serve::wrap(args, out)),
         ProviderCommand::Builtin(args) => block_on(serve::builtin(args, out)),
-        ProviderCommand::Replay(args) => trace::replay(args),
+        ProviderCommand::Replay(args) => replay::replay(args),
         // Without a runtime, because this requires a single thread.
         ProviderCommand::Confined(args) => confined::run(args),
     };

@@ -14,8 +14,8 @@ use quartermaster_providers::provider::{CallError, ProviderSettings};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 
 use crate::app::{providers, settings};
+use crate::commands::provider::{SchemaWithWarnings, cached_schema};
 use crate::config::{Config, FaultKind, Faults, HELPER_PROVIDER, HelperProtocol, ProviderConfig, StepConfig};
-use crate::provider::{SchemaWithWarnings, cached_schema};
 
 /// Help for errors in the values of a step.
 const VALUES: &str = "see docs/steps.md for the possible values";

@@ -129,3 +129,6 @@ impl ControlResponder {
         EndpointReply::Fault { status, text, body: serde_json::to_vec(&body).unwrap_or_default().into() }
     }
 }
+
+#[cfg(test)]
+mod tests;

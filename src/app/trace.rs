@@ -1,0 +1,86 @@
+//! Writes the messages between this program and its providers to a file.
+
+use quartermaster_providers::provider::{TraceLine, TraceSink};
+use quartermaster_runtime::exit::Exit;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::fs::{File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, Write as _, stdin, stdout};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The trace file can't be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("could not write the trace of providers to {}", path.display())]
+pub struct TraceError {
+    path: PathBuf,
+    source: io::Error,
+}
+
+/// A trace file. Clones write to the same file. Values that the providers' schemas declare as secret are masked.
+#[derive(Debug, Clone)]
+pub struct TraceFile {
+    /// `None` after a write has failed.
+    file: Arc<Mutex<Option<File>>>,
+}
+
+/// One line of a trace file.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TracedFrame {
+    /// Milliseconds since the provider's runner started.
+    pub at_ms: f64,
+    /// The name of the provider in the configuration.
+    pub provider: String,
+    /// The sequence number of the provider's process.
+    pub process: u64,
+    /// The sender of the frame.
+    pub from: FrameSender,
+    /// The frame as text, because providers may write invalid JSON.
+    pub frame: String,
+}
+
+/// The sender of a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FrameSender {
+    Host,
+    Provider,
+}
+
+impl TraceFile {
+    /// Creates the file with mode 0600, or truncates an existing one.
+    ///
+    /// # Errors
+    /// The file can't be opened for writing.
+    pub fn create(path: &Path) -> Result<Self, TraceError> {
+        let opened = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
+        let file = opened.map_err(|source| TraceError { path: path.to_owned(), source })?;
+        Ok(Self { file: Arc::new(Mutex::new(Some(file))) })
+    }
+
+    /// Returns the sink for the frames of one provider. `cover` can mask parts of a frame before it is written.
+    pub fn sink(&self, provider: &str, cover: impl Fn(&str) -> String + Send + Sync + 'static) -> TraceSink {
+        let (file, provider) = (Arc::clone(&self.file), provider.to_owned());
+        Arc::new(move |line: TraceLine| {
+            let from = if line.ours { FrameSender::Host } else { FrameSender::Provider };
+            let traced = TracedFrame {
+                at_ms: line.at.as_secs_f64() * 1e3,
+                provider: provider.clone(),
+                process: line.process,
+                from,
+                frame: cover(&line.frame),
+            };
+            let Ok(mut text) = serde_json::to_string(&traced) else { return };
+            text.push('\n');
+            // A panic of another writer doesn't invalidate the file.
+            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(open) = file.as_mut()
+                && let Err(error) = open.write_all(text.as_bytes())
+            {
+                tracing::warn!(component = "provider", "stopped writing the trace of providers: {error}");
+                *file = None;
+            }
+        })
+    }
+}

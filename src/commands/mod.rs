@@ -1,0 +1,7 @@
+//! The commands other than `run`, one folder each. The daemon in `app` imports none of them.
+
+pub mod check;
+pub mod control;
+pub mod helper;
+pub mod provider;
+pub mod steps;
