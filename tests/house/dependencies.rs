@@ -40,14 +40,14 @@ const IMPURE: [&str; 17] = [
 ];
 
 pub fn proto_is_pure(tree: &Tree) -> Vec<Offence> {
-    let rule =
-        "proto holds wire shapes and pure encoders: no runtime, socket, clock, file or sibling package";
-    names(tree, "proto/src/", rule, |_, path| {
-        any(path, &IMPURE)
-            || any(path, &["quartermaster_actors", "quartermaster_mesh", "quartermaster"])
-            || path.ends_with("Instant::now")
-            || path.ends_with("SystemTime::now")
-    })
+    let rule = "proto, kit and the mesh's wire formats hold wire shapes and pure encoders: no runtime, socket, clock or file";
+    // `provider/kit.rs` runs a provider.
+    let impure = |file: &str, path: &str| {
+        file != "kit/src/provider/kit.rs"
+            && (any(path, &IMPURE) || path.ends_with("Instant::now") || path.ends_with("SystemTime::now"))
+    };
+    let folders = ["proto/src/", "kit/src/", "mesh/src/wire/"];
+    folders.into_iter().flat_map(|folder| names(tree, folder, rule, impure)).collect()
 }
 
 pub fn plans_are_plain(tree: &Tree) -> Vec<Offence> {
@@ -86,7 +86,7 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
         }
     }
     // Only the owner of an actor may use its struct. All others use its handle.
-    let agents = ["Keeper", "Runner", "Provisioner", "Discoverer", "Controller", "BrokerLink"];
+    let agents = ["Keeper", "Runner", "Provisioner", "Discoverer", "BrokerLink"];
     offences.extend(names(tree, "actors/src/", rule, |file, path| {
         let last = path.rsplit("::").next().unwrap_or(path);
         let Some(other) = path.strip_prefix("crate::").and_then(|rest| rest.split("::").next()) else {
@@ -99,34 +99,18 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
     offences
 }
 
-/// The folders that may use sockets, files and processes.
+/// The folders of `actors` that may use sockets, files and processes.
 const KEEPERS: [(&str, &[&str], &str); 7] = [
     ("async_nats", &["actors/src/link/"], "the broker belongs to link: nobody else speaks to it"),
-    ("tokio::net", &["actors/src/link/", "actors/src/child/"], "sockets belong to link, pipes to child"),
+    ("tokio::net", &["actors/src/link/"], "sockets belong to link"),
     ("std::net::TcpStream", &["actors/src/link/"], "sockets belong to link"),
-    (
-        "tokio::process",
-        &["actors/src/child/", "actors/src/helper/", "actors/src/provider/"],
-        "processes belong to child, and to helper and provider, which have them started",
-    ),
-    (
-        "std::process",
-        &["actors/src/child/", "actors/src/helper/", "actors/src/provider/"],
-        "processes belong to child, and to helper and provider, which have them started",
-    ),
+    ("tokio::process", &[], "processes belong to the runtime's `child`"),
+    ("std::process", &["actors/src/helper/"], "processes belong to the runtime's `child`"),
     ("tokio::fs", &["actors/src/vault/"], "files belong to the vault"),
     (
         "std::fs",
-        // `child` and `metrics` read `/proc`, `child` and `provider` check the programs to start, and a builtin provider writes
-        // files.
-        &[
-            "actors/src/vault/",
-            "actors/src/journal/",
-            "actors/src/child/",
-            "actors/src/metrics/process.rs",
-            "actors/src/provider/program.rs",
-            "actors/src/builtin/file.rs",
-        ],
+        // `metrics` reads `/proc`.
+        &["actors/src/vault/", "actors/src/journal/", "actors/src/metrics/process.rs"],
         "files belong to the vault, the state folder to the journal",
     ),
 ];
@@ -145,13 +129,16 @@ pub fn outside_world_has_keepers(tree: &Tree) -> Vec<Offence> {
 
 pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
     let rule = "start a process through `child`, which withholds our credentials";
-    // These become, or wait for, another of our own programs; the engine's commands get an empty environment.
+    // The first two replace this process; the engine's commands get an empty environment.
     let exceptions =
-        ["src/init.rs", "src/provider/confined.rs", "src/compat/commands.rs", "mesh/src/engine/program.rs"];
+        ["src/commands/provider/confined.rs", "src/compat/commands.rs", "mesh/src/engine/program.rs"];
     let starts = |file: &str, path: &str| {
         any(path, &["std::process::Command", "tokio::process::Command"]) && !exceptions.contains(&file)
     };
-    ["src/", "mesh/src/"].into_iter().flat_map(|prefix| names(tree, prefix, rule, starts)).collect()
+    ["src/", "providers/src/", "mesh/src/"]
+        .into_iter()
+        .flat_map(|prefix| names(tree, prefix, rule, starts))
+        .collect()
 }
 
 pub fn fakes_stay_in_tests(tree: &Tree) -> Vec<Offence> {
@@ -163,31 +150,12 @@ pub fn fakes_stay_in_tests(tree: &Tree) -> Vec<Offence> {
     })
 }
 
-pub fn mesh_stands_apart(tree: &Tree) -> Vec<Offence> {
-    let rule = "mesh uses proto, async-nats and the file system; of actors only supervise, child and text. Its command line \
-                uses what all programs share";
-    names(tree, "mesh/src/", rule, |file, path| {
-        let is_program = file.starts_with("mesh/src/command/") || file == "mesh/src/main.rs";
-        !is_program && within(path, "quartermaster")
-            || within(path, "quartermaster_actors")
-                && !any(
-                    path,
-                    &[
-                        "quartermaster_actors::supervise",
-                        "quartermaster_actors::child",
-                        "quartermaster_actors::text",
-                    ],
-                )
-                && path != "quartermaster_actors::supervised"
-    })
-}
-
 pub fn config_starts_nothing(tree: &Tree) -> Vec<Offence> {
     let rule =
         "src/config may use the plain settings types of actors, but it starts nothing and sends no messages";
     names(tree, "src/config/", rule, |_, path| {
         any(path, &["actix", "actix_rt", "actix_web", "async_nats", "tokio", "crate::app", "crate::web"])
-            || (within(path, "quartermaster_actors") && path.ends_with("Handle"))
+            || (path.starts_with("quartermaster_") && path.ends_with("Handle"))
     })
 }
 
@@ -202,12 +170,20 @@ pub fn web_only_reads(tree: &Tree) -> Vec<Offence> {
 pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
     let rule = "src/app is the one place that wires actors";
     // `helper test` needs only the helper runner, without the other actors.
-    let wiring = ["src/app/", "src/helper_test/"];
-    let agents = ["Overseer", "ChildSpec", "Keeper", "Runner", "Controller", "Discoverer", "BrokerLink"];
+    let wiring = ["src/app/", "src/commands/helper/"];
+    let agents = ["Overseer", "ChildSpec", "Keeper", "Runner", "Discoverer", "BrokerLink"];
     names(tree, "src/", rule, |file, path| {
         let last = path.rsplit("::").next().unwrap_or(path);
-        within(path, "quartermaster_actors")
+        any(path, &["quartermaster_actors", "quartermaster_providers", "quartermaster_runtime"])
             && agents.iter().any(|agent| last.ends_with(agent))
             && !wiring.iter().any(|place| file.starts_with(place))
+    })
+}
+
+pub fn daemon_imports_no_command(tree: &Tree) -> Vec<Offence> {
+    let rule = "only the command line uses src/commands; move what the daemon needs out of it";
+    let users = ["src/cli/", "src/commands/", "src/compat/scenario/"];
+    names(tree, "src/", rule, |file, path| {
+        within(path, "crate::commands") && !users.iter().any(|place| file.starts_with(place))
     })
 }

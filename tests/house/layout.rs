@@ -70,7 +70,7 @@ pub fn modules_say_their_purpose(tree: &Tree) -> Vec<Offence> {
     let opens =
         |text: &str| text.lines().find(|line| !line.trim().is_empty()).is_some_and(|l| l.starts_with("//!"));
     tree.rust("")
-        .filter(|(file, text)| !is_test_file(file) && !file.starts_with("proto/fuzz/") && !opens(text))
+        .filter(|(file, text)| !is_test_file(file) && !file.starts_with("fuzz/") && !opens(text))
         .map(|(file, text)| offence(file, 1, text.lines().next().unwrap_or("empty"), rule))
         .collect()
 }
@@ -79,7 +79,11 @@ pub fn map_shows_every_actor(tree: &Tree) -> Vec<Offence> {
     let rule = "ARCHITECTURE.md shows every actor: its mailbox, bound, restart policy and what happens when it is full";
     let map = tree.get("ARCHITECTURE.md").unwrap_or_default();
     let mut offences = Vec::new();
-    for (file, text) in tree.rust("actors/src/").filter(|(file, _)| !is_test_file(file)) {
+    for (file, text) in ["actors/src/", "providers/src/", "runtime/src/"]
+        .into_iter()
+        .flat_map(|folder| tree.rust(folder))
+        .filter(|(file, _)| !is_test_file(file))
+    {
         for (number, line) in shipped(text).lines().enumerate() {
             let Some((_, actor)) =
                 line.split_once("Actor for ").filter(|_| line.trim_start().starts_with("impl"))

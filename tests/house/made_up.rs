@@ -65,14 +65,10 @@ fn a_runtime_in_proto_offends() {
         &[
             ("proto/src/a.rs", "use std::fmt;\nuse std::{fs, time::Duration};"),
             ("proto/src/b.rs", "fn f() { tokio::spawn(g()); }"),
-            ("proto/src/c.rs", "use quartermaster_actors::link;"),
+            ("kit/src/c.rs", "use std::env;"),
             ("proto/tests/d.rs", "use std::fs;"),
         ],
-        &[
-            "proto/src/a.rs:2 std::fs",
-            "proto/src/b.rs:1 tokio::spawn",
-            "proto/src/c.rs:1 quartermaster_actors::link",
-        ],
+        &["proto/src/a.rs:2 std::fs", "proto/src/b.rs:1 tokio::spawn", "kit/src/c.rs:1 std::env"],
     );
 }
 
@@ -149,15 +145,6 @@ fn fakes_in_shipped_code_offend() {
 }
 
 #[test]
-fn a_node_that_knows_the_fleet_offends() {
-    check(
-        dependencies::mesh_stands_apart,
-        &[("mesh/src/a.rs", "use quartermaster_actors::{supervise::Slot, fleet::FleetHandle};")],
-        &["mesh/src/a.rs:1 quartermaster_actors::fleet::FleetHandle"],
-    );
-}
-
-#[test]
 fn a_configuration_that_sends_messages_offends() {
     check(
         dependencies::config_starts_nothing,
@@ -167,6 +154,13 @@ fn a_configuration_that_sends_messages_offends() {
         )],
         &["src/config/raw.rs:2 quartermaster_actors::vault::VaultHandle"],
     );
+}
+
+#[test]
+fn command_in_the_daemon_offends() {
+    let import = "use crate::commands::check;";
+    let files = [("src/app/mod.rs", import), ("src/cli/mod.rs", import)];
+    check(dependencies::daemon_imports_no_command, &files, &["src/app/mod.rs:1 crate::commands::check"]);
 }
 
 #[test]
@@ -183,10 +177,10 @@ fn wiring_outside_the_app_offends() {
     check(
         dependencies::one_place_wires,
         &[
-            ("src/app/mod.rs", "use quartermaster_actors::supervise::Overseer;"),
-            ("src/web/state.rs", "use quartermaster_actors::supervise::{Overseer, OverseerHandle};"),
+            ("src/app/mod.rs", "use quartermaster_runtime::supervise::Overseer;"),
+            ("src/web/state.rs", "use quartermaster_runtime::supervise::{Overseer, OverseerHandle};"),
         ],
-        &["src/web/state.rs:1 quartermaster_actors::supervise::Overseer"],
+        &["src/web/state.rs:1 quartermaster_runtime::supervise::Overseer"],
     );
 }
 
@@ -296,7 +290,7 @@ fn a_package_that_depends_upwards_offends() {
         [
             "quartermaster-extra: unknown package; only add one for code that must be compiled separately",
             "quartermaster-proto depends on quartermaster-actors: packages depend downwards only",
-            "quartermaster-proto depends on tokio-util: proto has no runtime, socket, clock or file",
+            "quartermaster-proto depends on tokio-util: it must have no runtime, socket, clock or file",
         ]
     );
 }

@@ -50,11 +50,6 @@ fn shipped_code_never_uses_the_fakes() {
 }
 
 #[test]
-fn the_mesh_package_uses_few_parts_of_actors() {
-    check(dependencies::mesh_stands_apart);
-}
-
-#[test]
 fn the_configuration_starts_nothing() {
     check(dependencies::config_starts_nothing);
 }
@@ -62,6 +57,11 @@ fn the_configuration_starts_nothing() {
 #[test]
 fn the_web_pages_only_read() {
     check(dependencies::web_only_reads);
+}
+
+#[test]
+fn daemon_imports_no_command() {
+    check(dependencies::daemon_imports_no_command);
 }
 
 #[test]
@@ -119,6 +119,14 @@ fn versions_stand_in_one_table() {
 fn the_packages_depend_on_one_another_as_the_table_says() {
     let offences = packages::check(&packages::of_this_repository());
     assert!(offences.is_empty(), "{offences:#?}");
+}
+
+#[test]
+fn kit_is_small_and_has_no_c_code() {
+    let tree = packages::tree_of_kit();
+    assert!((2..=25).contains(&tree.len()), "{tree:?}");
+    let is_banned = |package: &String| ["cc ", "-sys ", "tls"].iter().any(|part| package.contains(part));
+    assert!(!tree.iter().any(is_banned), "{tree:?}");
 }
 
 #[test]

@@ -46,7 +46,12 @@ pub struct Message<'a> {
 
 /// All texts with at least two words in non-test code, including the help of the command lines.
 pub fn messages(tree: &Tree) -> Vec<Message<'_>> {
-    let is_shipped = |file: &str| file.contains("src/") && !file.contains("/testing/") && !is_test_file(file);
+    let is_shipped = |file: &str| {
+        file.contains("src/")
+            && !file.starts_with("testkit/")
+            && !file.contains("/testing/")
+            && !is_test_file(file)
+    };
     let files = tree.rust("").filter(|(file, _)| is_shipped(file));
     files.flat_map(|(file, text)| in_file(file, text)).collect()
 }

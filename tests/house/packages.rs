@@ -1,6 +1,7 @@
 //! Rules about the dependencies of packages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 
 use cargo_metadata::{DependencyKind, MetadataCommand};
 
@@ -31,40 +32,58 @@ pub fn of_this_repository() -> Packages {
 /// Returns a message for each dependency that is not allowed.
 pub fn check(packages: &Packages) -> Vec<String> {
     let mut offences = Vec::new();
-    let siblings = [
-        "quartermaster",
-        "quartermaster-actors",
-        "quartermaster-proto",
-        "quartermaster-mesh",
-        "quartermaster-lab",
-        "quartermaster-testkit",
-    ];
     for (package, dependencies) in packages {
-        let allowed: &[&str] = match package.as_str() {
-            "quartermaster" => &["quartermaster-actors", "quartermaster-proto"],
-            "quartermaster-actors" => &["quartermaster-proto"],
-            "quartermaster-mesh" => &["quartermaster", "quartermaster-actors", "quartermaster-proto"],
-            "quartermaster-lab" => &siblings,
-            "quartermaster-proto" | "quartermaster-testkit" => &[],
-            other => {
+        let allowed: &[&str] = match package.trim_start_matches("quartermaster") {
+            "" => &["actors", "providers", "proto", "runtime", "kit"],
+            "-actors" => &["providers", "proto", "runtime", "kit"],
+            "-lab" => &["mesh", "proto", "runtime", "kit"],
+            "-mesh" => &["proto", "runtime", "kit"],
+            "-providers" => &["runtime", "kit"],
+            "-proto" | "-runtime" => &["kit"],
+            "-kit" | "-testkit" => &[],
+            _ => {
                 offences.push(format!(
-                    "{other}: unknown package; only add one for code that must be compiled separately"
+                    "{package}: unknown package; only add one for code that must be compiled separately"
                 ));
                 continue;
             }
         };
         for name in dependencies {
-            if siblings.contains(&name.as_str()) && !allowed.contains(&name.as_str()) {
+            if name.starts_with("quartermaster")
+                && !allowed.contains(&name.trim_start_matches("quartermaster-"))
+            {
                 offences.push(format!("{package} depends on {name}: packages depend downwards only"));
             }
-            if package == "quartermaster-proto" && IMPURE.iter().any(|impure| name.starts_with(impure)) {
+            let is_pure = ["quartermaster-proto", "quartermaster-kit"].contains(&package.as_str());
+            if is_pure && IMPURE.iter().any(|impure| name.starts_with(impure)) {
                 offences.push(format!(
-                    "{package} depends on {name}: proto has no runtime, socket, clock or file"
+                    "{package} depends on {name}: it must have no runtime, socket, clock or file"
                 ));
             }
         }
     }
     offences
+}
+
+/// The packages that the author of a provider builds, including the kit itself.
+pub fn tree_of_kit() -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args([
+        "tree",
+        "--offline",
+        "--package",
+        "quartermaster-kit",
+        "--edges",
+        "normal,build",
+        "--prefix",
+        "none",
+    ]);
+    let output = cargo.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout)
+        .lines()
+        .map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" "))
+        .collect()
 }
 
 pub fn versions_stand_once(tree: &Tree) -> Vec<Offence> {
