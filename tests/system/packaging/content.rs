@@ -8,8 +8,8 @@ use std::path::Path;
 use quartermaster_lab::emulate::{PrepareSettings, prepare};
 use quartermaster_testkit::require;
 
-use super::super::support::{BrokerOptions, Daemon, append, eventually};
 use super::shipped::{PROGRAMS, REPOSITORY, package, run, text_of, unpacked};
+use crate::support::{BrokerOptions, Daemon, append, eventually};
 
 fn read(path: impl AsRef<Path>) -> String {
     let path = path.as_ref();

@@ -14,8 +14,8 @@ use quartermaster_testkit::require;
 use regex::Regex;
 use serde_json::Value;
 
-use super::super::support::{BrokerOptions, Daemon, append, eventually};
 use super::shipped::{REPOSITORY, run, text_of};
+use crate::support::{BrokerOptions, Daemon, append, eventually};
 
 fn shipped(name: &str) -> String {
     std::fs::read_to_string(Path::new(REPOSITORY).join("monitoring").join(name)).unwrap()

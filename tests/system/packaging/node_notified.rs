@@ -11,8 +11,8 @@ use std::thread::JoinHandle;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::super::support::eventually;
 use super::shipped::{mesh_program, run, text_of};
+use crate::support::eventually;
 
 /// A closed port.
 const AWAY: &str = "127.0.0.1:1";

@@ -7,9 +7,9 @@ use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::super::support::{Broker, BrokerOptions};
 use super::machine::Machine;
 use super::shipped::{mesh_program, package, text_of};
+use crate::support::{Broker, BrokerOptions};
 
 const UNITS: [&str; 3] = ["quartermaster-vault", "quartermaster-engine", "quartermaster-node"];
 
@@ -223,7 +223,7 @@ fn units_that_nobody_has_configured_say_so_once() {
 fn a_machine_joins_by_itself_and_a_unit_that_dies_stops_a_rollout() {
     let (package, nats) = (package(), require::nats_server());
     let machine = Machine::boot();
-    let (script, port) = (include_str!("joining.sh"), super::super::support::free_port());
+    let (script, port) = (include_str!("joining.sh"), crate::support::free_port());
     let done = machine.run(&format!(
         "package='{}' nats='{}' port={port}\n{script}",
         package.display(),

@@ -9,7 +9,7 @@ use quartermaster_testkit::require;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::super::support::{Broker, BrokerOptions, Daemon, append, eventually};
+use crate::support::{Broker, BrokerOptions, Daemon, append, eventually};
 
 /// Three times the interval of the overseer's watchdog messages.
 const THREE_BEATS: Duration = Duration::from_secs(6);

@@ -10,10 +10,10 @@ use std::sync::mpsc;
 
 use quartermaster_testkit::require;
 
-use super::super::prove_site::{PATIENCE, Site};
 use super::machine::Machine;
 use super::service::{Installed, SERVERS};
 use super::shipped::{BINARY, REPOSITORY, only_file, packages, run, text_of};
+use crate::support::site::{PATIENCE, Site};
 
 /// The directory with all packages.
 fn released() -> PathBuf {

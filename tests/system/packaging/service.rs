@@ -6,9 +6,9 @@ use std::time::Duration;
 use quartermaster_lab::emulate::Fleet;
 use quartermaster_testkit::require;
 
-use super::super::prove_site::{PATIENCE, Site};
 use super::machine::Machine;
 use super::shipped::{REPOSITORY, package};
+use crate::support::site::{PATIENCE, Site};
 
 /// Number of concurrent helpers.
 const HELPERS: usize = 10;

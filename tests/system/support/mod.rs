@@ -6,6 +6,8 @@ mod daemon;
 pub mod link;
 mod processes;
 pub mod proxy;
+pub mod site;
+mod tests;
 mod wait;
 
 pub use authority::{Authority, Issued};

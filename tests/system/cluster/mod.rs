@@ -1,0 +1,8 @@
+//! Tests several instances together.
+
+mod brokers;
+mod control;
+mod election;
+mod lock;
+pub mod shared;
+pub mod site;

@@ -1,0 +1,12 @@
+//! Tests what operators can ask and change.
+
+mod cli;
+mod compat;
+pub mod creds;
+mod flood;
+mod pause;
+mod permissions;
+mod schema;
+mod service;
+pub mod site;
+mod verbs;

@@ -1,0 +1,11 @@
+//! Runs fleets while brokers, helpers, clocks and instances fail.
+
+mod brokers;
+mod child;
+mod clock;
+mod cluster;
+mod everything;
+mod helpers;
+pub mod record;
+pub mod stage;
+mod verdict;

@@ -1,0 +1,230 @@
+//! Tests that there is only one leader at a time, using the bucket and subjects that a Choria broker opens to provisioners.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::jetstream::{self, kv};
+use futures::StreamExt as _;
+use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState, RunStateReceiver};
+use quartermaster_actors::election::{ElectionHandle, ElectionState, ElectorSettings};
+use quartermaster_actors::journal::JournalHandle;
+use quartermaster_actors::metrics::{EventLog, Recorder};
+use quartermaster_runtime::supervise::{
+    Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
+};
+use tokio::sync::watch;
+
+use crate::support::link::{Link, TestCredentials, at};
+use crate::support::{Broker, BrokerOptions, eventually};
+
+/// TTL of the test's bucket. On a real broker it is one minute.
+const TTL: Duration = Duration::from_secs(3);
+
+/// Two accounts connected like in a Choria broker: of JetStream, only the two subjects of the election are reachable.
+const ACCOUNTS: &str = r#"
+accounts {
+  choria {
+    jetstream: enabled
+    users: [ { user: choria, password: choria } ]
+    exports: [ { service: "$JS.API.>" }, { service: "$KV.>" } ]
+  }
+  provisioning {
+    users: [ { user: provisioner, password: s3cret } ]
+    imports: [
+      { service: { account: choria, subject: "$JS.API.STREAM.INFO.KV_CHORIA_LEADER_ELECTION" }, to: "choria.streams.STREAM.INFO.KV_CHORIA_LEADER_ELECTION" }
+      { service: { account: choria, subject: "$KV.CHORIA_LEADER_ELECTION.provisioner" }, to: "choria.streams.$KV.CHORIA_LEADER_ELECTION.provisioner" }
+    ]
+  }
+}
+"#;
+
+/// One instance: a link, the run state and an elector.
+struct Member {
+    link: Link,
+    state: RunStateReceiver,
+    election: ElectionHandle,
+    slot: Slot<Task>,
+    log: EventLog,
+    overseer: OverseerHandle,
+}
+
+impl Member {
+    async fn start(broker: &Broker, name: &str) -> Self {
+        let credentials = TestCredentials::default();
+        credentials.set_password("provisioner", "s3cret");
+        let link = Link::start(credentials, |settings| settings.servers = at(&[broker]));
+        link.ready().await;
+        let state = Arc::new(watch::Sender::new(RunState { leading: false, ..RunState::working() }));
+        let (recorder, log) = Recorder::logged().unwrap();
+        let control = ControlHandle::new(state, recorder.clone(), JournalHandle::in_memory());
+        let receiver = control.subscribe();
+        let mut settings =
+            ElectorSettings::peer(name, link.handle.clone(), control, LeadingUntil::new(), recorder);
+        settings.scale = 0.1;
+        settings.limit = Duration::from_secs(2);
+        let election = ElectionHandle::new(settings);
+        let (first, cap) = (Duration::from_millis(10), Duration::from_secs(1));
+        let owned = election.child(RestartPolicy { first, cap, at_once: false });
+        let slot = owned.slot().clone();
+        let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(owned)], Arc::new(|_| {}));
+        Self { link, state: receiver, election, slot, log, overseer }
+    }
+
+    fn leads(&self) -> bool {
+        self.state.borrow().leading
+    }
+
+    fn leader(&self) -> Option<String> {
+        self.election.snapshot().leader.map(|leader| leader.name)
+    }
+
+    async fn stop(self) {
+        self.overseer.stop(Duration::from_secs(5)).await;
+        self.link.stop().await;
+    }
+}
+
+async fn create_bucket(broker: &Broker) -> kv::Store {
+    create_bucket_with(broker, TTL, None).await
+}
+
+async fn as_choria(broker: &Broker) -> async_nats::Client {
+    let options =
+        async_nats::ConnectOptions::with_user_and_password("choria".to_owned(), "choria".to_owned());
+    options.connect(broker.url()).await.unwrap()
+}
+
+/// Creates a bucket whose values expire after `lives`. They are replaced by a delete marker that expires after `markers`.
+async fn create_bucket_with(broker: &Broker, lives: Duration, markers: Option<Duration>) -> kv::Store {
+    let config = kv::Config {
+        bucket: "CHORIA_LEADER_ELECTION".to_owned(),
+        storage: jetstream::stream::StorageType::File,
+        max_age: lives,
+        max_value_size: 1024,
+        limit_markers: markers,
+        ..kv::Config::default()
+    };
+    jetstream::new(as_choria(broker).await).create_key_value(config).await.unwrap()
+}
+
+fn cluster() -> BrokerOptions {
+    BrokerOptions::new().jetstream().extra(ACCOUNTS)
+}
+
+#[actix::test]
+async fn one_of_two_leads_and_the_other_takes_over_when_it_is_gone() {
+    let broker = cluster().start();
+    let store = create_bucket(&broker).await;
+    let first = Member::start(&broker, "p1.example.net").await;
+    eventually("the first one leads", || first.leads()).await;
+    let second = Member::start(&broker, "p2.example.net").await;
+    assert_eq!(store.get("provisioner").await.unwrap().as_deref(), Some(b"p1.example.net".as_slice()));
+    // Nothing may change during two more TTLs.
+    tokio::time::sleep(TTL * 2).await;
+    assert!(first.leads() && !second.leads());
+    first.stop().await;
+    eventually("the second one leads", || second.leads()).await;
+    assert_eq!(store.get("provisioner").await.unwrap().as_deref(), Some(b"p2.example.net".as_slice()));
+}
+
+#[actix::test]
+async fn the_delete_marker_of_an_expired_value_is_replaced() {
+    let broker = cluster().start();
+    create_bucket_with(&broker, TTL, Some(TTL)).await;
+    let client = as_choria(&broker).await;
+    let mut writes = client.subscribe("$KV.CHORIA_LEADER_ELECTION.provisioner").await.unwrap();
+    client.flush().await.unwrap();
+    let first = Member::start(&broker, "p1.example.net").await;
+    eventually("the first one leads", || first.leads()).await;
+    first.stop().await;
+    let second = Member::start(&broker, "p2.example.net").await;
+    eventually("the second one leads", || second.leads()).await;
+    let mut last = 0;
+    loop {
+        let write = writes.next().await.unwrap();
+        let headers = write.headers.unwrap();
+        let after = headers.get("Nats-Expected-Last-Subject-Sequence").unwrap();
+        let after: u64 = after.as_str().parse().unwrap();
+        if write.payload.as_ref() == b"p1.example.net" {
+            last = after + 1;
+        } else if after > 0 {
+            assert_eq!(after, last + 1, "the marker comes right after the first leader's last write");
+            break;
+        }
+    }
+}
+
+#[actix::test]
+async fn a_leader_that_stops_is_followed_at_once_and_others_know_it_by_name() {
+    let broker = cluster().start();
+    let store = create_bucket_with(&broker, Duration::from_mins(1), None).await;
+    let first = Member::start(&broker, "p1.example.net").await;
+    eventually("the first one leads", || first.leads()).await;
+    let second = Member::start(&broker, "p2.example.net").await;
+    for member in [&first, &second] {
+        eventually("the leader is known", || member.leader().as_deref() == Some("p1.example.net")).await;
+    }
+    let written = store.entry("provisioner").await.unwrap().unwrap().revision;
+    let stopped = std::time::Instant::now();
+    assert!(first.election.hand_over(Duration::from_secs(5)).await);
+    eventually("the first one leads no more", || !first.leads()).await;
+    eventually("the second one leads", || second.leads()).await;
+    assert!(stopped.elapsed() < Duration::from_secs(30), "long before the key expires");
+    let entry = store.entry("provisioner").await.unwrap().unwrap();
+    assert_eq!(entry.value.as_ref(), b"p2.example.net");
+    assert!(entry.revision > written);
+    eventually("the new leader is known", || second.leader().as_deref() == Some("p2.example.net")).await;
+}
+
+#[actix::test]
+async fn a_leader_that_somebody_overwrites_stops_at_once() {
+    let broker = cluster().start();
+    let store = create_bucket(&broker).await;
+    let member = Member::start(&broker, "p1.example.net").await;
+    eventually("it leads", || member.leads()).await;
+    store.put("provisioner", "intruder".into()).await.unwrap();
+    eventually("it has stopped leading", || !member.leads()).await;
+    assert!(member.log.lock().unwrap().iter().any(|message| message == "Lost leadership"));
+    eventually("it leads again once the intruder's value has expired", || member.leads()).await;
+}
+
+#[actix::test]
+async fn a_restart_of_the_broker_costs_leadership_only_for_a_moment() {
+    let mut broker = cluster().start();
+    create_bucket(&broker).await;
+    let member = Member::start(&broker, "p1.example.net").await;
+    eventually("it leads", || member.leads()).await;
+    broker.stop();
+    eventually("without a broker it does not lead", || !member.leads()).await;
+    broker.restart();
+    eventually("it leads again", || member.leads()).await;
+}
+
+#[actix::test]
+async fn a_bucket_that_comes_late_is_taken_up() {
+    let broker = cluster().start();
+    let member = Member::start(&broker, "p1.example.net").await;
+    eventually("it says what is missing", || {
+        let trouble = member.election.snapshot().trouble;
+        trouble.is_some_and(|trouble| trouble.contains("CHORIA_LEADER_ELECTION"))
+    })
+    .await;
+    assert!(!member.leads());
+    create_bucket(&broker).await;
+    eventually("it leads", || member.leads()).await;
+    let snapshot = member.election.snapshot();
+    assert_eq!((snapshot.state, snapshot.trouble), (ElectionState::Leader, None));
+}
+
+#[actix::test]
+async fn an_elector_that_dies_gives_leadership_up_and_its_next_life_wins_it_again() {
+    let broker = cluster().start();
+    create_bucket(&broker).await;
+    let member = Member::start(&broker, "p1.example.net").await;
+    eventually("it leads", || member.leads()).await;
+    for ending in [Ending::Panic, Ending::Stop] {
+        member.slot.addr().expect("it lives").do_send(Force(ending));
+        eventually("leadership is given up", || !member.leads()).await;
+        eventually("it leads again", || member.leads()).await;
+    }
+}

@@ -1,0 +1,4 @@
+//! Tests the mesh's commands and its demo.
+
+mod commands;
+mod demo;

@@ -1,0 +1,198 @@
+//! Tests staging and renewal with their state in JetStream: several instances, crashes and outages.
+
+use std::time::Duration;
+
+use async_nats::{Client, Message};
+use futures::StreamExt as _;
+use quartermaster_lab::emulate::Fleet;
+use quartermaster_proto::choria::envelope::open_request;
+use quartermaster_proto::choria::rpc;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::staging::{FLEET_LOGIN, FLEET_PATIENCE, fleet_size};
+use crate::cluster::shared::{share, site};
+use crate::cluster::site::{Member, members};
+use crate::control::site::{by, client, good, heard};
+use crate::support::site::Site;
+use crate::support::{BrokerOptions, eventually, eventually_within};
+
+const SHARED: &str =
+    "cluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state\nretry: {first: 1s, cap: 2s}\nin_flight: 16";
+
+/// The messages that instances send for a server, in their order: subject, and action if there is one.
+const STEPS: [(&str, Option<&str>); 9] = [
+    ("provisioning.node.>", Some("jwt")),
+    ("provisioning.node.>", Some("gen25519")),
+    ("provisioning.node.>", Some("inventory")),
+    ("mcollective.governor.quartermaster", None),
+    ("provisioning.node.>", Some("configure")),
+    ("provisioning.node.>", Some("restart")),
+    ("mcollective.node.>", None),
+    ("$KV.QUARTERMASTER_FLEET.staging", None),
+    ("$JS.API.STREAM.MSG.DELETE.GOVERNOR_quartermaster", None),
+];
+
+fn action_of(message: &Message) -> Option<String> {
+    Some(rpc::decode_request(&open_request(&message.payload).ok()?.request.payload).ok()?.action)
+}
+
+fn total(members: &mut [Member], metric: &str, label: &str) -> u64 {
+    members.iter_mut().map(|member| member.process().metric_with(metric, label)).sum()
+}
+
+/// Starts more servers for each step, kills the instance that takes the step, and starts it again.
+async fn kill_at_every_step(members: &mut [Member], client: &Client, fleet: &Fleet, batch: usize) {
+    for (round, (subject, action)) in STEPS.into_iter().enumerate() {
+        let mut messages = client.subscribe(subject).await.unwrap();
+        // After this round trip the broker knows the subscription.
+        heard(client).await;
+        for number in 1..=batch {
+            assert!(fleet.power_on(&format!("web{}.example.net", round * batch + number)));
+        }
+        let sender = loop {
+            let message = messages.next().await.unwrap();
+            if action_of(&message).as_deref() == action {
+                break open_request(&message.payload).ok().map(|open| open.request.sender);
+            }
+        };
+        // Requests to JetStream don't name their sender, so both are killed.
+        for member in &mut *members {
+            if sender.as_ref().is_none_or(|sender| *sender == member.identity) {
+                member.kill();
+                member.start();
+            }
+        }
+        for member in &*members {
+            member.becomes("sharing").await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn two_instances_keep_the_limit_although_they_are_killed_at_every_step() {
+    // Each kill repeats the work for all waiting servers, so only the long run has many of them.
+    let (servers, batch, limit) =
+        if fleet_size() > 100 { (fleet_size(), fleet_size() / 10, 50) } else { (40, 2, 10) };
+    let (site, dir) = site();
+    let staging = format!("staging: {{canary: {limit}, max_unconfirmed: {limit}, confirm_within: 20s}}");
+    let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}\n{staging}"));
+    share(&mut members).await;
+    let fleet = site
+        .servers("web", servers, |settings| {
+            settings.powered_off = true;
+            // The kill arrives before the reply, and servers stay unconfirmed long enough to reach the limit.
+            settings.reply_delay = Duration::from_millis(50);
+            settings.restart_delay = Some(Duration::from_secs(3));
+            settings.lock_time = Duration::from_secs(2);
+        })
+        .await;
+    let client = client(&site).await;
+    let (mut most_slots, mut most_unconfirmed) = (0, 0);
+    let watch = async {
+        while fleet.stats().provisioned < fleet.stats().servers {
+            let stream = good(&client, "$JS.API.STREAM.INFO.GOVERNOR_quartermaster", json!({})).await;
+            most_slots = most_slots.max(stream["state"]["messages"].as_u64().unwrap_or(0));
+            // The broker enforces the stream's limit. Only the servers can tell whether one was configured without a slot.
+            let stats = fleet.stats();
+            most_unconfirmed =
+                most_unconfirmed.max(stats.configures - stats.repeated_configures - stats.provisioned);
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let kills = async {
+        kill_at_every_step(&mut members, &client, &fleet, batch).await;
+        for number in batch * STEPS.len() + 1..=servers {
+            assert!(fleet.power_on(&format!("web{number}.example.net")));
+        }
+    };
+    let finished = timeout(FLEET_PATIENCE, futures::future::join(kills, watch)).await.is_ok();
+    let logs: String = members.iter().map(Member::log).collect();
+    assert!(finished && !logs.contains("Pausing"), "{logs}\n{:?}", fleet.unfinished(5));
+    eprintln!("limit {limit}: at most {most_slots} slots and {most_unconfirmed} unconfirmed servers");
+    assert!((1..=limit).contains(&most_slots) && most_unconfirmed <= limit, "{logs}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn two_instances_renew_all_servers() {
+    let (site, dir) = site();
+    let renewal = "server_jwt_validity: 20m\nrenewal: {enabled: true, between: [1%, 2%], rate: 600}";
+    let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}\n{renewal}"));
+    share(&mut members).await;
+    let fleet =
+        site.servers("web", 20, |settings| settings.restart_delay = Some(Duration::from_secs(2))).await;
+    eventually_within(FLEET_PATIENCE, "every server was configured again", || {
+        fleet.report().servers.values().all(|server| server.record.configures >= 2)
+    })
+    .await;
+    let renewals = "quartermaster_renewals_total";
+    eventually("the renewals are confirmed", || total(&mut members, renewals, "renewed") >= 20).await;
+    let logs: String = members.iter().map(Member::log).collect();
+    for (metric, label) in
+        [(renewals, "lost"), (renewals, "refused"), ("quartermaster_unexpected_returns_total", "")]
+    {
+        assert_eq!(total(&mut members, metric, label), 0, "{metric} {label}\n{logs}");
+    }
+    for (name, server) in fleet.report().servers {
+        // 1% of the validity is 12 s, so a quicker repetition means that the server was called back twice.
+        let times: Vec<i64> = server.record.configured.iter().map(|configured| configured.at_ms).collect();
+        assert!(times.windows(2).all(|pair| pair[1] - pair[0] > 6000), "{name}: {times:?}\n{logs}");
+    }
+    for member in &mut members {
+        eventually("each instance knows all expiry dates", || {
+            member.process().status()["rollout"]["credentials"]["known"] == 20
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn nothing_is_configured_while_jetstream_is_unavailable() {
+    let mut site = Site::new();
+    site.yaml(&format!("{FLEET_LOGIN}\nstaging: {{shared: true}}\nretry: {{first: 1s, cap: 2s}}"));
+    let mut process = site.run();
+    // JetStream is missing at the start, and then again after it has worked.
+    for prefix in ["web", "db"] {
+        process.ready().await;
+        let fleet = site.servers(prefix, 3, |_| ()).await;
+        let client = client(&site).await;
+        heard(&client).await;
+        good(&client, "quartermaster.discover", by("ann", "new servers")).await;
+        let host = format!("/api/v1/hosts/{prefix}1.example.net");
+        eventually("the servers are known", || process.get(&host).is_some_and(|(code, _)| code == 200)).await;
+        // Nothing is expected to happen, so there is no condition to wait for.
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(fleet.stats().configures, 0, "{}", process.log());
+        eventually("the log says why", || process.log().contains("until JetStream can be used")).await;
+
+        site.broker.restart_with(BrokerOptions::new().jetstream());
+        let stats = fleet.wait_until_all_provisioned(FLEET_PATIENCE).await;
+        assert!(stats.is_ok(), "{stats:?}\n{}", process.log());
+        eventually("all are confirmed", || process.status()["rollout"]["unconfirmed"] == 0).await;
+        site.broker.restart_with(BrokerOptions::new());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn staging_state_of_newer_format_is_left_alone() {
+    const KEY: &str = "$KV.QUARTERMASTER_FLEET.staging";
+    let (site, _dir) = site();
+    site.yaml(&format!("{FLEET_LOGIN}\nstaging: {{shared: true}}\nretry: {{first: 1s, cap: 2s}}"));
+    let client = client(&site).await;
+    let mut writes = client.subscribe(KEY).await.unwrap();
+    let mut process = site.run();
+    process.ready().await;
+    let _first = site.servers("web", 1, |_| ()).await;
+    let written = timeout(FLEET_PATIENCE, writes.next()).await.unwrap().unwrap();
+    let mut state: serde_json::Value = serde_json::from_slice(&written.payload).unwrap();
+    assert_eq!(state["format"], 2);
+    eventually("the first server is confirmed", || process.status()["rollout"]["unconfirmed"] == 0).await;
+
+    state["format"] = 3.into();
+    let stored = good(&client, KEY, state).await;
+    let second = site.servers("db", 1, |_| ()).await;
+    eventually("the log says why the server waits", || process.log().contains("it has format 3")).await;
+    let last =
+        good(&client, "$JS.API.STREAM.MSG.GET.KV_QUARTERMASTER_FLEET", json!({"last_by_subj": KEY})).await;
+    assert_eq!((&last["message"]["seq"], second.stats().configures), (&stored["seq"], 0));
+}

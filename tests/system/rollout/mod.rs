@@ -1,0 +1,4 @@
+//! Tests staging and renewal.
+
+mod cluster;
+mod staging;

@@ -1,0 +1,5 @@
+//! Tests that no secret is ever shown.
+
+mod debug;
+mod panic;
+mod run;

@@ -1,0 +1,8 @@
+//! Tests provider steps under a running provisioner.
+
+mod builtin;
+mod secret;
+mod site;
+mod undecided;
+mod undo;
+mod waiting;

@@ -1,0 +1,328 @@
+//! A complete site for one test: broker, files, emulated servers, and the provisioner as a process or inside the test process.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use quartermaster::app::{ActorSlots, App, HeartbeatSettings, RunOptions};
+use quartermaster::config::{Config, load};
+use quartermaster::machine::system_context;
+use quartermaster_actors::fleet;
+use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
+use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+
+use crate::support::{Broker, BrokerOptions, free_port};
+
+/// Time limit for what takes seconds on an idle machine.
+pub const PATIENCE: Duration = Duration::from_mins(1);
+
+/// All parts of one site.
+pub struct Site {
+    pub broker: Broker,
+    pub files: NetworkFiles,
+    pub monitor: u16,
+    dir: TempDir,
+}
+
+impl Site {
+    /// A plain network with its own broker.
+    pub fn new() -> Self {
+        Self::with(BrokerOptions::new().extra("max_pending: 256MB"))
+    }
+
+    /// Like [`Self::new`], with these broker options.
+    pub fn with(options: BrokerOptions) -> Self {
+        let broker = options.start();
+        let dir = tempfile::tempdir().unwrap();
+        let settings = PrepareSettings {
+            broker: format!("127.0.0.1:{}", broker.port()),
+            workers: Some(2),
+            ..PrepareSettings::default()
+        };
+        let files = prepare(dir.path(), &settings).unwrap().plain;
+        let monitor = free_port();
+        let site = Self { broker, files, monitor, dir };
+        site.yaml(&format!("listen: 127.0.0.1:{monitor}"));
+        site
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Adds lines to the YAML file and replaces existing keys.
+    pub fn yaml(&self, lines: &str) {
+        let text = fs::read_to_string(&self.files.config).unwrap();
+        let key = |line: &str| line.split_once(':').map(|(key, _)| format!("{key}:"));
+        let new: Vec<String> = lines.lines().filter_map(key).collect();
+        let mut kept: Vec<&str> =
+            text.lines().filter(|line| !new.iter().any(|key| line.starts_with(key))).collect();
+        kept.extend(lines.lines());
+        fs::write(&self.files.config, kept.join("\n") + "\n").unwrap();
+    }
+
+    /// Adds shell lines to the helper, which run after it has read its input and before it answers. `$identity` is the server.
+    pub fn helper_also(&self, lines: &str) {
+        let text = fs::read_to_string(&self.files.helper).unwrap();
+        let (before, after) = text.split_once("printf").expect("the sample helper answers with printf");
+        // Create a new file, because a running program can't be overwritten.
+        fs::remove_file(&self.files.helper).unwrap();
+        fs::write(&self.files.helper, format!("{before}{lines}\nprintf{after}")).unwrap();
+        fs::set_permissions(&self.files.helper, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    /// Starts `count` emulated servers named `<prefix>1.example.net` and so on, which restart without delay.
+    pub async fn servers(
+        &self,
+        prefix: &str,
+        count: usize,
+        change: impl FnOnce(&mut EmulatorSettings),
+    ) -> Fleet {
+        let network = Network::load(&self.files.dir).unwrap();
+        let mut settings = EmulatorSettings::new(network, self.broker.url(), count);
+        settings.tls = false;
+        settings.identity_format = format!("{prefix}{{}}.example.net");
+        settings.restart_delay = Some(Duration::from_millis(20));
+        change(&mut settings);
+        Fleet::start(settings).await.unwrap()
+    }
+
+    /// Runs a shell command that finally replaces itself with `quartermaster run`.
+    pub fn run_shell(&self, line: &str) -> Process {
+        let log = self.path("log");
+        let out = fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
+        let mut command = Command::new("sh");
+        command.arg("-c").arg(line);
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(out).process_group(0);
+        Process { child: child.spawn().unwrap(), log, monitor: self.monitor }
+    }
+
+    /// Runs `quartermaster run` as a process.
+    pub fn run(&self) -> Process {
+        self.run_with(&[])
+    }
+
+    pub fn run_with(&self, arguments: &[&str]) -> Process {
+        let log = self.path("log");
+        Process::start(&self.files.config, &self.files.choria_config, log, self.monitor, arguments)
+    }
+
+    /// Runs the provisioner inside the test process, on its own threads, with discovery and retries every few seconds.
+    pub async fn inside(&self, change: impl FnOnce(&mut Config)) -> Inside {
+        let mut config = Self::inside_files(&self.files.config, &self.files.choria_config);
+        config.interval = Duration::from_secs(3);
+        config.retry.first = Duration::from_secs(1);
+        config.retry.cap = Duration::from_secs(2);
+        change(&mut config);
+        Inside::start(config).await
+    }
+
+    /// The configuration in these files, for a provisioner that runs inside a test process.
+    pub fn inside_files(config: &Path, choria: &Path) -> Config {
+        let around = system_context();
+        let mut config = load(config, Some(choria), &around).usable().unwrap().0;
+        config.listen = None;
+        config
+    }
+}
+
+/// Actors that don't answer for two seconds count as stuck. The watchdog is disabled, because it would end the test process.
+pub fn watched_closely() -> HeartbeatSettings {
+    HeartbeatSettings {
+        overseer: OverseerSettings {
+            ping_every: Duration::from_millis(200),
+            stuck_after: Duration::from_secs(2),
+            restarts_at_once: 4,
+        },
+        hosts_every: Duration::from_millis(500),
+        ..HeartbeatSettings::default()
+    }
+}
+
+/// A running `quartermaster run`.
+pub struct Process {
+    child: Child,
+    log: PathBuf,
+    monitor: u16,
+}
+
+impl Process {
+    /// Starts it with these files. Its log is appended to `log`, and `monitor` is its web port.
+    pub fn start(config: &Path, choria: &Path, log: PathBuf, monitor: u16, arguments: &[&str]) -> Self {
+        let out = fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+        command.arg("run").arg("--config").arg(config);
+        command.arg("--choria-config").arg(choria).args(arguments);
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(out).process_group(0);
+        Self { child: child.spawn().unwrap(), log, monitor }
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
+    }
+
+    pub fn log_bytes(&self) -> Vec<u8> {
+        fs::read(&self.log).unwrap()
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    pub fn exited(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().unwrap()
+    }
+
+    /// Waits for its end; panics with its log after the time limit.
+    pub async fn wait(&mut self, limit: Duration) -> ExitStatus {
+        let end = Instant::now() + limit;
+        loop {
+            if let Some(status) = self.exited() {
+                return status;
+            }
+            assert!(Instant::now() < end, "still there after {limit:?}:\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Waits until it is connected.
+    pub async fn ready(&mut self) {
+        let end = Instant::now() + PATIENCE;
+        while self.get("/readyz").is_none_or(|(code, _)| code != 200) {
+            assert!(self.exited().is_none(), "it ended:\n{}", self.log());
+            assert!(Instant::now() < end, "not ready after {PATIENCE:?}:\n{}", self.log());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Status and body of a page; `None` while it doesn't listen.
+    pub fn get(&self, path: &str) -> Option<(u16, String)> {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.monitor)).ok()?;
+        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).ok()?;
+        let (head, body) = answer.split_once("\r\n\r\n")?;
+        Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    }
+
+    pub fn status(&self) -> Value {
+        let (code, body) = self.get("/api/v1/status").expect("the status page is served");
+        assert_eq!(code, 200, "{body}");
+        serde_json::from_str(&body).unwrap()
+    }
+
+    pub fn fleet(&self, key: &str) -> u64 {
+        self.status()["fleet"][key].as_u64().expect("a number")
+    }
+
+    /// The lines of its metrics, without comments.
+    pub fn series(&self) -> Vec<String> {
+        let (code, body) = self.get("/metrics").expect("the metrics are served");
+        assert_eq!(code, 200);
+        body.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+    }
+
+    /// The sum of a counter over all its labels.
+    pub fn metric(&self, name: &str) -> u64 {
+        let of = |line: &String| {
+            let rest = line.strip_prefix(name)?;
+            rest.starts_with(['{', ' ']).then(|| rest.rsplit(' ').next()?.parse::<u64>().ok()).flatten()
+        };
+        self.series().iter().filter_map(of).sum()
+    }
+
+    /// The sum of a counter over the series with this label.
+    pub fn metric_with(&self, name: &str, label: &str) -> u64 {
+        let of = |line: &String| {
+            let labels = line.strip_prefix(name)?.strip_prefix('{')?;
+            labels.contains(label).then(|| labels.rsplit(' ').next()?.parse::<u64>().ok()).flatten()
+        };
+        self.series().iter().filter_map(of).sum()
+    }
+
+    /// Resident memory in bytes.
+    pub fn resident(&self) -> u64 {
+        let text = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = text.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+        line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
+    }
+
+    /// Number of open files, from its own metrics: only root can list those of a process that isn't dumpable.
+    pub fn files(&self) -> usize {
+        usize::try_from(self.metric("process_open_fds")).unwrap()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+enum Ask {
+    ReleaseThreads,
+    Stop,
+}
+
+/// A provisioner inside the test process.
+pub struct Inside {
+    pub positions: ActorSlots,
+    pub overseer: OverseerHandle,
+    pub fleet: fleet::FleetHandle,
+    asks: mpsc::UnboundedSender<Ask>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Inside {
+    async fn start(config: Config) -> Self {
+        let (asks, mut asked) = mpsc::unbounded_channel();
+        let (tell, told) = tokio::sync::oneshot::channel();
+        let thread = std::thread::spawn(move || {
+            actix_rt::System::new().block_on(async move {
+                let options = RunOptions { heartbeats: watched_closely(), ..RunOptions::default() };
+                let app = App::start(&config, &options).expect("it starts");
+                let parts = (app.slots().clone(), app.overseer().clone(), app.fleet().clone());
+                assert!(tell.send(parts).is_ok());
+                while let Some(Ask::ReleaseThreads) = asked.recv().await {
+                    release_blocked_threads();
+                }
+                release_blocked_threads();
+                app.stop().await;
+            });
+        });
+        let (positions, overseer, fleet) = told.await.expect("it starts");
+        Self { positions, overseer, fleet, asks, thread: Some(thread) }
+    }
+
+    /// Releases threads that were blocked by a forced ending.
+    pub fn release_threads(&self) {
+        let _ = self.asks.send(Ask::ReleaseThreads);
+    }
+}
+
+impl Drop for Inside {
+    fn drop(&mut self) {
+        let _ = self.asks.send(Ask::Stop);
+        if let Some(thread) = self.thread.take() {
+            let ended = thread.join();
+            assert!(ended.is_ok() || std::thread::panicking(), "the instance panicked");
+        }
+    }
+}

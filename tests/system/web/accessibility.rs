@@ -1,0 +1,103 @@
+//! Tests the accessibility of the web page: no serious or critical problems according to axe-core, and everything works with the
+//! keyboard.
+
+use std::time::Duration;
+
+use quartermaster_testkit::require;
+use serde_json::{Value, json};
+use thirtyfour::{By, Key};
+
+use super::browser::{TOKEN, Watched, log_in};
+use crate::support::browser::{Browser, browsers};
+use crate::support::eventually;
+
+/// A provisioner with servers, one of which is rejected, and a browser.
+async fn watched() -> (Watched, quartermaster_lab::emulate::Fleet, Browser) {
+    let browsers = browsers();
+    let watched = Watched::start("0").await;
+    let fleet = watched.fleet(12, Duration::ZERO).await;
+    eventually("all but one are provisioned", || watched.status()["fleet"]["provisioned_total"] == 11).await;
+    (watched, fleet, Browser::start(browsers).await)
+}
+
+#[actix::test]
+async fn no_page_has_a_serious_barrier_in_light_or_dark_on_a_desk_or_a_phone() {
+    let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
+    let (watched, fleet, browser) = watched().await;
+    let mut barriers = Vec::new();
+    let mut check = async |page: &str| {
+        browser.go(&watched.page(page)).await;
+        for (width, height) in [(1280, 900), (360, 740)] {
+            for scheme in ["light", "dark"] {
+                browser.looks(width, height, scheme).await;
+                let found = browser.barriers(&axe).await;
+                barriers.extend(
+                    found.into_iter().map(|barrier| format!("{page}, {width} px, {scheme}: {barrier}")),
+                );
+            }
+        }
+    };
+    check("/login").await;
+    log_in(&browser, TOKEN).await;
+    browser.until(".person", "kim@ops").await;
+    for page in
+        ["/", "/hosts", "/hosts?cause=helper", "/hosts?q=nobody", "/hosts/node3.example.net", "/hosts/nobody"]
+    {
+        check(page).await;
+    }
+    browser.go(&watched.page("/")).await;
+    browser.enter("#why", "a look").await;
+    browser.click("button[value=pause]").await;
+    browser.until("#state", "Paused").await;
+    check("/").await;
+    assert!(barriers.is_empty(), "{barriers:#?}");
+
+    // Check that axe-core finds a problem if there is one.
+    browser.value("document.querySelector('img').removeAttribute('alt')").await;
+    let planted = browser.barriers(&axe).await;
+    assert!(planted.len() == 1 && planted[0].starts_with("critical image-alt"), "{planted:#?}");
+    browser.quit().await;
+    fleet.stop().await;
+}
+
+/// Presses a key and returns the element that has the focus afterwards.
+async fn press(browser: &Browser, key: Key) -> Value {
+    browser.driver.action_chain().send_keys(key).perform().await.unwrap();
+    let focus = "(() => { const has = document.activeElement, box = has.getBoundingClientRect(), look = getComputedStyle(has); \
+                 const above = document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2); \
+                 return { text: (has.textContent || has.name).trim(), outline: look.outlineStyle, \
+                          seen: box.width > 1 && (has.contains(above) || above?.contains(has)) }; })()";
+    browser.value(focus).await
+}
+
+#[actix::test]
+async fn everything_is_within_reach_of_the_keyboard() {
+    let (watched, fleet, browser) = watched().await;
+    browser.go(&watched.page("/login")).await;
+    log_in(&browser, TOKEN).await;
+    browser.until(".person", "kim@ops").await;
+
+    // The first element skips the page's header.
+    assert_eq!(press(&browser, Key::Tab).await["text"], "Skip to the content");
+    press(&browser, Key::Enter).await;
+    assert_eq!(browser.value("document.activeElement.id").await, json!("main"));
+
+    // All elements are visible when focused, in the order of the page.
+    browser.go(&watched.page("/")).await;
+    let stops = "a[href], button, input:not([type=hidden]), select, summary";
+    let all = browser.driver.find_all(By::Css(stops)).await.unwrap().len();
+    let mut texts = Vec::new();
+    for _ in 0..all {
+        let focus = press(&browser, Key::Tab).await;
+        assert!(focus["outline"] != "none" && focus["seen"] == true, "{focus} after {texts:?}");
+        texts.push(focus["text"].as_str().unwrap().to_owned());
+        if texts.last().unwrap().starts_with("Retry all") {
+            break;
+        }
+    }
+    assert!(texts.last().unwrap().starts_with("Retry all"), "{texts:?}");
+    press(&browser, Key::Enter).await;
+    browser.until(".notice.good", "1 server is being retried.").await;
+    browser.quit().await;
+    fleet.stop().await;
+}
