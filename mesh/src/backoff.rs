@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use quartermaster_runtime::backoff::Backoff;
+
 /// Exponential backoff: the delay doubles from `first` up to `cap`. With `jitter`, it varies by up to 20%.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backoff {
+pub struct RetryPolicy {
     first: Duration,
     cap: Duration,
     jitter: bool,
 }
 
-impl Backoff {
+impl RetryPolicy {
     /// The vault, an archive or a bucket is unavailable.
     pub const NO_ANSWER: Self = Self::new(Duration::from_secs(1), Duration::from_secs(30));
     /// The vault doesn't have the value yet.
@@ -29,7 +31,7 @@ impl Backoff {
 
     /// Returns the delay before the next attempt. `failed` counts earlier failures: 0 after the first one.
     pub fn delay(&self, failed: u32) -> Duration {
-        let plain = self.first.saturating_mul(2_u32.saturating_pow(failed.min(20))).min(self.cap);
+        let plain = Backoff { first: self.first, cap: self.cap }.delay(failed);
         if self.jitter { plain.mul_f64(rand::random_range(0.8..1.2)) } else { plain }
     }
 }
@@ -40,12 +42,12 @@ mod tests {
 
     use super::*;
 
-    const ALL: [(Backoff, u64, u64); 5] = [
-        (Backoff::NO_ANSWER, 1_000, 30_000),
-        (Backoff::ABSENT, 2_000, 60_000),
-        (Backoff::REFUSED, 600_000, 600_000),
-        (Backoff::WRONG_ARCHIVE, 60_000, 600_000),
-        (Backoff::ENGINE, 500, 10_000),
+    const ALL: [(RetryPolicy, u64, u64); 5] = [
+        (RetryPolicy::NO_ANSWER, 1_000, 30_000),
+        (RetryPolicy::ABSENT, 2_000, 60_000),
+        (RetryPolicy::REFUSED, 600_000, 600_000),
+        (RetryPolicy::WRONG_ARCHIVE, 60_000, 600_000),
+        (RetryPolicy::ENGINE, 500, 10_000),
     ];
 
     proptest! {
@@ -61,6 +63,6 @@ mod tests {
 
     #[test]
     fn a_refusal_is_retried_after_exactly_ten_minutes() {
-        assert_eq!([0, 9].map(|failed| Backoff::REFUSED.delay(failed)), [Duration::from_mins(10); 2]);
+        assert_eq!([0, 9].map(|failed| RetryPolicy::REFUSED.delay(failed)), [Duration::from_mins(10); 2]);
     }
 }

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use quartermaster_runtime::backoff::Backoff;
+
 /// The delay after a failed discovery. It doubles with each further failure, up to the interval.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -82,9 +84,9 @@ impl DiscoveryPlan {
                 if ok {
                     self.failures = 0;
                 } else {
-                    let wait = RETRY_DELAY.saturating_mul(2u32.saturating_pow(self.failures.min(16)));
+                    let wait = Backoff { first: RETRY_DELAY, cap: self.interval }.delay(self.failures);
                     self.failures = self.failures.saturating_add(1);
-                    self.due = now + wait.min(self.interval);
+                    self.due = now + wait;
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Moment;
 use super::lookup::{StoredValue, ValueState};
 use super::vault::VaultReply;
-use crate::backoff::Backoff;
+use crate::backoff::RetryPolicy;
 use crate::wire::report::MissingReason;
 use crate::wire::vault::SecretName;
 
@@ -206,7 +206,7 @@ impl SecretRequests {
                     effects.push(SecretEffect::Older { name: name.clone(), version, held });
                     match earlier {
                         None if !is_held => {
-                            (Some(ValueState::Missing(MissingReason::Outdated)), Some(Backoff::ABSENT))
+                            (Some(ValueState::Missing(MissingReason::Outdated)), Some(RetryPolicy::ABSENT))
                         }
                         earlier => (earlier, None),
                     }
@@ -217,20 +217,22 @@ impl SecretRequests {
                     (Some(ValueState::Here(StoredValue::Secret(value))), None)
                 }
             }
-            VaultReply::Absent => (Some(ValueState::Missing(MissingReason::Absent)), Some(Backoff::ABSENT)),
+            VaultReply::Absent => {
+                (Some(ValueState::Missing(MissingReason::Absent)), Some(RetryPolicy::ABSENT))
+            }
             VaultReply::Refused(reason) => {
-                let delay = Backoff::REFUSED.delay(0);
+                let delay = RetryPolicy::REFUSED.delay(0);
                 let retry_at = Some(now.wall_at(now.mono + delay));
-                (Some(ValueState::Refused { reason, retry_at }), Some(Backoff::REFUSED))
+                (Some(ValueState::Refused { reason, retry_at }), Some(RetryPolicy::REFUSED))
             }
             VaultReply::Unproven(reason) => {
                 let found = earlier.or_else(|| (!is_held).then_some(ValueState::Unproven(reason)));
-                (found, Some(Backoff::ABSENT))
+                (found, Some(RetryPolicy::ABSENT))
             }
             VaultReply::NoReply => {
                 let found =
                     earlier.or_else(|| (!is_held).then_some(ValueState::Missing(MissingReason::NoAnswer)));
-                (found, Some(Backoff::NO_ANSWER))
+                (found, Some(RetryPolicy::NO_ANSWER))
             }
         };
         entry.due = backoff.map(|backoff| now.mono + backoff.delay(entry.failed));

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{HostCode, Limits, Members, Schema, ValueRules};
+use quartermaster_runtime::backoff::Backoff;
 use quartermaster_runtime::child::{WITHHELD_VARIABLES, is_listed};
 use tokio::time::Instant;
 
@@ -293,7 +294,7 @@ impl Crashes {
             return Err(crashes);
         }
         let doublings = u32::try_from(crashes.saturating_sub(1)).unwrap_or(u32::MAX);
-        let longest = restart.min.saturating_mul(2u32.saturating_pow(doublings)).min(restart.max);
+        let longest = Backoff { first: restart.min, cap: restart.max }.delay(doublings);
         Ok(longest.mul_f64(random.clamp(0.0, 1.0)))
     }
 }

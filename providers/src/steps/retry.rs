@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quartermaster_kit::provider::{DoneState, ErrorCode, ProviderError};
+use quartermaster_runtime::backoff::Backoff;
 use rand::RngExt as _;
 
 /// How the attempts of a call follow each other.
@@ -24,7 +25,7 @@ impl StepRetry {
     /// The delay after `made` attempts, unless the provider specifies one. It is random, so that many calls are not retried at
     /// the same time.
     pub(super) fn delay(&self, made: u32) -> Duration {
-        let longest = self.base.saturating_mul(2u32.saturating_pow(made.saturating_sub(1))).min(self.max);
+        let longest = Backoff { first: self.base, cap: self.max }.delay(made.saturating_sub(1));
         longest.mul_f64(rand::rng().random())
     }
 

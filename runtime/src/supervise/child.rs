@@ -10,6 +10,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture};
 
 use super::{ExitNotice, Liveness, Ping, Slot, Stop};
+use crate::backoff::Backoff;
 
 /// The result of a ping.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -167,7 +168,7 @@ impl RestartPolicy {
     pub(super) fn delay(&self, endings: u32, random: f64) -> Duration {
         let delayed = if self.at_once { endings.saturating_sub(1) } else { endings };
         let Some(doublings) = delayed.checked_sub(1) else { return Duration::ZERO };
-        let full = self.first.saturating_mul(2u32.saturating_pow(doublings)).min(self.cap);
+        let full = Backoff { first: self.first, cap: self.cap }.delay(doublings);
         full.mul_f64(0.5f64.mul_add(-random, 1.0))
     }
 }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::backoff::Backoff;
 
 use super::queue::Priority;
 use super::{Roster, RosterEvent, SETTLED_FOR, ServerState, UNFINISHED_GRACE};
@@ -117,8 +118,7 @@ impl RetryPolicy {
         if self.give_up_after.is_some_and(|limit| failing_for >= limit) {
             return None;
         }
-        let doublings = failures.saturating_sub(1).min(31);
-        let base = self.first.saturating_mul(2u32.saturating_pow(doublings)).min(self.cap);
+        let base = Backoff { first: self.first, cap: self.cap }.delay(failures.saturating_sub(1));
         Some(spread(base, random).min(self.cap))
     }
 
