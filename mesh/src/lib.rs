@@ -14,7 +14,6 @@ pub mod command;
 pub mod engine;
 pub mod format;
 pub mod join;
-pub mod near;
 pub mod offline;
 pub mod operator;
 pub mod rollout;

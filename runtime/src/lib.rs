@@ -12,6 +12,7 @@ mod init;
 pub mod notify;
 pub mod shell;
 pub mod signals;
+pub mod suggest;
 pub mod supervise;
 pub mod telemetry;
 pub mod text;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quartermaster_actors::link::{ServerAddress, Servers};
 use quartermaster_actors::vault::{ClientTls, PROVISIONER_USER, Security};
 use quartermaster_proto::choria::{Generation, Identity};
+use quartermaster_runtime::suggest::alike;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::choria_cfg::ChoriaCfg;
@@ -164,9 +165,7 @@ impl NetworkCheck<'_, '_> {
                 (Security::Insecure, identity.to_owned())
             }
             other => {
-                let near = ["file", "choria", "puppet"]
-                    .into_iter()
-                    .find(|name| strsim::jaro_winkler(name, other) > 0.8);
+                let near = alike(other, ["file", "choria", "puppet"]);
                 let help = near
                     .map_or("use `file` or `choria`".to_owned(), |near| format!("did you mean `{near}`?"));
                 self.faults.error(KEY, format!("unknown provider {other:?}"), &help);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::service::EndpointKind;
+use quartermaster_runtime::suggest::alike;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -215,10 +216,8 @@ impl Verb {
 
     fn unknown(&self, name: &str) -> Result<(), OperateError> {
         let names = self.fields.iter().map(|field| field.name.as_str());
-        let similar = names.clone().map(|known| (strsim::jaro_winkler(known, name), known));
-        let similar = similar.filter(|(likeness, _)| *likeness > 0.8).max_by(|(a, _), (b, _)| a.total_cmp(b));
-        let what = match similar {
-            Some((_, known)) => format!("unknown field: did you mean `{known}`?"),
+        let what = match alike(name, names.clone()) {
+            Some(known) => format!("unknown field: did you mean `{known}`?"),
             None if self.fields.is_empty() => "unknown field: this request has no fields".to_owned(),
             None => format!("unknown field; known: {}", names.collect::<Vec<_>>().join(", ")),
         };

@@ -1,9 +1,9 @@
 //! Resolves the placeholders of a plan: where the value of each comes from.
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_runtime::suggest::{hint, near};
 
 use crate::engine::managed::ManagedError;
-use crate::near::{hint, near};
 use crate::template::{FilterError, Placeholder, TemplateError};
 use crate::wire::Kind;
 use crate::wire::plan::{Plan, ProvisionPlan};

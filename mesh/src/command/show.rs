@@ -4,12 +4,12 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::suggest::{hint, near};
 use serde_json::{Value, json};
 
 use super::reports::summarize;
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
 use crate::compat::ShowCompat;
-use crate::near::{hint, near};
 use crate::operator::{AssignedModule, Selection, modules, needs, registry_faults};
 use crate::wire::accounts::Account;
 use crate::wire::plan::Assignment;

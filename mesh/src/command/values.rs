@@ -2,11 +2,11 @@
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::suggest::near;
 use serde_json::json;
 
 use super::groups::{ChangeArgs, change_value, is_declared};
 use super::site::{CommandResult, SiteArgs, escaped, print};
-use crate::near::near;
 use crate::operator;
 use crate::operator::{
     DeclaredState, MeshError, ModuleSetting, Selection, Site, get, modules, needs, set_config, unbind,

@@ -1,5 +1,7 @@
 //! Checks modules, assigns them to nodes and removes them, with signed entries in the assignments bucket.
 
+use quartermaster_runtime::suggest::{hint, near};
+
 use super::MeshError;
 use super::entries::{delete, put, read_entries, serial_after};
 use super::setup::prepare_bound;
@@ -8,7 +10,6 @@ use super::state::{Selection, reports};
 use crate::archive::Templates;
 use crate::bus::Bus;
 use crate::client::templates::Fetcher;
-use crate::near::{hint, near};
 use crate::wire::plan::{
     Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, Templates as TemplatesPlan,
     read_assignment,

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quartermaster_runtime::suggest::{hint, near};
 use serde::{Deserialize, Serialize};
 
 use super::entries::serial_after;
 use super::{BucketEntry, EntryWrite, MeshError, SigningNkey, read_entries, save};
 use crate::bus::Bus;
-use crate::near::{hint, near};
 use crate::rollout::{Change, ModuleRollout};
 use crate::service::Connections;
 use crate::wire::message::{decode, encode};

@@ -8,6 +8,7 @@ use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_runtime::suggest::{alike, hint};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -31,8 +32,6 @@ const KEYS: [&str; 13] = [
     "upgrade",
     "revision",
 ];
-/// Minimum Jaro-Winkler similarity to suggest a known key.
-const ALIKE: f64 = 0.8;
 /// Setting it to false in a server's configuration ends provisioning mode.
 const PROVISION: &str = "plugin.choria.server.provision";
 
@@ -181,18 +180,7 @@ pub fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
     let unknown = members.keys().filter(|key| !KEYS.contains(&key.as_str()));
     unknown
-        .map(|key| {
-            let nearest = KEYS
-                .into_iter()
-                .map(|known| (strsim::jaro_winkler(known, key), known))
-                .max_by(|a, b| a.0.total_cmp(&b.0))
-                .filter(|(alike, _)| *alike >= ALIKE);
-            let key = key.escape_debug();
-            match nearest {
-                Some((_, known)) => format!("unknown key `{key}` is ignored; did you mean `{known}`?"),
-                None => format!("unknown key `{key}` is ignored"),
-            }
-        })
+        .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(alike(key, KEYS))))
         .collect()
 }
 

@@ -8,14 +8,12 @@ use quartermaster_kit::provider::{
 };
 use quartermaster_providers::provider::absolute_paths;
 use quartermaster_providers::steps::{PartialValue, Scope};
+use quartermaster_runtime::suggest::alike;
 
 use super::document::Attributes;
 use super::expression::{Expression, name_of};
 use super::faults::LineFaults;
 use crate::commands::steps::record::RunSecrets;
-
-/// How similar a known name must be to be suggested, from 0 to 1.
-const SIMILAR: f64 = 0.8;
 
 /// A value as far as it is known.
 #[derive(Debug, Clone)]
@@ -123,10 +121,8 @@ impl Values {
             }
         };
         let known = self.scope.roots.keys().filter_map(|known| known.strip_prefix(root)?.strip_prefix('.'));
-        let nearest =
-            known.map(|known| (strsim::jaro_winkler(known, rest), known)).max_by(|a, b| a.0.total_cmp(&b.0));
-        match nearest.filter(|(similarity, _)| *similarity > SIMILAR) {
-            Some((_, nearest)) => format!("there is no {kind} `{rest}`; did you mean `{nearest}`?"),
+        match alike(rest, known) {
+            Some(nearest) => format!("there is no {kind} `{rest}`; did you mean `{nearest}`?"),
             None => format!("there is no {kind} `{rest}`: add its block"),
         }
     }

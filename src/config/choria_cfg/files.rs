@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::suggest::near;
+
 use super::super::fault::{Faults, SECRET_KEYS, Severity, TextPosition};
 use super::{ChoriaCfg, SETTINGS};
 use crate::account::how_to_read;
@@ -141,11 +143,11 @@ impl CfgReader<'_> {
 
 /// A known key that differs from `key` by at most two edits.
 fn misspelt(key: &str) -> Option<&'static str> {
-    let mut known = SETTINGS.iter().map(|(name, ..)| *name);
+    let known = SETTINGS.iter().map(|(name, ..)| *name);
     if !key.starts_with("plugin.") || known.clone().any(|name| name == key) {
         return None;
     }
-    known.find(|name| strsim::damerau_levenshtein(name, key) <= 2)
+    near(key, known)
 }
 
 /// A line that is neither blank nor a comment.

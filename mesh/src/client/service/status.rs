@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quartermaster_kit::named_enum;
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixStream;
@@ -21,7 +22,6 @@ use crate::check::{provision_of, secret_of};
 use crate::client::Node;
 use crate::client::engine::EngineReply;
 use crate::client::lookup::RegistryView;
-use crate::near::near;
 use crate::wire::plan::Plan;
 use crate::wire::registry::ValueSource;
 use crate::wire::report::{Action, MissingValue, Outcome, Report};

@@ -18,6 +18,14 @@ pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<
         .map(|(_, known)| known)
 }
 
+/// Returns the known name that is most like `name`, if it is alike at all. Unlike [`near`] it also finds abbreviations, so use it
+/// only among a few names that differ clearly.
+pub fn alike<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let name: String = name.chars().take(LONGEST).collect();
+    let scored = known.into_iter().map(|known| (strsim::jaro_winkler(known, &name), known));
+    scored.filter(|(likeness, _)| *likeness > 0.8).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, known)| known)
+}
+
 /// Returns a suffix for error messages that suggests the name, or an empty string.
 pub fn hint(near: Option<impl std::fmt::Display>) -> String {
     near.map_or_else(String::new, |near| format!("; did you mean `{near}`?"))
