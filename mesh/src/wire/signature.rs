@@ -10,6 +10,7 @@ mod migrate;
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use data_encoding::BASE32_NOPAD;
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::time::WallClock;
@@ -70,7 +71,7 @@ impl fmt::Display for PublicNkey {
         let mut raw = vec![self.prefix];
         raw.extend(self.key);
         raw.extend(crc16(&raw).to_le_bytes());
-        out.write_str(&base32(&raw))
+        out.write_str(&BASE32_NOPAD.encode(&raw))
     }
 }
 
@@ -91,7 +92,7 @@ impl FromStr for PublicNkey {
     type Err = NkeyError;
 
     fn from_str(text: &str) -> Result<Self, NkeyError> {
-        let raw = from_base32(text).ok_or(NkeyError)?;
+        let raw = BASE32_NOPAD.decode(text.as_bytes()).map_err(|_| NkeyError)?;
         let [prefix, key @ .., _, _] = <[u8; 35]>::try_from(raw).map_err(|_| NkeyError)?;
         let found = Self { prefix, key };
         // Prefixes of operator, server, cluster, account and user keys. Seeds have another prefix.
@@ -198,41 +199,6 @@ fn crc16(bytes: &[u8]) -> u16 {
     })
 }
 
-const ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
-
-/// Base32 (RFC 4648) without padding.
-fn base32(bytes: &[u8]) -> String {
-    let mut out = String::new();
-    let (mut held, mut bits) = (0_u32, 0);
-    for byte in bytes {
-        held = (held << 8) | u32::from(*byte);
-        bits += 8;
-        while bits >= 5 {
-            bits -= 5;
-            out.extend(ALPHABET.get((held >> bits) as usize & 31).map(|digit| char::from(*digit)));
-        }
-    }
-    if bits > 0 {
-        out.extend(ALPHABET.get((held << (5 - bits)) as usize & 31).map(|digit| char::from(*digit)));
-    }
-    out
-}
-
-fn from_base32(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    let (mut held, mut bits) = (0_u32, 0);
-    for digit in text.bytes().take(64) {
-        let value = ALPHABET.iter().position(|one| *one == digit)?;
-        held = (held << 5) | u32::try_from(value).ok()?;
-        bits += 5;
-        if bits >= 8 {
-            bits -= 8;
-            out.push(u8::try_from((held >> bits) & 255).ok()?);
-        }
-    }
-    Some(out)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -292,8 +258,6 @@ mod tests {
         assert!(text[..55].parse::<PublicNkey>().is_err());
         // The check value of CRC-16/XMODEM is defined as the CRC of the digits 1 to 9.
         assert_eq!(crc16(b"123456789"), 0x31c3);
-        assert_eq!(base32(b"foobar"), "MZXW6YTBOI");
-        assert_eq!(from_base32("MZXW6YTBOI").as_deref(), Some(b"foobar".as_slice()));
     }
 
     #[test]
