@@ -92,7 +92,9 @@ impl FromStr for PublicNkey {
     type Err = NkeyError;
 
     fn from_str(text: &str) -> Result<Self, NkeyError> {
-        let raw = BASE32_NOPAD.decode(text.as_bytes()).map_err(|_| NkeyError)?;
+        let raw = BASE32_NOPAD
+            .decode(text.as_bytes().get(..64).unwrap_or(text.as_bytes()))
+            .map_err(|_| NkeyError)?;
         let [prefix, key @ .., _, _] = <[u8; 35]>::try_from(raw).map_err(|_| NkeyError)?;
         let found = Self { prefix, key };
         // Prefixes of operator, server, cluster, account and user keys. Seeds have another prefix.

@@ -9,7 +9,6 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::site::{Member, members};
-use crate::faults::record;
 use crate::support::site::{PATIENCE, Site};
 use crate::support::{BrokerOptions, eventually, eventually_within, sized};
 
@@ -105,7 +104,7 @@ async fn three_instances_share_the_servers_while_one_after_the_other_is_killed()
         journals.push(dir.path().join(format!("p{number}.own.state")));
     }
     // The instances' own records must also explain every repeated `configure`.
-    assert_eq!(fault_record::complaints(&journals, &fleet.report().servers), Vec::<String>::new());
+    assert_eq!(crate::faults::record::complaints(&journals, &fleet.report().servers), Vec::<String>::new());
 }
 
 #[tokio::test]

@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::child::{ENDINGS, PARTS, Program, Provisioner};
-use super::record;
 use super::stage::{CALM, asked, server};
 use crate::support::proxy::{Proxy, Witness, now_ms};
 use crate::support::{Broker, BrokerOptions, append, eventually, free_port, replace, sized};
@@ -425,7 +424,7 @@ async fn everything_is_killed(mode: Mode) {
         assert_eq!(ended.code(), Some(0), "{}: {}", cluster.told, one.process.tail());
         journals.push(one.dir.join("../state"));
     }
-    let wrong = fault_record::complaints(&journals, &report.servers);
+    let wrong = super::record::complaints(&journals, &report.servers);
     assert!(wrong.is_empty(), "{}: {}", cluster.told, wrong.join("\n"));
     cluster.fleet.stop().await;
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use quartermaster_lab::emulate::{ServerPhase, ServerReport};
 
-use super::record;
 use super::stage::{CONNECTIONS, Cause, Stage};
 
 /// The reply to a `configure` reached the provisioner's socket, but the part that handled it ended before recording it. A hanging
@@ -46,7 +45,7 @@ impl Stage {
 
     /// Checks that the provisioner's records explain every `configure` after the first.
     fn nobody_was_configured_twice_by_the_record(&self) {
-        let wrong = fault_record::complaints(&[self.path("state")], &self.fleet.report().servers);
+        let wrong = super::record::complaints(&[self.path("state")], &self.fleet.report().servers);
         assert!(wrong.is_empty(), "{}: {}", self.told(), wrong.join("\n"));
     }
 
