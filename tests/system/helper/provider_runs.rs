@@ -23,7 +23,7 @@ async fn one_process_for_each_worker_decides_about_every_server() {
     let first = provided.noted("received")[..2].join("\n");
     assert_eq!(
         first,
-        "{\"id\":1,\"method\":\"describe\",\"params\":{}}\n{\"id\":2,\"method\":\"configure\",\"params\":{}}"
+        "{\"id\":1,\"method\":\"describe\",\"params\":{}}\n{\"id\":2,\"method\":\"configure\",\"params\":{\"config\":{}}}"
     );
     assert_eq!(process.metric("choria_provisioner_helper_time_count"), 200);
     assert_eq!(process.metric("choria_provisioner_helper_errors"), 0);
