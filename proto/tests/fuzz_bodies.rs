@@ -1,7 +1,5 @@
 //! Runs every fuzz target over the recorded messages, over malformed inputs, and over malformed inputs in valid envelopes.
 
-use std::{fs, path::PathBuf};
-
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quartermaster_proto::{
     choria::{

@@ -9,7 +9,6 @@ use quartermaster_runtime::notify;
 use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::supervise::OverseerHandle;
 use quartermaster_runtime::telemetry::LogTarget;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::build::AppParts;
 use crate::operate::Operator;

@@ -1,11 +1,9 @@
 //! Writes the messages between this program and its providers to a file.
 
 use quartermaster_providers::provider::{TraceLine, TraceSink};
-use quartermaster_runtime::exit::Exit;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Write as _, stdin, stdout};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -10,7 +10,6 @@ use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use rustix::thread::{set_no_new_privs, set_thread_groups};
 
 use super::CommandResult;
-use crate::config::ProviderConfine;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConfinedArgs {

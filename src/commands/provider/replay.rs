@@ -1,14 +1,10 @@
 //! `provider replay`: acts as the provider whose messages `--trace-wire` has recorded.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, BufRead as _, BufReader, Write as _, stdin, stdout};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Write as _, stdin, stdout};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
 
-use quartermaster_providers::provider::{TraceLine, TraceSink};
 use quartermaster_runtime::exit::Exit;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CommandResult;
