@@ -22,8 +22,7 @@ use tokio::time::Instant;
 use crate::emulate::PrepareError;
 
 #[cfg(feature = "mesh")]
-use quartermaster_mesh::client::service::NodeError;
-use quartermaster_mesh::operator::MeshError;
+use quartermaster_mesh::{client::service::NodeError, operator::MeshError};
 
 /// Why a demo or measurement failed.
 #[derive(Debug, thiserror::Error)]

@@ -187,7 +187,7 @@ fn program() -> &'static Path {
             .args([fresh.as_os_str(), ".".as_ref()])
             .current_dir(source.unwrap())
             .status();
-        assert!(built.is_ok_and(|status| status.success()), "tests/node/kv-lab does not build");
+        assert!(built.is_ok_and(|status| status.success()), "mesh/tests/node/kv-lab does not build");
         let program = folder.join("kv-lab");
         fs::rename(&fresh, &program).unwrap();
         program
