@@ -167,7 +167,7 @@ pub const MAX_NAME: usize = 255;
 /// has no valid token; building a key with it fails.
 ///
 /// ```
-/// use crate::wire::esc;
+/// use quartermaster_mesh::wire::esc;
 /// assert_eq!(esc("shell:zsh:normal"), "shell=3Azsh=3Anormal");
 /// assert_eq!(esc("web1.example.com"), "web1=2Eexample=2Ecom");
 /// ```
