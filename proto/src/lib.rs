@@ -4,9 +4,12 @@
 //! panicking.
 
 pub mod choria;
+pub mod escape;
 pub mod fuzzing;
 pub mod helper;
 
-/// The path under which earlier releases had the kit.
+// Paths that the examples of earlier releases show.
 #[doc(hidden)]
-pub use quartermaster_kit::provider;
+pub use escape as mesh;
+#[doc(hidden)]
+pub use quartermaster_kit::{provider, text};

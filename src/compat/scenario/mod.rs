@@ -1,6 +1,6 @@
 //! `quartermaster plan`, `apply` and `undo`, for scenarios in HCL files (docs/scenarios.md).
 //!
-//! `read.rs` turns a file into a [`document::Scenario`], `load.rs` adds its variables and providers, and `check.rs` checks and
+//! `read.rs` turns a file into a `Scenario`, `load.rs` adds its variables and providers, and `check.rs` checks and
 //! orders its actions. `apply.rs` translates each action to a step when its turn comes. The steps are executed, recorded and undone
 //! by the code of `quartermaster steps`.
 
