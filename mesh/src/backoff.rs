@@ -6,13 +6,13 @@ use quartermaster_runtime::backoff::Backoff;
 
 /// Exponential backoff: the delay doubles from `first` up to `cap`. With `jitter`, it varies by up to 20%.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetryPolicy {
+pub struct RetryDelays {
     first: Duration,
     cap: Duration,
     jitter: bool,
 }
 
-impl RetryPolicy {
+impl RetryDelays {
     /// The vault, an archive or a bucket is unavailable.
     pub const NO_ANSWER: Self = Self::new(Duration::from_secs(1), Duration::from_secs(30));
     /// The vault doesn't have the value yet.
@@ -42,12 +42,12 @@ mod tests {
 
     use super::*;
 
-    const ALL: [(RetryPolicy, u64, u64); 5] = [
-        (RetryPolicy::NO_ANSWER, 1_000, 30_000),
-        (RetryPolicy::ABSENT, 2_000, 60_000),
-        (RetryPolicy::REFUSED, 600_000, 600_000),
-        (RetryPolicy::WRONG_ARCHIVE, 60_000, 600_000),
-        (RetryPolicy::ENGINE, 500, 10_000),
+    const ALL: [(RetryDelays, u64, u64); 5] = [
+        (RetryDelays::NO_ANSWER, 1_000, 30_000),
+        (RetryDelays::ABSENT, 2_000, 60_000),
+        (RetryDelays::REFUSED, 600_000, 600_000),
+        (RetryDelays::WRONG_ARCHIVE, 60_000, 600_000),
+        (RetryDelays::ENGINE, 500, 10_000),
     ];
 
     proptest! {
@@ -63,6 +63,6 @@ mod tests {
 
     #[test]
     fn a_refusal_is_retried_after_exactly_ten_minutes() {
-        assert_eq!([0, 9].map(|failed| RetryPolicy::REFUSED.delay(failed)), [Duration::from_mins(10); 2]);
+        assert_eq!([0, 9].map(|failed| RetryDelays::REFUSED.delay(failed)), [Duration::from_mins(10); 2]);
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::Bus;
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::wire::accounts::Account;
 use crate::wire::signature::BROKER_HEADERS;
 use crate::wire::{accounts, key, signature};
@@ -97,7 +97,7 @@ pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Send
         let mut connects = bus.connects();
         connects.mark_unchanged();
         tokio::select! {
-            () = tokio::time::sleep(RetryPolicy::NO_ANSWER.delay(failed)) => {}
+            () = tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failed)) => {}
             _ = connects.changed() => {}
             () = out.closed() => return,
         }

@@ -13,7 +13,7 @@ use super::module::Module;
 use super::seen::Seen;
 use super::{Node, OwnAssignment};
 use crate::assigned::{Assigned, AssignmentWatcher};
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::bus::Bus;
 use crate::check::Want;
 use crate::join::Membership;
@@ -230,7 +230,7 @@ async fn run_module(node: Arc<Node>, name: String) -> String {
         panics = if began.elapsed() > PANIC_WINDOW { 1 } else { panics + 1 };
         tracing::warn!(module = name, "a module failed unexpectedly and starts again");
         if panics > 1 {
-            tokio::time::sleep(RetryPolicy::NO_ANSWER.delay(panics - 2)).await;
+            tokio::time::sleep(RetryDelays::NO_ANSWER.delay(panics - 2)).await;
         }
     }
 }

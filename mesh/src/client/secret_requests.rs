@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Moment;
 use super::lookup::{StoredValue, ValueState};
 use super::vault::VaultReply;
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::wire::report::MissingReason;
 use crate::wire::vault::SecretName;
 
@@ -206,7 +206,7 @@ impl SecretRequests {
                     effects.push(SecretEffect::Older { name: name.clone(), version, held });
                     match earlier {
                         None if !is_held => {
-                            (Some(ValueState::Missing(MissingReason::Outdated)), Some(RetryPolicy::ABSENT))
+                            (Some(ValueState::Missing(MissingReason::Outdated)), Some(RetryDelays::ABSENT))
                         }
                         earlier => (earlier, None),
                     }
@@ -218,21 +218,21 @@ impl SecretRequests {
                 }
             }
             VaultReply::Absent => {
-                (Some(ValueState::Missing(MissingReason::Absent)), Some(RetryPolicy::ABSENT))
+                (Some(ValueState::Missing(MissingReason::Absent)), Some(RetryDelays::ABSENT))
             }
             VaultReply::Refused(reason) => {
-                let delay = RetryPolicy::REFUSED.delay(0);
+                let delay = RetryDelays::REFUSED.delay(0);
                 let retry_at = Some(now.wall_at(now.mono + delay));
-                (Some(ValueState::Refused { reason, retry_at }), Some(RetryPolicy::REFUSED))
+                (Some(ValueState::Refused { reason, retry_at }), Some(RetryDelays::REFUSED))
             }
             VaultReply::Unproven(reason) => {
                 let found = earlier.or_else(|| (!is_held).then_some(ValueState::Unproven(reason)));
-                (found, Some(RetryPolicy::ABSENT))
+                (found, Some(RetryDelays::ABSENT))
             }
             VaultReply::NoReply => {
                 let found =
                     earlier.or_else(|| (!is_held).then_some(ValueState::Missing(MissingReason::NoAnswer)));
-                (found, Some(RetryPolicy::NO_ANSWER))
+                (found, Some(RetryDelays::NO_ANSWER))
             }
         };
         entry.due = backoff.map(|backoff| now.mono + backoff.delay(entry.failed));

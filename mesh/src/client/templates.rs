@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::archive::{MAX_FETCHED, Templates};
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
 use crate::wire::plan::{Digest, Reference, Templates as TemplatesPlan};
 use crate::wire::report::MissingReason;
@@ -31,7 +31,7 @@ use crate::{archive, files};
 pub struct Unavailable {
     pub error: FetchError,
     /// The backoff for the next attempt; `None` if only another plan can help.
-    pub retry: Option<RetryPolicy>,
+    pub retry: Option<RetryDelays>,
 }
 
 type LoadResult = Result<Arc<Templates>, Unavailable>;
@@ -81,7 +81,7 @@ impl TemplateStore {
         }
         let bytes = self.fetcher.fetch(&plan.reference).await.map_err(|error| {
             let is_waiting = matches!(error, FetchError::Waiting(_));
-            let retry = if is_waiting { RetryPolicy::NO_ANSWER } else { RetryPolicy::WRONG_ARCHIVE };
+            let retry = if is_waiting { RetryDelays::NO_ANSWER } else { RetryDelays::WRONG_ARCHIVE };
             Unavailable { error, retry: Some(retry) }
         })?;
         let cache = self.cache.clone();
@@ -89,7 +89,7 @@ impl TemplateStore {
             let found = Digest::of(&bytes);
             if found != digest {
                 let what = format!("the archive has the digest {found}, but the plan requires {digest}");
-                return Err(failed(what, Some(RetryPolicy::WRONG_ARCHIVE)));
+                return Err(failed(what, Some(RetryDelays::WRONG_ARCHIVE)));
             }
             if let Some(Err(error)) = cache.map(|cache| cache.store(&digest, &bytes)) {
                 tracing::warn!(%error, "could not cache an archive of templates");
@@ -98,7 +98,7 @@ impl TemplateStore {
         });
         // A panic while reading the archive is a bug in this program. The archive is tried again later.
         tested.await.unwrap_or_else(|_| {
-            Err(failed("the archive cannot be read".to_owned(), Some(RetryPolicy::WRONG_ARCHIVE)))
+            Err(failed("the archive cannot be read".to_owned(), Some(RetryDelays::WRONG_ARCHIVE)))
         })
     }
 
@@ -122,7 +122,7 @@ fn read(bytes: &[u8]) -> LoadResult {
     archive::read(bytes).map(Arc::new).map_err(|error| failed(error.to_string(), None))
 }
 
-const fn failed(reason: String, retry: Option<RetryPolicy>) -> Unavailable {
+const fn failed(reason: String, retry: Option<RetryDelays>) -> Unavailable {
     Unavailable { error: FetchError::Failed(reason), retry }
 }
 

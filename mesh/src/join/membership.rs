@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connect_to_join;
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
 use crate::files;
 use crate::operator::{LoginClaims, MeshError, now, request};
@@ -94,7 +94,7 @@ impl Membership {
                 ),
                 Err(_) => {}
             }
-            sleep(RetryPolicy::NO_ANSWER.delay(failed)).await;
+            sleep(RetryDelays::NO_ANSWER.delay(failed)).await;
             failed = failed.saturating_add(1);
         }
     }

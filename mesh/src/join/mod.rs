@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::bus::{Bus, BusSettings, Credentials};
 use crate::client::service::{NodeMetrics, Settings};
 use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
@@ -198,7 +198,7 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
         };
         let Some(left) = timeout.checked_sub(began.elapsed()) else { return Err(error) };
         tracing::warn!(error = causes(&error), "could not join yet, will retry");
-        sleep(RetryPolicy::ENGINE.delay(failed).min(left)).await;
+        sleep(RetryDelays::ENGINE.delay(failed).min(left)).await;
         failed += 1;
     }
 }

@@ -17,7 +17,7 @@ use self::debounce::Debounce;
 use self::values::{Skipped, Values};
 use self::writing::{Applied, Filled, Touched, Writing};
 use crate::archive::Templates;
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::check::{self, CheckError, Prepared};
 use crate::client::service::ModuleState;
 use crate::client::templates::{FetchError, Unavailable};
@@ -320,7 +320,7 @@ impl Module {
             }
             Err(Blocked::Engine(why)) => {
                 self.report_missing(ModuleState::Writing, [("engine".to_owned(), String::new(), why)]);
-                let delay = RetryPolicy::ENGINE.delay(self.engine_failed);
+                let delay = RetryDelays::ENGINE.delay(self.engine_failed);
                 self.engine_failed = self.engine_failed.saturating_add(1);
                 return Some(now.mono + delay);
             }

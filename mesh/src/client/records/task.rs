@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
 use super::{RecordAction, RecordBucket, RecordTask};
-use crate::backoff::RetryPolicy;
+use crate::backoff::RetryDelays;
 use crate::bus::{Bus, DeliverPolicy, StreamFilter, read_all};
 use crate::client::Node;
 use crate::wire::plan::Digest;
@@ -49,7 +49,7 @@ pub(in crate::client) async fn write_records(node: Arc<Node>, bus: Bus) -> Resul
                 if let Err(why) = result {
                     tracing::debug!(bucket = task.bucket.name(), key = task.key, why, "not recorded yet");
                     retry.get_or_insert_with(|| {
-                        let delay = RetryPolicy::NO_ANSWER.delay(failed);
+                        let delay = RetryDelays::NO_ANSWER.delay(failed);
                         failed = failed.saturating_add(1);
                         Instant::now() + delay
                     });
@@ -94,7 +94,7 @@ async fn read(bus: &Bus, node: &str, bucket: RecordBucket) -> (RecordBucket, Vec
             }
             Err(error) => {
                 tracing::debug!(bucket = bucket.name(), %error, "could not read a bucket, will retry");
-                tokio::time::sleep(RetryPolicy::NO_ANSWER.delay(failed)).await;
+                tokio::time::sleep(RetryDelays::NO_ANSWER.delay(failed)).await;
                 failed = failed.saturating_add(1);
             }
         }

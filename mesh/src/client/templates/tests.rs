@@ -9,7 +9,7 @@ use crate::wire::plan::{Digest, Reference, Templates as TemplatesPlan};
 use crate::wire::report::MissingReason;
 use crate::{
     archive::{MAX_FETCHED, Templates},
-    backoff::RetryPolicy,
+    backoff::RetryDelays,
 };
 
 fn tar(name: &str, text: &str) -> Vec<u8> {
@@ -52,7 +52,7 @@ impl ArchiveFolder {
 }
 
 /// Returns the result of an attempt in short form, and the backoff for the next one.
-fn shown(attempt: Result<Arc<Templates>, Unavailable>) -> (String, Option<RetryPolicy>) {
+fn shown(attempt: Result<Arc<Templates>, Unavailable>) -> (String, Option<RetryDelays>) {
     match attempt {
         Ok(templates) => (templates.keys().cloned().collect::<Vec<_>>().join(","), None),
         Err(Unavailable { error: FetchError::Waiting(why), retry }) => (why.name().to_owned(), retry),
@@ -66,12 +66,12 @@ async fn an_archive_is_used_only_when_it_hashes_to_the_plans_digest() {
     let (good, other) = (tar("a", "x"), tar("b", "y"));
     let plan = world.plan(&good);
     let attempt = world.keeper().get(&plan).await;
-    assert_eq!(shown(attempt), ("absent".to_owned(), Some(RetryPolicy::NO_ANSWER)));
+    assert_eq!(shown(attempt), ("absent".to_owned(), Some(RetryDelays::NO_ANSWER)));
     fs::write(world.archive(), &other).unwrap();
     let attempt = world.keeper().get(&plan).await;
     let reason =
         format!("the archive has the digest {}, but the plan requires {}", Digest::of(&other), plan.digest);
-    assert_eq!(shown(attempt), (reason, Some(RetryPolicy::WRONG_ARCHIVE)));
+    assert_eq!(shown(attempt), (reason, Some(RetryDelays::WRONG_ARCHIVE)));
     assert!(world.cached().is_empty());
     fs::write(world.archive(), &good).unwrap();
     assert_eq!(shown(world.keeper().get(&plan).await).0, "a", "without a new plan");
