@@ -6,7 +6,7 @@ use async_nats::jetstream;
 use tempfile::TempDir;
 
 use super::election::{ACCOUNTS, make_bucket, with_login};
-use super::shared::{repeated, shares};
+use super::shared::{repeated, share, shares, wait_until_sharing};
 use super::site::{Member, members};
 use crate::support::site::{PATIENCE, Site};
 use crate::support::{Broker, BrokerOptions, eventually_within, free_port, sized};
@@ -111,20 +111,12 @@ async fn eventually_key(url: &str, value: &str) {
 }
 
 #[tokio::test]
-async fn shared_work_goes_on_when_one_of_three_brokers_dies() {
+async fn sharing_survives_dead_broker() {
     let servers = sized(120, 300);
     let (site, mut others, dir) = site("max_pending: 256MB");
     let yaml = "cluster: {mode: shared, ttl: 15s}\nin_flight: 24";
     let mut members = prepare(&site, &others, &dir, 3, yaml);
-    for member in &mut members {
-        member.start();
-    }
-    for member in &members {
-        eventually_within(PATIENCE, "it shares the work", || {
-            member.readiness().is_some_and(|(ready, says)| ready && says["role"] == "sharing")
-        })
-        .await;
-    }
+    share(&mut members).await;
     let all = urls(&site, &others);
     let fleet = site.servers("web", servers, |settings| settings.brokers = all).await;
     fleet.wait_until(PATIENCE, |stats| stats.configures >= 30).await.unwrap();
@@ -134,8 +126,13 @@ async fn shared_work_goes_on_when_one_of_three_brokers_dies() {
     // Replies on their way through the killed broker are lost.
     let kills: Vec<_> = members.iter().map(|member| (member.identity.clone(), killed)).collect();
     assert_eq!(repeated(&fleet, &kills), Vec::<String>::new());
-    let shares = shares(&fleet);
-    println!("{shares:?}");
+
+    // While an instance waited for the killed broker, the others may have taken its share. It has to get one again.
+    wait_until_sharing(&mut members).await;
+    let left = vec![others[1].url(), site.broker.url()];
+    let later = site.servers("db", 60, |settings| settings.brokers = left).await;
+    later.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
+    let shares = shares(&later);
     assert_eq!(shares.len(), 3, "{shares:?}");
     let replicas =
         members[0].log().lines().find(|line| line.contains("Created the bucket")).map(str::to_owned);

@@ -21,14 +21,18 @@ pub fn site() -> (Site, TempDir) {
 
 /// Starts all instances and waits until each knows all others. Before that, an instance would also take the others' share.
 pub async fn share(members: &mut [Member]) {
-    let all = members.len();
     for member in &mut *members {
         member.start();
     }
+    wait_until_sharing(members).await;
+}
+
+pub async fn wait_until_sharing(members: &mut [Member]) {
+    let all = members.len();
     for member in members {
         member.becomes("sharing").await;
         let process = member.process();
-        eventually("each knows of every other", || {
+        eventually_within(PATIENCE, "each knows of every other", || {
             process.status()["claims"]["members"].as_array().is_some_and(|known| known.len() == all)
         })
         .await;
