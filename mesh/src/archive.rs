@@ -9,6 +9,8 @@ use quartermaster_kit::text::escape_bounded;
 use ruzstd::decoding::StreamingDecoder;
 use tar::EntryType;
 
+use crate::wire::report::MissingReason;
+
 /// Largest archive that is fetched, in bytes.
 pub const MAX_FETCHED: usize = 32 * 1024 * 1024;
 /// Largest total size of an unpacked archive, in bytes.
@@ -100,6 +102,19 @@ fn plain_name(raw: &[u8]) -> Option<String> {
     let name = name.strip_prefix("./").unwrap_or(name);
     let is_plain = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
     name.split('/').all(is_plain).then(|| name.to_owned())
+}
+
+/// Why an archive could not be fetched.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FetchError {
+    /// The archive isn't available yet.
+    #[error("it does not exist ({})", .0.name())]
+    Waiting(MissingReason),
+    #[error("it has more than {MAX_FETCHED} bytes")]
+    TooLong,
+    /// The content can't be an archive.
+    #[error("{0}")]
+    Failed(String),
 }
 
 #[cfg(test)]

@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
+use crate::bus::bucket::{BucketEvent, BucketWatcher};
+use crate::bus::seen::{EntryError, Seen};
 use crate::bus::{Bus, StreamEntry};
-use crate::client::bucket::{BucketEvent, BucketWatcher};
-use crate::client::seen::{EntryError, Seen};
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Assignment, read_assignment};
-use crate::wire::signature::{HEADER, PublicNkey, SignatureError};
+use crate::wire::signature::{HEADER, SignatureError};
 use crate::wire::{esc, key};
 
 /// A change in the assignments bucket.

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use crate::archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates};
 use crate::check;
-use crate::operator::{plan_faults, plan_for, provision_faults};
+use crate::check::plans::{plan_faults, plan_for, provision_faults};
 use crate::template::Template;
 use crate::wire::plan::{
     Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,

@@ -8,87 +8,32 @@ use std::time::Duration;
 use async_nats::Message;
 use futures::StreamExt as _;
 use quartermaster_proto::choria::subject::is_inbox;
+use quartermaster_runtime::clock::now;
 use quartermaster_runtime::supervise::Heartbeat;
 use quartermaster_runtime::text::causes;
-use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::bus::{Bus, Credentials, StreamEvent, StreamFilter, watch};
-use crate::join::JoinTrust;
-use crate::operator::{
-    MachineRole, MeshError, SigningNkey, get, load, member_key, now, pending_key, prepare_service, request,
-    save,
-};
+use crate::bus::entries::{get, load, save};
+use crate::bus::login::{Connections, MachineRole};
+use crate::bus::{Bus, StreamEvent, StreamFilter, watch};
+use crate::error::MeshError;
+use crate::operator::{ServeSettings, member_key, pending_key, prepare_service};
 use crate::rollout::run_rollouts;
 use crate::tasks::Tasks;
-use crate::wire::accounts::Account;
 use crate::wire::join::{JoinReply, JoinRequest, MachineKeys, MeshMember, RenewRequest, is_host_name};
 use crate::wire::key;
 use crate::wire::key::MEMBERS;
 use crate::wire::message::{decode, encode};
 use crate::wire::plan::read_assignment;
 use crate::wire::rollout::{ServiceReply, ServiceRequest};
-use crate::wire::signature::PublicNkey;
 
-/// The longest and the default lifetime of a machine's logins.
-pub const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;
 /// Maximum number of concurrent requests of each kind. Further ones wait in the NATS client.
 const MAX_REQUESTS: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a machine that joins waits for the vault to register its key.
 const VAULT_LIMIT: Duration = Duration::from_secs(2);
 const STOP_LIMIT: Duration = Duration::from_secs(5);
-
-/// The content of the service's file, which `init` writes.
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub struct ServeSettings {
-    pub servers: String,
-    pub pin: PublicNkey,
-    pub trust: JoinTrust,
-    pub replicas: usize,
-    /// The public key of the machines' NATS account.
-    pub account: String,
-    /// The scoped signing keys are derived from this one.
-    pub signer: SigningNkey,
-    /// The key of both logins.
-    pub key: SigningNkey,
-    pub mesh_login: String,
-    pub state_login: String,
-}
-
-/// A connection for each NATS account.
-#[derive(Debug, Clone)]
-pub struct Connections {
-    /// Reaches machines, their buckets and the vault.
-    pub mesh: Bus,
-    /// Reaches groups, members and rollouts.
-    pub state: Bus,
-}
-
-impl ServeSettings {
-    /// The name of the file in the operator's folder.
-    pub const FILE: &str = "service.json";
-
-    pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
-        let connect = async |account: Account, login: &String| {
-            let credentials = Credentials::new(&self.key, login.clone());
-            let connected = Bus::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
-            connected.map_err(|source| MeshError::connect(&self.servers, &account, source))
-        };
-        Ok(Connections {
-            mesh: connect(Account::Service, &self.mesh_login).await?,
-            state: connect(Account::State, &self.state_login).await?,
-        })
-    }
-}
-
-impl Connections {
-    pub async fn ask_vault(&self, asked: ServiceRequest) -> Result<ServiceReply, MeshError> {
-        request(&self.mesh, key::VAULT_SERVICE, &asked).await.map_err(|_| MeshError::NoVault)
-    }
-}
 
 struct JoinService {
     settings: ServeSettings,

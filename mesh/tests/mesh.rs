@@ -6,11 +6,14 @@ use async_nats::HeaderMap;
 use quartermaster_kit::time::WallClock;
 use quartermaster_mesh::archive::{self, Templates};
 use quartermaster_mesh::bus::Bus;
-use quartermaster_mesh::client::templates::Fetcher;
+use quartermaster_mesh::bus::entries::read_entries;
+use quartermaster_mesh::error::MeshError;
+use quartermaster_mesh::fetch::Fetcher;
 use quartermaster_mesh::operator::{
-    MeshError, NewAssignment, Published, Selection, SigningNkey, assign, assign_unchecked, bundle, modules,
-    needs, prepare, publish_archive, read_entries, register, registry_faults, reports, unassign,
+    NewAssignment, Published, Selection, assign, assign_unchecked, bundle, modules, needs, prepare,
+    publish_archive, register, registry_faults, reports, unassign,
 };
+use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_mesh::wire::plan::{Digest, Placement, read_assignment, read_module_file};
 use quartermaster_mesh::wire::records::Need;

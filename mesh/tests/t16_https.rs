@@ -2,7 +2,8 @@
 
 use std::{env, process::Command, sync::Arc};
 
-use quartermaster_mesh::client::templates::{FetchError, Fetcher};
+use quartermaster_mesh::archive::FetchError;
+use quartermaster_mesh::fetch::Fetcher;
 use quartermaster_mesh::wire::plan::Reference;
 
 use crate::support::web::{Asked, Web, fixture};

@@ -1,6 +1,11 @@
 //! Reads the wall clock. Only the vault has a clock of its own, which tests replace.
 
+use std::sync::Arc;
+
 use quartermaster_kit::time::WallClock;
+
+/// [`now`], or a clock that a test controls.
+pub type Clock = Arc<dyn Fn() -> WallClock + Send + Sync>;
 
 #[expect(clippy::disallowed_types, reason = "the one place outside of the vault that reads the wall clock")]
 pub fn now() -> WallClock {

@@ -2,7 +2,8 @@
 
 use quartermaster_lab::mesh::fleet::{APP, FleetMesh, write_app};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
-use quartermaster_mesh::operator::{OwnBroker, SigningNkey, Site as MeshSite};
+use quartermaster_mesh::operator::{OwnBroker, Site as MeshSite};
+use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_testkit::require;
 use serde_json::{Map, Value, json};
 

@@ -11,7 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use quartermaster_mesh::join::{JoinSettings, join, run_machine};
+use quartermaster_mesh::join::{JoinSettings, join};
+use quartermaster_mesh::machine::run_machine;
 use quartermaster_runtime::text::causes;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};

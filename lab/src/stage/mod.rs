@@ -22,7 +22,8 @@ use tokio::time::Instant;
 use crate::emulate::PrepareError;
 
 #[cfg(feature = "mesh")]
-use quartermaster_mesh::{client::service::NodeError, operator::MeshError};
+use quartermaster_mesh::client::service::NodeError;
+use quartermaster_mesh::error::MeshError;
 
 /// Why a demo or measurement failed.
 #[derive(Debug, thiserror::Error)]

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use async_nats::jetstream;
 use async_nats::jetstream::ErrorCode;
-use async_nats::jetstream::response::Response;
+use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, push};
+use async_nats::jetstream::stream::ConsumerCreateStrictErrorKind;
 use async_nats::{HeaderMap, Message, Subscriber};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -17,11 +17,9 @@ use uuid::Uuid;
 use super::Bus;
 use crate::backoff::RetryDelays;
 use crate::wire::accounts::Account;
-use crate::wire::signature::BROKER_HEADERS;
-use crate::wire::{accounts, key, signature};
+use crate::wire::misdirected::{BROKER_HEADERS, is_broker_answer};
+use crate::wire::{accounts, key};
 
-/// Timeout for the broker's response.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// The consumer is considered lost after two missed heartbeats.
 const SILENCE_LIMIT: Duration = Duration::from_secs(11);
 /// Timeout for the next entry of [`read_all`].
@@ -116,19 +114,33 @@ async fn begin(
     let deliver = client.new_inbox();
     let inbox = client.subscribe(deliver.clone()).await.map_err(|_| ConsumerError::Unreadable)?;
     let StreamFilter { stream, filter, .. } = target;
-    let request = create_request(stream, name, filter, &deliver, policy);
-    let ask = async |subject: String, body: Bytes| {
-        let answer = timeout(ANSWER_LIMIT, client.request(subject, body)).await;
-        answer.ok().and_then(Result::ok).map(|answer| answer.payload).ok_or(ConsumerError::Unreadable)
+    let config = push::Config {
+        name: Some(name.to_owned()),
+        deliver_subject: deliver,
+        deliver_policy: policy,
+        ack_policy: AckPolicy::None,
+        filter_subject: filter.clone(),
+        idle_heartbeat: HEARTBEAT,
+        inactive_threshold: INACTIVE,
+        max_deliver: 1,
+        memory_storage: true,
+        num_replicas: 1,
+        ..push::Config::default()
     };
-    let subject = accounts::create(stream, name, filter);
-    let mut answer = ask(subject.clone(), request.clone()).await?;
-    if created(&answer) == Err(ConsumerError::Taken) {
-        // The consumer is left over from a lost connection or an earlier run.
-        ask(accounts::delete(stream, name), Bytes::new()).await?;
-        answer = ask(subject, request).await?;
+    let jetstream = bus.jetstream();
+    let create = async || {
+        let created = jetstream.create_consumer_strict_on_stream(config.clone(), stream).await;
+        created
+            .map(|consumer| consumer.cached_info().num_pending)
+            .map_err(|error| ConsumerError::from(error.kind()))
+    };
+    let mut pending = create().await;
+    if pending == Err(ConsumerError::Taken) {
+        // The consumer is left over from a lost connection or an earlier run. If it stays, the next attempt says so.
+        let _ = jetstream.delete_consumer_from_stream(name, stream).await;
+        pending = create().await;
     }
-    Ok((inbox, created(&answer)?))
+    Ok((inbox, pending?))
 }
 
 pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
@@ -151,7 +163,7 @@ async fn listen(
             () = out.closed() => return Ok(()),
         };
         let Ok(Some(message)) = next else { return out.send(StreamEvent::Lost).await };
-        match delivered(message) {
+        match delivered(bus, message) {
             Delivered::Entry { sequence, entry } if sequence == last + 1 => {
                 last = sequence;
                 if target.is_bucket && is_misdirected(&entry) {
@@ -186,7 +198,7 @@ pub async fn read_all(
         let entry = loop {
             let next =
                 timeout(NEXT_LIMIT, inbox.next()).await.ok().flatten().ok_or(ConsumerError::Unreadable)?;
-            match delivered(next) {
+            match delivered(bus, next) {
                 Delivered::Entry { sequence, entry } if sequence == number => break entry,
                 Delivered::Entry { .. } => return Err(ConsumerError::Unreadable),
                 Delivered::Alive(_) | Delivered::Other => {}
@@ -199,15 +211,14 @@ pub async fn read_all(
         found.push(entry);
     }
     // Otherwise, the broker would keep it for half a minute, which adds up when thousands of machines start.
-    let deleted = bus.client().request(accounts::delete(&target.stream, &name), Bytes::new());
-    let _ = timeout(ANSWER_LIMIT, deleted).await;
+    let _ = bus.jetstream().delete_consumer_from_stream(&name, &target.stream).await;
     Ok(found)
 }
 
-/// Heartbeat interval of an idle consumer, in nanoseconds.
-const HEARTBEAT_NANOS: u64 = 5_000_000_000;
-/// Time after which the broker deletes a consumer without subscribers, in nanoseconds.
-const INACTIVE_NANOS: u64 = 30_000_000_000;
+/// Heartbeat interval of an idle consumer.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// Time after which the broker deletes a consumer without subscribers.
+const INACTIVE: Duration = Duration::from_secs(30);
 
 /// An entry of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -251,63 +262,32 @@ pub enum ConsumerError {
     Unreadable,
 }
 
-/// The entries that a consumer delivers first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DeliverPolicy {
-    /// The last entry of each subject.
-    LastPerSubject,
-    Last,
-    All,
-}
-
-/// Encodes the request for a consumer that first delivers the existing entries selected by the policy, then changes.
-fn create_request(stream: &str, name: &str, filter: &str, inbox: &str, policy: DeliverPolicy) -> Bytes {
-    let request = json!({
-        "stream_name": stream,
-        "config": {
-            "name": name,
-            "deliver_subject": inbox,
-            "deliver_policy": policy,
-            "ack_policy": "none",
-            "replay_policy": "instant",
-            "filter_subject": filter,
-            "idle_heartbeat": HEARTBEAT_NANOS,
-            "inactive_threshold": INACTIVE_NANOS,
-            "max_deliver": 1,
-            "mem_storage": true,
-            "num_replicas": 1,
-        },
-        "action": "create",
-    });
-    request.to_string().into()
-}
-
-#[derive(Deserialize)]
-struct CreatedConsumer {
-    num_pending: u64,
-}
-
-/// Parses the response and returns the number of entries in the snapshot.
-fn created(body: &[u8]) -> Result<u64, ConsumerError> {
-    match serde_json::from_slice(body) {
-        Ok(Response::Ok(CreatedConsumer { num_pending })) => Ok(num_pending),
-        Ok(Response::Err { error }) => Err(match error.error_code() {
-            ErrorCode::STREAM_NOT_FOUND => ConsumerError::NoStream,
-            ErrorCode::CONSUMER_ALREADY_EXISTS => ConsumerError::Taken,
-            ErrorCode(code) => ConsumerError::Refused { code },
-        }),
-        Err(_) => Err(ConsumerError::Unreadable),
+impl From<ConsumerCreateStrictErrorKind> for ConsumerError {
+    fn from(kind: ConsumerCreateStrictErrorKind) -> Self {
+        match kind {
+            ConsumerCreateStrictErrorKind::AlreadyExists => Self::Taken,
+            ConsumerCreateStrictErrorKind::JetStream(error) => match error.error_code() {
+                ErrorCode::STREAM_NOT_FOUND => Self::NoStream,
+                ErrorCode(code) => Self::Refused { code },
+            },
+            _ => Self::Unreadable,
+        }
     }
 }
 
-fn delivered(message: Message) -> Delivered {
+fn delivered(bus: &Bus, message: Message) -> Delivered {
+    let message = jetstream::Message { message, context: bus.jetstream().clone() };
+    let numbers = message.info().ok().and_then(|info| {
+        let time = u64::try_from(info.published.unix_timestamp_nanos()).ok()?;
+        Some((info.stream_sequence, info.consumer_sequence, time))
+    });
+    let message = message.message;
     let headers = message.headers.unwrap_or_default();
     if message.status.is_some_and(|status| status.as_u16() == 100) {
         let sequence = headers.get("Nats-Last-Consumer").and_then(|value| value.as_str().parse().ok());
         return sequence.map_or(Delivered::Other, Delivered::Alive);
     }
-    let Some((revision, sequence, time)) = message.reply.as_deref().and_then(numbers) else {
+    let Some((revision, sequence, time)) = numbers else {
         return Delivered::Other;
     };
     let operation = headers.get("KV-Operation").map(|value| value.as_str().to_owned());
@@ -318,21 +298,11 @@ fn delivered(message: Message) -> Delivered {
     Delivered::Entry { sequence, entry }
 }
 
-/// Returns the stream sequence, the consumer sequence and the time of an entry. They are in the reply subject for
-/// acknowledgements: `$JS.ACK.<stream>.<consumer>.<delivered>.<stream sequence>.<consumer sequence>.<time>.<pending>`. Newer
-/// brokers add a domain and a hash before the stream.
-fn numbers(reply: &str) -> Option<(u64, u64, u64)> {
-    let tokens: Vec<&str> = reply.strip_prefix("$JS.ACK.")?.split('.').collect();
-    let first = if tokens.len() >= 9 { 5 } else { 3 };
-    let number = |at: usize| tokens.get(first + at)?.parse().ok();
-    Some((number(0)?, number(1)?, number(2)?))
-}
-
 /// Returns true for an entry that a broker wrote to a bucket itself, because a client named the bucket's subject as the reply
 /// subject of a request.
 fn is_misdirected(entry: &StreamEntry) -> bool {
     BROKER_HEADERS.iter().any(|name| entry.headers.get(*name).is_some())
-        || entry.body.as_ref().is_some_and(|body| signature::is_broker_answer(body))
+        || entry.body.as_ref().is_some_and(|body| is_broker_answer(body))
 }
 
 #[cfg(test)]
@@ -341,39 +311,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_are_read_from_both_forms_of_an_acknowledgement() {
-        assert_eq!(
-            numbers("$JS.ACK.KV_a.c.1.42.7.1795975200000000000.3"),
-            Some((42, 7, 1_795_975_200_000_000_000))
-        );
-        assert_eq!(
-            numbers("$JS.ACK.hub.h4sh.KV_a.c.1.42.7.1795975200000000000.3"),
-            Some((42, 7, 1_795_975_200_000_000_000))
-        );
-        assert_eq!(
-            numbers("$JS.ACK.hub.h4sh.KV_a.c.1.42.7.1795975200000000000.3.r4nd"),
-            Some((42, 7, 1_795_975_200_000_000_000))
-        );
-        for reply in ["", "_INBOX.x", "$JS.ACK.a.b", "$JS.ACK.KV_a.c.1.x.7.1.3"] {
-            assert_eq!(numbers(reply), None, "{reply}");
-        }
-    }
-
-    #[test]
-    fn the_brokers_answers_are_told_apart() {
-        for (body, expected) in [
-            (
-                r#"{"type":"io.nats.jetstream.api.v1.consumer_create_response","num_pending":3,"name":"x"}"#,
-                Ok(3),
-            ),
-            (r#"{"error":{"code":404,"err_code":10059}}"#, Err(ConsumerError::NoStream)),
-            (r#"{"error":{"code":400,"err_code":10148}}"#, Err(ConsumerError::Taken)),
-            (r#"{"error":{"code":400,"err_code":10131}}"#, Err(ConsumerError::Refused { code: 10_131 })),
-            ("{}", Err(ConsumerError::Unreadable)),
-            ("x", Err(ConsumerError::Unreadable)),
-        ] {
-            assert_eq!(created(body.as_bytes()), expected, "{body}");
-        }
+    fn refusals_are_told_apart() {
+        let kind = |code: u64| {
+            let error: jetstream::Error =
+                serde_json::from_value(serde_json::json!({"code": 400, "err_code": code})).unwrap();
+            ConsumerError::from(jetstream::stream::ConsumerCreateStrictError::from(error).kind())
+        };
+        assert_eq!(kind(10_059), ConsumerError::NoStream);
+        assert_eq!(kind(10_148), ConsumerError::Taken);
+        assert_eq!(kind(10_131), ConsumerError::Refused { code: 10_131 });
+        assert_eq!(ConsumerError::from(ConsumerCreateStrictErrorKind::TimedOut), ConsumerError::Unreadable);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use async_nats::{Auth, AuthError};
 use nkeys::KeyPair;
 use zeroize::Zeroizing;
 
-use crate::operator::SigningNkey;
+use crate::signer::SigningNkey;
 
 /// Largest credentials file, in bytes.
 const MAX_FILE: usize = 64 * 1024;
@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn a_public_key_is_written_as_the_wire_reads_it() {
-        use crate::wire::signature::{PublicNkey, header, signed_text, verify};
+        use crate::wire::nkey::PublicNkey;
+        use crate::wire::signature::{header, signed_text, verify};
         let pair = KeyPair::new_user();
         let key: PublicNkey = pair.public_key().parse().unwrap();
         assert_eq!(key.to_string(), pair.public_key());

@@ -1,11 +1,18 @@
 //! The NATS connection of the client, the engine, the vault and the command line. Credentials are read for every connection attempt. Watchers create their own consumers,
 //! because those of the library can't be restricted with permissions.
 
+pub mod bucket;
 mod consumer;
 mod credentials;
+pub mod entries;
 mod feed;
+pub mod login;
+pub(crate) mod membership;
+pub(crate) mod request;
+pub mod seen;
 
-pub use consumer::{ConsumerError, DeliverPolicy, StreamEntry, StreamEvent, StreamFilter, read_all, watch};
+pub use async_nats::jetstream::consumer::DeliverPolicy;
+pub use consumer::{ConsumerError, StreamEntry, StreamEvent, StreamFilter, read_all, watch};
 pub use credentials::{Credentials, CredentialsError};
 pub(crate) use feed::MachineFeed;
 
@@ -16,6 +23,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_nats::connection::State;
+use async_nats::jetstream::context::{Context, ContextBuilder};
 use async_nats::{AuthError, Client, ConnectError, ConnectOptions, Event};
 use quartermaster_kit::text::escape_bounded;
 use tokio::sync::watch;
@@ -23,6 +31,8 @@ use tokio::sync::watch;
 use crate::lock;
 use crate::wire::accounts::Account;
 
+/// Timeout of a request to JetStream.
+const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum delay between connection attempts.
@@ -56,6 +66,7 @@ pub enum BusError {
 #[derive(Debug, Clone)]
 pub struct Bus {
     client: Client,
+    jetstream: Context,
     account: Account,
     connects: watch::Receiver<u64>,
     refused: watch::Receiver<Option<String>>,
@@ -150,12 +161,17 @@ impl Bus {
             options = options.retry_on_initial_connect();
         }
         let client = options.connect(addresses(&servers).as_slice()).await?;
-        Ok(Self { client, account, connects, refused, feed: None })
+        let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
+        Ok(Self { client, jetstream, account, connects, refused, feed: None })
     }
 
     /// The async-nats client, for publishing and requests.
     pub const fn client(&self) -> &Client {
         &self.client
+    }
+
+    pub const fn jetstream(&self) -> &Context {
+        &self.jetstream
     }
 
     pub fn is_connected(&self) -> bool {

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use zeroize::Zeroizing;
 
 use super::{CheckError, Meaning, ParsedTemplate, Want};
-use crate::engine::managed::{ManagedError, Setting, settings};
+use crate::managed::{ManagedError, Setting, settings};
 use crate::template::Value;
 use crate::wire::plan::Format;
 

@@ -1,6 +1,7 @@
 //! Checks a plan with its templates before any value is available: what they need, and whether they can be filled at all.
 
 mod format;
+pub mod plans;
 mod resolve;
 
 pub use resolve::{CheckError, Meaning, ValueFault, Want};

@@ -3,7 +3,7 @@
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::suggest::{hint, near};
 
-use crate::engine::managed::ManagedError;
+use crate::managed::ManagedError;
 use crate::template::{FilterError, Placeholder, TemplateError};
 use crate::wire::Kind;
 use crate::wire::plan::{Plan, ProvisionPlan};

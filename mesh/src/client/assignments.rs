@@ -10,15 +10,15 @@ use tokio::task::JoinSet;
 
 use super::lookup::Consumers;
 use super::module::Module;
-use super::seen::Seen;
 use super::{Node, OwnAssignment};
 use crate::assigned::{Assigned, AssignmentWatcher};
 use crate::backoff::RetryDelays;
 use crate::bus::Bus;
+use crate::bus::membership::Membership;
+use crate::bus::seen::Seen;
 use crate::check::Want;
-use crate::join::Membership;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Digest, Plan, Planned};
-use crate::wire::signature::PublicNkey;
 use crate::wire::{FieldError, esc, key};
 
 /// How often the last seen versions are saved, if they have changed.

@@ -8,17 +8,17 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
-use super::bucket::{BucketEvent, BucketWatcher};
 use super::lookup::RegistryView;
-use super::seen::Seen;
 use super::{Node, NodeState};
+use crate::bus::bucket::{BucketEvent, BucketWatcher};
+use crate::bus::seen::Seen;
 use crate::bus::{Bus, StreamEntry};
 use crate::check::Want;
 use crate::wire::key::ConfigKey;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::records::CollectionItem;
 use crate::wire::registry::{RegistryEntry, ValueSource, VaultSource};
 use crate::wire::report::MissingReason;
-use crate::wire::signature::PublicNkey;
 use crate::wire::{Kind, esc, key, unesc};
 
 /// A bucket with values of this kind: config values, collections or bound values.

@@ -16,10 +16,7 @@ mod records;
 mod secret_requests;
 mod secrets;
 
-pub mod bucket;
-pub mod seen;
 pub mod service;
-pub mod templates;
 pub mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::clock::Clock;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -38,10 +36,10 @@ use self::lookup::{Consumers, RegistryView, StoredValue, ValueState};
 use self::mirrors::{Bucket, Mirror};
 use self::records::Records;
 use self::secrets::Secrets;
-use self::seen::Seen;
 use self::service::{DigestKey, NodeMetrics, Statuses};
-use self::templates::TemplateStore;
+use crate::bus::seen::Seen;
 use crate::check::Want;
+use crate::fetch::TemplateStore;
 use crate::lock;
 use crate::wire::Kind;
 use crate::wire::plan::{Digest, Plan, Planned};
@@ -369,9 +367,6 @@ impl Node {
         self.wake.vault.notify_one();
     }
 }
-
-/// The source of the wall-clock time.
-pub type Clock = Arc<dyn Fn() -> WallClock + Send + Sync>;
 
 /// A point in time on two clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,12 +11,12 @@ use tokio::sync::mpsc;
 
 use super::lookup::ValueState;
 use super::secret_requests::{SecretEffect, SecretEvent, SecretRequests, Wanted};
-use super::seen::Seen;
 use super::vault::{VaultClient, VaultReply};
 use super::{Moment, Node};
+use crate::bus::seen::Seen;
 use crate::bus::{Bus, StreamEvent, watch};
 use crate::check::Want;
-use crate::operator::SigningNkey;
+use crate::signer::SigningNkey;
 use crate::wire::registry::VaultSource;
 use crate::wire::report::MissingReason;
 use crate::wire::vault::SecretName;

@@ -8,8 +8,8 @@ use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use crate::bus::{Bus, StreamEntry, StreamFilter};
-use crate::operator::SigningNkey;
 use crate::sealed::BoxKey;
+use crate::signer::SigningNkey;
 use crate::template::Value;
 use crate::wire::registry::VaultSource;
 use crate::wire::signature::next_serial;

@@ -11,12 +11,12 @@ use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::serve::{MetricsServer, failed, serve, systemd_credential, watched};
 use super::site::{escaped, fail};
 use crate::client::service;
 use crate::client::service::{ModuleStatus, NodeError, NodeMetrics, Running, Settings, Status, ask_status};
+use crate::command::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
 use crate::compat::NodeCheckArgs;
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::stamp;
 
 /// Default of `--state-dir`.

@@ -8,15 +8,15 @@ use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
-use super::serve::{MetricsServer, failed, serve, watched};
 use super::site::print;
 use crate::bus::BusSettings;
+use crate::command::daemon::{MetricsServer, failed, serve, watched};
 use crate::engine::service::{
     self, DeclarationSource, EngineConfig, EngineError, EngineMetrics, EngineOptions, EngineStatus,
     RunningEngine, STATE,
 };
 use crate::wire::accounts::Account;
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 
 /// Poll interval for the folder of declarations.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -6,7 +6,8 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print};
-use crate::operator::{DeclaredState, Edit, MeshError, ModuleSetting, Site, declare};
+use crate::error::MeshError;
+use crate::operator::{DeclaredState, Edit, ModuleSetting, Site, declare};
 use crate::wire::is_bucket_name;
 use crate::wire::join::NamePattern;
 

@@ -6,10 +6,11 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print};
+use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
-    BrokerSettings, MeshError, PreparedStore, SignedAgain, Site, User, configuration, prepare,
-    prepare_service, register, sign_again,
+    BrokerSettings, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service,
+    register, sign_again,
 };
 use crate::wire::accounts::Account;
 
@@ -227,7 +228,7 @@ mod tests {
 
     #[test]
     fn accounts_are_listed_with_their_rows() {
-        let key = crate::wire::signature::PublicNkey::user([0; 32]).to_string();
+        let key = crate::wire::nkey::PublicNkey::user([0; 32]).to_string();
         assert_eq!(key.len(), KEY.len());
         check(&[&format!("provisioner.web1=2Eexample={key}")], false, "prov.ask.web1=2Eexample");
         check(&["mesh-vault", "engine.web1=2Eexample"], true, "\"account\": \"engine.web1=2Eexample\"");

@@ -4,14 +4,16 @@
 //! [`crate::operator`].
 
 mod client;
+mod daemon;
 mod engine;
 mod groups;
 mod init;
+mod joining;
 mod machines;
 mod modules;
 mod reports;
 mod rollout;
-mod serve;
+mod service;
 mod show;
 mod site;
 mod values;
@@ -30,15 +32,14 @@ use self::client::{NodeArgs, node};
 use self::engine::{EngineArgs, engine};
 use self::groups::{GroupCommand, group};
 use self::init::{AccountsArgs, InitArgs, accounts, init};
-use self::machines::{
-    AcceptArgs, InviteArgs, JoinArgs, MachineArgs, MachineCommand, ServeArgs, accept, invite, join, machine,
-    run_service,
-};
+use self::joining::{AcceptArgs, InviteArgs, JoinArgs, accept, invite, join};
+use self::machines::{MachineArgs, MachineCommand, machine};
 use self::modules::{
     AssignArgs, CheckModulesArgs, PublishArgs, UnassignArgs, assign, check, publish, unassign,
 };
 use self::reports::{NeedsArgs, ReportArgs, needs, report};
 use self::rollout::{RolloutCommand, rollout};
+use self::service::{ServeArgs, run_service};
 use self::show::{ShowArgs, show};
 use self::site::{Subcommands, WithSite, block_on, exit_code};
 use self::values::{BindArgs, ConfigCommand, bind, config};

@@ -7,15 +7,17 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
 use super::groups::{ChangeArgs, change_value, is_declared};
-use super::serve::failed;
 use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print, print_json};
+use crate::check::plans::{plan_faults, plan_for};
+use crate::command::daemon::failed;
+use crate::error::MeshError;
 use crate::offline::{
     Findings, MODULE, OfflineError, check as check_modules, check_template, read_file, read_templates,
 };
 use crate::operator;
 use crate::operator::{
-    AssignResult, MeshError, ModuleSetting, NewAssignment, Published, bundle, check_assignment, object_name,
-    plan_faults, plan_for, prepare_service, publish_archive, register,
+    AssignResult, ModuleSetting, NewAssignment, Published, bundle, check_assignment, object_name,
+    prepare_service, publish_archive, register,
 };
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};

@@ -11,7 +11,8 @@ use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json};
 use crate::bus::Bus;
-use crate::operator::{MeshError, Selection, needs as read_needs, reports};
+use crate::error::MeshError;
+use crate::operator::{Selection, needs as read_needs, reports};
 use crate::wire::accounts::Account;
 use crate::wire::report::{MissingValue, Outcome, ProgramResult, Report};
 

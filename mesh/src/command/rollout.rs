@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::bus::Bus;
-use crate::operator::{MeshError, request};
+use crate::bus::request::request;
+use crate::error::MeshError;
 use crate::rollout::{MachineState, ModuleRollout, ModuleRolloutState, start_staged_secrets};
 use crate::wire::join::{JoinReply, RenewRequest};
 use crate::wire::key;

@@ -9,10 +9,12 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
-use super::serve::failed;
 use crate::bus::Bus;
-use crate::operator::{MeshError, OwnBroker, Site, api, prepare_service};
-use crate::service::Connections;
+use crate::bus::login::Connections;
+use crate::bus::request::stream_config;
+use crate::command::daemon::failed;
+use crate::error::MeshError;
+use crate::operator::{OwnBroker, Site, prepare_service};
 use crate::wire::accounts::Account;
 use crate::wire::key;
 
@@ -78,7 +80,7 @@ impl SiteArgs {
                 connected => break connected?,
             }
         };
-        if api(&connections.mesh, format!("STREAM.INFO.{}", key::MACHINES), Value::Null).await?.is_none() {
+        if stream_config(&connections.mesh, key::MACHINES).await?.is_none() {
             prepare_service(&connections, service.replicas).await?;
         }
         Ok((broker, connections))

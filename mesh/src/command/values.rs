@@ -7,10 +7,11 @@ use serde_json::json;
 
 use super::groups::{ChangeArgs, change_value, is_declared};
 use super::site::{CommandResult, SiteArgs, escaped, print};
+use crate::bus::entries::get;
+use crate::error::MeshError;
 use crate::operator;
 use crate::operator::{
-    DeclaredState, MeshError, ModuleSetting, Selection, Site, get, modules, needs, set_config, unbind,
-    unset_config,
+    DeclaredState, ModuleSetting, Selection, Site, modules, needs, set_config, unbind, unset_config,
 };
 use crate::wire::accounts::Account;
 use crate::wire::plan::ProvisionPlan;

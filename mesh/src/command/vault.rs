@@ -11,11 +11,12 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::serve::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use super::site::{SITE, fail};
 use crate::bus::BusSettings;
+use crate::command::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
+use crate::error::MeshError;
 use crate::join::JoinTrust;
-use crate::operator::{MeshError, OwnBroker, Site};
+use crate::operator::{OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service::{
     AdminClient, AdminReply, AdminRequest, ExternalStore, RunningVault, SOCKET, ServiceError, VaultConfig,

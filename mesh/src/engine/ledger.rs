@@ -12,8 +12,8 @@ use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, TableDe
 use serde::{Deserialize, Serialize};
 
 use crate::engine::disk::{FileAttributes, FilePath};
-use crate::engine::managed::Keys;
 use crate::format::NewerFormat;
+use crate::managed::Keys;
 use crate::wire::plan::{Format, OnChange, WriteMode};
 
 /// A file that the engine wrote, or that already had the requested content.

@@ -9,7 +9,6 @@ mod writer;
 
 pub mod disk;
 pub mod ledger;
-pub mod managed;
 pub mod program;
 pub mod service;
 

@@ -7,8 +7,8 @@ use super::disk::{
     ExistingFile, FilePath, OpenFolder, RemoveEffect, UnsyncedFile, remove_file, remove_folder,
 };
 use super::ledger::{FileRecord, LedgerChange, LedgerError};
-use super::managed;
 use super::writer::{FileWriter, digest};
+use crate::managed;
 use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::plan::WriteMode;
 

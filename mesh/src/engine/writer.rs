@@ -11,7 +11,7 @@ use super::disk::{
     UnsyncedFile, sweep, sync_all,
 };
 use super::ledger::{EngineLedger, FileRecord, LedgerChange, LedgerError, LedgerStore, PendingAction};
-use super::managed::{self, Keys};
+use crate::managed::{self, Keys};
 use crate::wire::fill::{FileCode, FileFailure, FileReply, FillFile};
 use crate::wire::plan::{Digest, OnChange, WriteMode};
 use crate::wire::report::Action;

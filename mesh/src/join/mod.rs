@@ -3,17 +3,14 @@
 //! It makes its keys and sends their public halves with a proof of its name ([`join`]). `quartermaster-mesh serve` checks the proof
 //! ([`JoinTrust`]) and replies with logins for the broker, which client and engine renew from then on (`Membership`).
 
-mod membership;
 mod proof;
 
-pub(crate) use membership::Membership;
 pub use proof::{JoinTrust, MachineIdentity};
 
 use std::fs;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -28,22 +25,22 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::backoff::RetryDelays;
-use crate::bus::{Bus, BusSettings, Credentials};
-use crate::client::service::{NodeMetrics, Settings};
-use crate::engine::service::{DeclarationSource, EngineConfig, EngineOptions};
-use crate::operator::{MeshError, SigningNkey, connect, now, request};
-use crate::wire::accounts::Account;
+use crate::bus::Credentials;
+use crate::bus::login::connect_to_join;
+use crate::bus::request::request;
+use crate::error::MeshError;
+use crate::files;
+use crate::signer::SigningNkey;
 use crate::wire::join::{IdentityDocument, Invitation, JoinReply, JoinRequest, MachineKeys, purpose};
 use crate::wire::key;
 use crate::wire::message::{decode, encode};
-use crate::wire::signature::PublicNkey;
-use crate::{client, engine, files};
+use crate::wire::nkey::PublicNkey;
 
 /// The key from which a machine's other keys are derived. It is stored before they are sent, so that a retry has the same.
 const MACHINE_KEY: &str = "machine.nk";
 /// The files that the systemd units read.
-const CLIENT_CREDENTIALS: &str = "provisioner-broker";
-const ENGINE_CREDENTIALS: &str = "engine.creds";
+pub(crate) const CLIENT_CREDENTIALS: &str = "provisioner-broker";
+pub(crate) const ENGINE_CREDENTIALS: &str = "engine.creds";
 const ENVIRONMENT: &str = "mesh.env";
 
 /// What all machines need to know to join.
@@ -148,11 +145,6 @@ impl JoinSettings {
     }
 }
 
-/// Connects with the login that all machines share.
-async fn connect_to_join(servers: &str, login: &str) -> Result<Bus, MeshError> {
-    connect(servers, Account::Join, Credentials::new(&SigningNkey::generate(), login.to_owned())).await
-}
-
 /// Joins a mesh and writes the credentials and settings of client and engine into `dir`. Retries until the `timeout`.
 pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Result<(), MeshError> {
     let JoinSettings { mesh: MeshAddress { servers, pin, login }, node, .. } = settings;
@@ -200,45 +192,5 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
         tracing::warn!(error = causes(&error), "could not join yet, will retry");
         sleep(RetryDelays::ENGINE.delay(failed).min(left)).await;
         failed += 1;
-    }
-}
-
-/// Runs client and engine of a machine that has joined, on this thread and as this user. Files are written below `dir/root`, and
-/// commands are in `dir/commands`. For trials and emulated machines.
-pub async fn run_machine(settings: &JoinSettings, dir: &Path) -> Result<(), Box<dyn std::error::Error>> {
-    let JoinSettings { mesh: MeshAddress { servers, pin, .. }, node, .. } = settings;
-    let dir = fs::canonicalize(dir).map_err(MeshError::read(dir))?;
-    let root = dir.join("root").to_string_lossy().into_owned();
-    fs::create_dir_all(&root).map_err(MeshError::write(&root))?;
-    let options = EngineOptions {
-        state: dir.join("engine"),
-        socket: dir.join("fill.sock"),
-        roots: vec![root.clone()],
-        commands: Some(dir.join("commands")),
-        client: rustix::process::geteuid().as_raw().to_string(),
-        user_units: true,
-        prefix: Some(root),
-    };
-    let client = Settings {
-        node: node.clone(),
-        servers: servers.clone(),
-        credentials: dir.join(CLIENT_CREDENTIALS),
-        pins: vec![*pin],
-        socket: options.socket.clone(),
-        state: dir.join("client"),
-        allow_root: true,
-        pace: 1,
-    };
-    let bus = BusSettings {
-        servers: servers.clone(),
-        account: Account::Engine { node: node.clone() },
-        credentials: Some(dir.join(ENGINE_CREDENTIALS)),
-    };
-    let source = DeclarationSource::Mirror { bus, pins: vec![*pin] };
-    let engine = EngineConfig { node: node.clone(), options, source, metrics: None };
-    tokio::select! {
-        biased;
-        ended = engine::service::run_unsupervised(engine) => Ok(ended?),
-        ended = client::service::run_unsupervised(client, NodeMetrics::new()?, Arc::new(now)) => Ok(ended?),
     }
 }

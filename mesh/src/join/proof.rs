@@ -11,12 +11,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use crate::operator::{MeshError, SigningNkey};
+use crate::error::MeshError;
+use crate::signer::SigningNkey;
 use crate::wire::join::{
     IdentityDocument, Invitation, JoinProof, JoinRequest, MachineKeys, is_host_name, purpose,
 };
 use crate::wire::message::encode;
-use crate::wire::signature::{PublicNkey, verify};
+use crate::wire::nkey::PublicNkey;
+use crate::wire::signature::verify;
 
 /// A document with a machine's name, and the private key that belongs to it.
 #[derive(Clone)]

@@ -12,11 +12,11 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
-use super::MeshError;
-use super::entries::publish;
 use crate::archive;
 use crate::archive::{MAX_FETCHED, Templates};
+use crate::bus::entries::publish;
 use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
+use crate::error::MeshError;
 use crate::wire::key;
 use crate::wire::plan::{Digest, Reference};
 

@@ -2,20 +2,19 @@
 
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::MeshError;
-use super::entries::{delete, put, read_entries, serial_after};
 use super::setup::prepare_bound;
-use super::signer::SigningNkey;
 use super::state::{Selection, reports};
-use crate::archive::Templates;
+use crate::archive;
 use crate::bus::Bus;
-use crate::client::templates::Fetcher;
+use crate::bus::entries::{delete, put, read_entries, serial_after};
+use crate::check::plans::{plan_faults, plan_for};
+use crate::error::MeshError;
+use crate::fetch::Fetcher;
+use crate::signer::SigningNkey;
 use crate::wire::plan::{
-    Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, Templates as TemplatesPlan,
-    read_assignment,
+    Assignment, Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment,
 };
-use crate::wire::{FieldError, esc, is_bucket_name, is_name, key};
-use crate::{archive, check};
+use crate::wire::{FieldError, esc, is_name, key};
 
 #[derive(Debug, Clone)]
 pub struct NewAssignment {
@@ -174,34 +173,6 @@ pub(super) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
     Ok(())
 }
 
-/// Creates the plan for a node. The node's placement values take precedence over those of the module file.
-pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, digest: Digest) -> Plan {
-    let mut placed = file.placement.clone();
-    for (kind, values) in placement {
-        placed.entry(*kind).or_default().extend(values.clone());
-    }
-    let templates = TemplatesPlan { reference, digest };
-    Plan { templates, placement: placed, contents: file.contents.clone() }
-}
-
-/// Returns all permanent errors of a plan with its templates.
-pub fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<String> {
-    let mut faults = Vec::new();
-    if !plan.contents.provides.is_empty() && !is_bucket_name(module) {
-        faults.push(format!(
-            "provides: `{}` is not a valid provider name: use only letters, digits, `_` and `-`",
-            module.escape_debug()
-        ));
-    }
-    match check::read(&plan.contents, templates) {
-        Ok(sources) => {
-            faults.extend(check::faults(node, module, plan, sources).iter().map(ToString::to_string));
-        }
-        Err(error) => faults.push(error.to_string()),
-    }
-    faults
-}
-
 /// Encodes an assignment. Fails if readers couldn't parse it.
 pub(super) fn encode_assignment(node: &str, module: &str, plan: Option<Plan>) -> Result<Vec<u8>, FieldError> {
     let planned = plan.map_or(Planned::Nothing, |plan| Planned::Plan(Box::new(plan)));
@@ -227,26 +198,6 @@ pub fn paths(plan: &Plan) -> Vec<&str> {
     let secrets = contents.secrets.iter().filter_map(|secret| secret.path.as_deref());
     let credentials = contents.provisions.iter().filter_map(|entry| entry.path.as_deref());
     files.chain(secrets).chain(credentials).collect()
-}
-
-/// Checks the provisions between the modules of a catalogue: each provider must exist and provide what is requested. Returns
-/// modules with their errors.
-pub fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, String)> {
-    let mut faults = Vec::new();
-    for (name, file) in modules {
-        for (at, entry) in file.contents.provisions.iter().enumerate() {
-            let provider = modules.iter().find(|(other, _)| *other == entry.provider);
-            let what = match provider {
-                None => format!("provider: the catalogue has no module `{}`", entry.provider),
-                Some((_, provider)) if !provider.contents.provides.contains(&entry.provision) => {
-                    format!("provision: `{}` does not provide `{}`", entry.provider, entry.provision)
-                }
-                Some(_) => continue,
-            };
-            faults.push((name.clone(), format!("provisions[{at}].{what}")));
-        }
-    }
-    faults
 }
 
 /// Problems with the providers of a plan.
@@ -296,6 +247,7 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
 mod tests {
     use std::sync::Arc;
 
+    use crate::check::plans::provision_faults;
     use crate::wire::plan::read_module_file;
 
     use super::*;

@@ -10,20 +10,22 @@ use std::path::PathBuf;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use nkeys::KeyPairType;
-use quartermaster_kit::named_enum;
+use quartermaster_runtime::clock::now;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::{MeshError, SigningNkey, Site, SiteSettings, now};
-use crate::bus::{Bus, Credentials, is_local, wants_tls};
+use super::{ServeSettings, Site, SiteSettings};
+use crate::bus::login::{MachineRole, connect};
+use crate::bus::{Credentials, is_local, wants_tls};
+use crate::error::MeshError;
 use crate::join::{JoinTrust, MeshAddress};
-use crate::service::ServeSettings;
+use crate::signer::SigningNkey;
 use crate::wire::accounts::{Account, CLAIMS_UPDATE, Grant};
 use crate::wire::esc;
 use crate::wire::message::{decode, encode};
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::Digest;
-use crate::wire::signature::PublicNkey;
 
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of an account, so the one
 /// in its configuration doesn't replace a later one.
@@ -43,16 +45,6 @@ pub struct BrokerSettings {
     revoked: BTreeMap<PublicNkey, i64>,
     /// The time of issue of the accounts' last JWTs.
     updated: i64,
-}
-
-named_enum! {
-    /// The scoped signing keys.
-    pub(crate) enum MachineRole {
-        Client = "client",
-        /// The client of a machine with a provider.
-        Provider = "provider",
-        Engine = "engine",
-    }
 }
 
 impl MachineRole {
@@ -78,28 +70,6 @@ impl MachineRole {
         let key = signer.derive(self.name()).public_as(KeyPairType::Account);
         let template = merged(permissions(&grant), json!({"subs": MAX_SUBSCRIPTIONS}));
         json!({"kind": "user_scope", "key": key, "role": self.name(), "template": template})
-    }
-}
-
-/// What a machine needs to know about its JWT.
-#[derive(Default, Deserialize)]
-pub(crate) struct LoginClaims {
-    pub(crate) sub: String,
-    pub(crate) iat: i64,
-    pub(crate) exp: i64,
-    nats: Value,
-}
-
-impl LoginClaims {
-    /// Reads a JWT without verifying it. An invalid one looks like an expired one.
-    pub(crate) fn read(jwt: &str) -> Self {
-        let claims = jwt.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
-        decode(&claims.unwrap_or_default()).unwrap_or_default()
-    }
-
-    pub(crate) fn has_provider(&self) -> bool {
-        self.nats.pointer("/tags/0").and_then(|tag| MachineRole::from_name(tag.as_str()?))
-            == Some(MachineRole::Provider)
     }
 }
 
@@ -130,16 +100,6 @@ fn user(issuer: &SigningNkey, account: &Account, key: PublicNkey, more: Value) -
     let nats = merged(merged(permissions(&account.grant()), json!({"type": "user", "version": 2})), more);
     let claims = json!({"name": account.name(), "sub": key, "iat": LONG_AGO, "nats": nats});
     jwt(issuer, KeyPairType::Account, claims)
-}
-
-/// Connects without retries.
-pub(crate) async fn connect(
-    servers: &str,
-    account: Account,
-    credentials: Credentials,
-) -> Result<Bus, MeshError> {
-    let connected = Bus::connect_as(servers, account.clone(), credentials, false).await;
-    connected.map_err(|source| MeshError::connect(servers, &account, source))
 }
 
 /// The keys of the broker's operator and accounts. All are derived from the controller's key.

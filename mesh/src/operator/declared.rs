@@ -7,15 +7,17 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_runtime::suggest::{hint, near};
 use serde::{Deserialize, Serialize};
 
-use super::entries::serial_after;
-use super::{BucketEntry, EntryWrite, MeshError, SigningNkey, read_entries, save};
 use crate::bus::Bus;
+use crate::bus::entries::{BucketEntry, EntryWrite, read_entries, save, serial_after};
+use crate::bus::login::Connections;
+use crate::error::MeshError;
 use crate::rollout::{Change, ModuleRollout};
-use crate::service::Connections;
+use crate::signer::SigningNkey;
 use crate::wire::message::{decode, encode};
+use crate::wire::misdirected::is_broker_answer;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Assignment, read_assignment};
 use crate::wire::rollout::RolloutPolicy;
-use crate::wire::signature::{PublicNkey, is_broker_answer};
 use crate::wire::{FieldError, esc, key, unesc};
 
 /// The group of all machines that are in any group or have a value of their own.

@@ -1,18 +1,21 @@
 //! The operator's decisions about machines that have joined.
 
-use serde_json::json;
+use quartermaster_runtime::clock::now;
 
-use super::entries::delete;
-use super::{MeshError, OwnBroker, api, load, load_all, now, save};
+use super::OwnBroker;
 use crate::bus::Bus;
-use crate::service::{Connections, MAX_LOGIN_SECONDS};
+use crate::bus::entries::{delete, load, load_all, save};
+use crate::bus::login::Connections;
+use crate::bus::request::purge;
+use crate::error::MeshError;
+use crate::operator::MAX_LOGIN_SECONDS;
 use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use crate::wire::esc;
 use crate::wire::join::{JoinRequest, MeshMember, purpose};
 use crate::wire::key::{self, MEMBERS};
 use crate::wire::message::encode;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::ServiceRequest;
-use crate::wire::signature::PublicNkey;
 
 /// The key of a [`MeshMember`].
 pub(crate) fn member_key(node: &str) -> String {
@@ -80,7 +83,7 @@ pub async fn remove_member(
         .map(|bucket| (kv_stream(bucket), key::kv_subject(bucket, &format!("{}.>", esc(node)))));
     let copies = (key::MACHINES.to_owned(), format!("{}.{}.{}.>", key::MACHINES, esc(node), key::COLLECT));
     for (stream, filter) in own.into_iter().chain([copies]) {
-        api(mesh, format!("STREAM.PURGE.{stream}"), json!({"filter": filter})).await?;
+        purge(mesh, &stream, filter).await?;
     }
     member.removed = Some(broker.controller.sign(0, purpose::REMOVE, &encode(&member.request.keys)));
     save(state, MEMBERS, &member_key(node), &member, Some(revision)).await?;

@@ -7,14 +7,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde::Deserialize;
-
-use super::entries::{BucketEntry, put, read_entries};
-use super::{MeshError, SigningNkey};
 use crate::bus::Bus;
+use crate::bus::entries::{BucketEntry, put, read_entries};
+use crate::error::MeshError;
+use crate::signer::SigningNkey;
 use crate::wire::key;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Credential, Plan, read_assignment};
-use crate::wire::signature::{PublicNkey, SignatureError};
+use crate::wire::signature::{SignatureError, serial_in_assignment};
 
 /// Longest time between the signing of an assignment and its arrival at the broker, including the difference of the clocks.
 const MAX_DELAY: Duration = Duration::from_mins(5);
@@ -94,15 +94,6 @@ fn serial_to_sign(entry: &BucketEntry, value: &[u8], public: &PublicNkey) -> Res
         ));
     }
     Ok(Some(serial))
-}
-
-/// The member `serial` of an assignment of the first release: the time of its signing, in Unix milliseconds.
-pub(crate) fn serial_in_assignment(value: &[u8]) -> Option<u64> {
-    #[derive(Deserialize)]
-    struct OldAssignment {
-        serial: u64,
-    }
-    serde_json::from_slice::<OldAssignment>(value).ok().map(|old| old.serial)
 }
 
 fn needs_vault(plan: &Plan) -> bool {

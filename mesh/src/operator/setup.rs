@@ -2,18 +2,18 @@
 //! kind of value.
 
 use async_nats::jetstream::{
-    self, ErrorCode,
-    context::{Context, CreateStreamErrorKind, GetStreamErrorKind, UpdateStreamError},
+    self,
+    context::{CreateStreamErrorKind, UpdateStreamError},
     stream,
 };
 use futures::TryStreamExt as _;
-use serde_json::{Value, json};
 
-use super::MeshError;
-use super::entries::{api, put, read_entries, serial_after};
-use super::signer::SigningNkey;
 use crate::bus::Bus;
-use crate::service::Connections;
+use crate::bus::entries::{put, read_entries, serial_after};
+use crate::bus::login::Connections;
+use crate::bus::request::stream_config;
+use crate::error::MeshError;
+use crate::signer::SigningNkey;
 use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use crate::wire::registry::{RegistryEntry, ValueSource};
 use crate::wire::signature::SignatureError;
@@ -41,10 +41,9 @@ pub struct PreparedStore {
 
 /// Creates what doesn't exist yet, with this number of replicas.
 pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, MeshError> {
-    let context = jetstream::new(bus.client().clone());
     let mut stores = Vec::new();
     for bucket in BUCKETS {
-        stores.push(make_bucket(&context, bucket, replicas).await?);
+        stores.push(make_bucket(bus, bucket, replicas).await?);
     }
     let objects = key::TEMPLATES;
     let objects_config = stream::Config {
@@ -56,7 +55,7 @@ pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, M
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    stores.push(make(&context, objects, objects_config, |_| None).await?);
+    stores.push(make(bus, objects, objects_config, |_| None).await?);
     let changed = stream::Config {
         name: key::CHANGED_STREAM.to_owned(),
         subjects: vec![format!("{}.>", key::SECRET_CHANGED)],
@@ -64,7 +63,7 @@ pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, M
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    stores.push(make(&context, key::CHANGED_STREAM, changed, one_per_subject).await?);
+    stores.push(make(bus, key::CHANGED_STREAM, changed, one_per_subject).await?);
     Ok(stores)
 }
 
@@ -74,19 +73,17 @@ pub(crate) async fn prepare_service(
     replicas: usize,
 ) -> Result<(), MeshError> {
     prepare(mesh, replicas).await?;
-    let context = jetstream::new(mesh.client().clone());
     for bucket in WRITTEN_BY_CLIENTS {
         if let Some(config) =
-            stream_config(&context, &kv_stream(bucket)).await?.filter(|config| config.max_bytes <= 0)
+            stream_config(mesh, &kv_stream(bucket)).await?.filter(|config| config.max_bytes <= 0)
             && let Err(error) =
-                context.update_stream(stream::Config { max_bytes: MAX_CLIENT_BYTES, ..config }).await
+                mesh.jetstream().update_stream(stream::Config { max_bytes: MAX_CLIENT_BYTES, ..config }).await
         {
             tracing::warn!(component = "mesh", bucket, %error, "could not limit the size of a bucket, so a machine could fill the broker's disk");
         }
     }
-    let context = jetstream::new(state.client().clone());
     for bucket in [key::DECLARED, key::MEMBERS, key::ROLLOUTS] {
-        make_bucket(&context, bucket, replicas).await?;
+        make_bucket(state, bucket, replicas).await?;
     }
     let queue = stream::Config {
         name: key::ROLLOUT_QUEUE.to_owned(),
@@ -99,53 +96,61 @@ pub(crate) async fn prepare_service(
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    make(&context, key::ROLLOUT_QUEUE, queue, |_| None).await?;
+    make(state, key::ROLLOUT_QUEUE, queue, |_| None).await?;
 
     prepare_machines_stream(mesh, replicas).await
 }
 
 /// Creates or updates the stream into which the broker copies everything that machines follow.
 async fn prepare_machines_stream(mesh: &Bus, replicas: usize) -> Result<(), MeshError> {
-    let streams: Result<Vec<String>, _> =
-        jetstream::new(mesh.client().clone()).stream_names().try_collect().await;
+    let streams: Result<Vec<String>, _> = mesh.jetstream().stream_names().try_collect().await;
     let streams = streams.map_err(|error| refused("the list of streams", &error))?;
     let source = |stream: &str, prefix: String, token: &str| {
         let to = format!("{}.{{{{wildcard(1)}}}}.{token}.>", key::MACHINES);
-        json!({"name": stream, "subject_transforms": [{"src": format!("{prefix}.*.>"), "dest": to}]})
+        let transform = stream::SubjectTransform { source: format!("{prefix}.*.>"), destination: to };
+        stream::Source {
+            name: stream.to_owned(),
+            subject_transforms: vec![transform],
+            ..stream::Source::default()
+        }
     };
     let is_followed = |bucket: &&str| {
         [key::ASSIGNMENTS, key::CONFIG, key::COLLECT].contains(bucket) || bucket.ends_with("_bound")
     };
     let buckets = streams.iter().filter_map(|stream| stream.strip_prefix("KV_")).filter(is_followed);
-    let mut sources: Vec<Value> =
+    let mut sources: Vec<_> =
         buckets.map(|bucket| source(&kv_stream(bucket), format!("$KV.{bucket}"), bucket)).collect();
     let changed = format!("{}.provisioner", key::SECRET_CHANGED);
     sources.push(source(key::CHANGED_STREAM, changed, key::CHANGED_STREAM));
-    let existing = api(mesh, format!("STREAM.INFO.{}", key::MACHINES), Value::Null).await?;
-    let verb = if existing.is_some() { "UPDATE" } else { "CREATE" };
-    let mut config = existing.and_then(|info| info.get("config").cloned()).unwrap_or_else(|| {
-        json!({
-            "name": key::MACHINES, "sources": [], "max_msgs_per_subject": 1, "max_consumers": MAX_CONSUMERS,
-            "allow_rollup_hdrs": true, "num_replicas": replicas,
-        })
-    });
-    if let Some(known) = config.get_mut("sources").filter(|known| known.as_array() != Some(&sources)) {
-        *known = sources.into();
-        api(mesh, format!("STREAM.{verb}.{}", key::MACHINES), config).await?;
-    }
-    Ok(())
+    let sources = Some(sources);
+    let written = match stream_config(mesh, key::MACHINES).await? {
+        Some(config) if config.sources == sources => return Ok(()),
+        Some(config) => mesh.jetstream().update_stream(stream::Config { sources, ..config }).await.map(drop),
+        None => {
+            let config = stream::Config {
+                name: key::MACHINES.to_owned(),
+                sources,
+                max_messages_per_subject: 1,
+                max_consumers: MAX_CONSUMERS,
+                allow_rollup: true,
+                num_replicas: replicas,
+                ..stream::Config::default()
+            };
+            mesh.jetstream().create_stream(config).await.map(drop)
+        }
+    };
+    written.map_err(|error| refused(key::MACHINES, &error))
 }
 
 /// Creates the bucket of a provider, with as many replicas as the assignments bucket.
 pub async fn prepare_bound(bus: &Bus, provider: &str) -> Result<PreparedStore, MeshError> {
-    let context = jetstream::new(bus.client().clone());
-    let mirror = stream_config(&context, &kv_stream(key::ASSIGNMENTS)).await?;
+    let mirror = stream_config(bus, &kv_stream(key::ASSIGNMENTS)).await?;
     let replicas = mirror.map_or(1, |mirror| mirror.num_replicas);
-    make_bucket(&context, &key::bound_bucket(provider), replicas).await
+    make_bucket(bus, &key::bound_bucket(provider), replicas).await
 }
 
 /// Creates a bucket with the standard configuration of the NATS key-value store.
-async fn make_bucket(context: &Context, bucket: &str, replicas: usize) -> Result<PreparedStore, MeshError> {
+async fn make_bucket(bus: &Bus, bucket: &str, replicas: usize) -> Result<PreparedStore, MeshError> {
     let config = stream::Config {
         name: kv_stream(bucket),
         subjects: vec![key::kv_subject(bucket, ">")],
@@ -158,29 +163,30 @@ async fn make_bucket(context: &Context, bucket: &str, replicas: usize) -> Result
         num_replicas: replicas,
         ..stream::Config::default()
     };
-    make(context, bucket, config, one_per_subject).await
+    make(bus, bucket, config, one_per_subject).await
 }
 
 async fn make(
-    context: &Context,
+    bus: &Bus,
     name: &str,
     config: stream::Config,
     differs: impl FnOnce(&stream::Config) -> Option<String>,
 ) -> Result<PreparedStore, MeshError> {
     let name = name.to_owned();
-    if let Some(mut existing) = stream_config(context, &config.name).await? {
+    if let Some(mut existing) = stream_config(bus, &config.name).await? {
         let mut differs = differs(&existing).into_iter().collect::<Vec<_>>();
         if existing.max_consumers != MAX_CONSUMERS || existing.allow_rollup && !config.allow_rollup {
             existing.allow_rollup &= config.allow_rollup;
             existing.max_consumers = MAX_CONSUMERS;
-            if let Err(error) = context.update_stream(existing).await {
+            if let Err(error) = bus.jetstream().update_stream(existing).await {
                 differs.push(keeps_limit(&name, &error)?);
             }
         }
         let differs = (!differs.is_empty()).then(|| differs.join(", and "));
         return Ok(PreparedStore { name, is_new: false, differs });
     }
-    let created = context.create_stream(stream::Config { max_consumers: MAX_CONSUMERS, ..config }).await;
+    let created =
+        bus.jetstream().create_stream(stream::Config { max_consumers: MAX_CONSUMERS, ..config }).await;
     created.map_err(|error| refused(&name, &error))?;
     Ok(PreparedStore { name, is_new: true, differs: None })
 }
@@ -203,19 +209,6 @@ fn refused(name: &str, error: &dyn std::error::Error) -> MeshError {
 fn one_per_subject(config: &stream::Config) -> Option<String> {
     let history = config.max_messages_per_subject;
     (history != 1).then(|| format!("has a history of {history} values for each key instead of one"))
-}
-
-async fn stream_config(context: &Context, stream: &str) -> Result<Option<stream::Config>, MeshError> {
-    match context.get_stream(stream).await {
-        Ok(stream) => Ok(Some(stream.cached_info().config.clone())),
-        Err(error) => match error.kind() {
-            GetStreamErrorKind::JetStream(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => {
-                Ok(None)
-            }
-            GetStreamErrorKind::JetStream(error) => Err(refused(stream, &error)),
-            _ => Err(MeshError::NoAnswer(stream.to_owned())),
-        },
-    }
 }
 
 /// Writes the registry entries that are missing, invalid or not signed with this key, and updates those of the vault if its key

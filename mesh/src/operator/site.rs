@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
 
-use super::MeshError;
 use super::broker::{BrokerSettings, OwnBroker};
-use super::signer::SigningNkey;
 use crate::bus::{BusSettings, Credentials};
+use crate::error::MeshError;
 use crate::format;
+use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 
 const CONTROLLER: &str = "controller.nk";
 const ACCOUNTS: &str = "accounts";

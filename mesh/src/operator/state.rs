@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::MeshError;
-use super::entries::{BucketEntry, read_entries};
 use crate::bus::Bus;
+use crate::bus::entries::{BucketEntry, read_entries};
+use crate::error::MeshError;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Assignment, Planned, read_assignment};
 use crate::wire::records::Need;
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::Report;
-use crate::wire::signature::PublicNkey;
 use crate::wire::{Kind, esc, is_name, key};
 
 /// Selects modules. The comments of the fields are help texts of the command line.

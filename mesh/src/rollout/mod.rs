@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::bus::Bus;
-use crate::operator::{EntryWrite, MeshError, api, load, load_all, save};
+use crate::bus::entries::{EntryWrite, load, load_all, save};
+use crate::bus::request::purge;
+use crate::error::MeshError;
 use crate::wire::accounts::kv_stream;
 use crate::wire::key::ROLLOUTS;
 use crate::wire::message::encode;
@@ -245,8 +246,7 @@ impl ModuleRollout {
         };
         if let Some(Self { id, .. }) = unused {
             // A failure only wastes space.
-            let filter = json!({"filter": key::kv_subject(ROLLOUTS, &format!("{id}.>"))});
-            let _ = api(bus, format!("STREAM.PURGE.{}", kv_stream(ROLLOUTS)), filter).await;
+            let _ = purge(bus, &kv_stream(ROLLOUTS), key::kv_subject(ROLLOUTS, &format!("{id}.>"))).await;
         }
         saved.map(|_| self)
     }

@@ -3,20 +3,24 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use async_nats::jetstream::consumer;
+use async_nats::jetstream::stream::ConsumerErrorKind;
 use async_nats::{HeaderMap, Message};
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use quartermaster_runtime::text::causes;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::ModuleRolloutState::{Done, Finishing, Paused, RolledBack, RollingBack, Running};
 use super::{ALL_ROLLOUTS, MachineProgress, MachineState, ModuleRollout, ModuleRolloutState};
-use crate::bus::{StreamEvent, StreamFilter, watch};
-use crate::operator::{MeshError, api, load_all, publish};
-use crate::service::Connections;
+use crate::bus::entries::{load_all, publish};
+use crate::bus::login::Connections;
+use crate::bus::request::purge;
+use crate::bus::{StreamEvent, StreamFilter, request, watch};
+use crate::error::MeshError;
 use crate::wire::esc;
 use crate::wire::key::{ROLLOUT_QUEUE, ROLLOUTS};
 use crate::wire::message::{decode, encode};
@@ -145,9 +149,9 @@ impl<'a> RolloutPhase<'a> {
             () = self.work() => {}
         }
         // A failure only wastes space.
-        let _ = self.consumer("DELETE", Value::Null).await;
-        let filter = json!({"filter": self.subject("*")});
-        let _ = api(&self.connections.state, format!("STREAM.PURGE.{ROLLOUT_QUEUE}"), filter).await;
+        let state = &self.connections.state;
+        let _ = state.jetstream().delete_consumer_from_stream(&self.name, ROLLOUT_QUEUE).await;
+        let _ = purge(state, ROLLOUT_QUEUE, self.subject("*")).await;
         self.name
     }
 
@@ -155,8 +159,26 @@ impl<'a> RolloutPhase<'a> {
         format!("{ROLLOUT_QUEUE}.{}.{token}", self.name)
     }
 
-    async fn consumer(&self, verb: &str, body: Value) -> Result<Option<Value>, MeshError> {
-        api(&self.connections.state, format!("CONSUMER.{verb}.{ROLLOUT_QUEUE}.{}", self.name), body).await
+    /// Creates the consumer of this phase, or changes its limit.
+    async fn consumer(&self, limit: usize) -> Result<consumer::Info, MeshError> {
+        let state = &self.connections.state;
+        let max_ack_pending = i64::try_from(limit).unwrap_or(i64::MAX);
+        let known = request::stream(state, ROLLOUT_QUEUE).await?.consumer_info(&self.name).await;
+        if let Some(info) = known.ok().filter(|info| info.config.max_ack_pending == max_ack_pending) {
+            return Ok(info);
+        }
+        let config = consumer::pull::Config {
+            durable_name: Some(self.name.clone()),
+            filter_subject: self.subject("*"),
+            ack_wait: ACK_WAIT,
+            max_ack_pending,
+            ..consumer::pull::Config::default()
+        };
+        let created = state.jetstream().create_consumer_on_stream(config, ROLLOUT_QUEUE).await;
+        created.map(|consumer| consumer.cached_info().clone()).map_err(|error| {
+            let refusal = if let ConsumerErrorKind::JetStream(why) = error.kind() { Some(why) } else { None };
+            request::failed("the queue of a rollout".to_owned(), refusal)
+        })
     }
 
     pub(super) fn is_current(&self, rollout: &ModuleRollout) -> bool {
@@ -205,17 +227,8 @@ impl<'a> RolloutPhase<'a> {
     /// Keeps the consumer's limit up to date. When the queue is empty, adds the machines that are left or ends the phase.
     async fn coordinate(&self, rollout: &ModuleRollout, offline: &mut OfflineWait) -> Result<(), MeshError> {
         let state = &self.connections.state;
-        let mut info = self.consumer("INFO", Value::Null).await?.unwrap_or_default();
-        if info.pointer("/config/max_ack_pending") != Some(&json!(rollout.limit())) {
-            let config = json!({
-                "durable_name": self.name, "filter_subject": self.subject("*"), "ack_policy": "explicit",
-                "ack_wait": ACK_WAIT.as_nanos(), "max_ack_pending": rollout.limit(),
-            });
-            let request = json!({"stream_name": ROLLOUT_QUEUE, "config": config});
-            info = self.consumer("CREATE", request).await?.unwrap_or_default();
-        }
-        let is_empty =
-            ["num_pending", "num_ack_pending"].iter().all(|count| info.get(count) == Some(&json!(0)));
+        let queue = self.consumer(rollout.limit()).await?;
+        let is_empty = queue.num_pending == 0 && queue.num_ack_pending == 0;
         if rollout.state == Paused {
             *offline = OfflineWait::default();
             return Ok(());

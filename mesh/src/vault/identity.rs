@@ -14,7 +14,8 @@ use super::{ADMIN, SecretError, Vault};
 use crate::join::JoinTrust;
 use crate::wire::accounts::Account;
 use crate::wire::join::{MeshMember, purpose};
-use crate::wire::signature::{PublicNkey, SignatureError, next_serial, verify};
+use crate::wire::nkey::PublicNkey;
+use crate::wire::signature::{SignatureError, next_serial, verify};
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;

@@ -35,7 +35,7 @@ use zeroize::Zeroizing;
 use self::identity::RecentRequests;
 use crate::sealed::{BoxKey, seal};
 use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName};
 
 /// Number of random bytes in a value that the vault generates on first use.

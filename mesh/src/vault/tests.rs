@@ -12,8 +12,9 @@ use super::{SecretError, Vault};
 use crate::sealed::{BoxKey, seal};
 use crate::wire::accounts::Account;
 use crate::wire::key::SECRET_CHANGED;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::read_assignment;
-use crate::wire::signature::{PublicNkey, public_of, sign};
+use crate::wire::signature::{public_of, sign};
 use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged};
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);

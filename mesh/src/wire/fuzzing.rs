@@ -9,15 +9,15 @@ use crate::wire::fill::{Reply, Request};
 use crate::wire::join::{JoinRequest, RenewRequest};
 use crate::wire::key::{self, ConfigKey};
 use crate::wire::message::{decode, encode};
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Planned, read_assignment, read_module_file};
 use crate::wire::records::{Bound, CollectionItem, Need};
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::Report;
 use crate::wire::rollout::ModuleHealth;
-use crate::wire::signature::{self, PublicNkey};
 use crate::wire::value::Json;
 use crate::wire::vault::{GetReply, GetRequest, PutReply, PutRequest, SecretChanged, SecretName};
-use crate::wire::{esc, unesc};
+use crate::wire::{esc, signature, unesc};
 
 /// All fuzz targets of the mesh.
 pub const BODIES: [Body; 5] = [
@@ -107,7 +107,7 @@ pub fn mesh_values(bytes: &[u8]) {
             Err(fault) => assert_printable(&fault),
         }
     }
-    let _ = signature::is_broker_answer(bytes);
+    let _ = super::misdirected::is_broker_answer(bytes);
 }
 
 /// Messages between the mesh's programs stay the same when encoded and decoded again.

@@ -7,7 +7,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::message::encode;
-use super::signature::{PublicNkey, verify};
+use super::signature::verify;
+use crate::wire::nkey::PublicNkey;
 
 /// What a signature of a machine's keys says. These take the place of the subject in [`super::signature`].
 pub mod purpose {

@@ -14,6 +14,8 @@ pub mod fuzzing;
 pub mod join;
 pub mod key;
 pub mod message;
+pub mod misdirected;
+pub mod nkey;
 pub mod plan;
 pub mod records;
 pub mod registry;

@@ -1,5 +1,4 @@
-//! Signatures of bucket entries written by the controller, and of requests to the vault. Also detects replies of the broker
-//! that ended up in a bucket.
+//! Signatures of bucket entries written by the controller, and of requests to the vault.
 //!
 //! A signature covers a serial number, the subject and the body. The serial number is a time in milliseconds and increases with
 //! every message on a subject. A reader that remembers the last serial number can therefore refuse replayed messages. Deletions
@@ -7,20 +6,17 @@
 
 mod migrate;
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+pub(crate) use migrate::serial_in_assignment;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use data_encoding::BASE32_NOPAD;
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
-use quartermaster_kit::json::{self, Limits};
 use quartermaster_kit::time::WallClock;
-use serde_json::value::RawValue;
 use sha2::{Digest as _, Sha256};
+
+use super::nkey::PublicNkey;
 
 /// The header that contains the signature.
 pub const HEADER: &str = "Mesh-Sig";
-/// Headers that only occur in replies of the broker itself.
-pub const BROKER_HEADERS: [&str; 2] = ["Nats-Stream", "Nats-Subject"];
 
 /// The first line of the signed text.
 const CONTEXT: &str = "mesh-sig/1";
@@ -45,63 +41,6 @@ pub enum SignatureError {
     Outdated,
     #[error("its signature has version {0}, which needs a newer version of quartermaster-mesh")]
     Newer(u32),
-}
-
-/// A public key in the format of NATS: 56 base32 characters. The first one shows the type of key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PublicNkey {
-    prefix: u8,
-    key: [u8; 32],
-}
-
-impl PublicNkey {
-    /// A user key (`U…`). All our keys have this type.
-    pub const fn user(key: [u8; 32]) -> Self {
-        Self { prefix: 20 << 3, key }
-    }
-
-    /// The Ed25519 public key.
-    pub const fn bytes(&self) -> &[u8; 32] {
-        &self.key
-    }
-}
-
-impl fmt::Display for PublicNkey {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut raw = vec![self.prefix];
-        raw.extend(self.key);
-        raw.extend(crc16(&raw).to_le_bytes());
-        out.write_str(&BASE32_NOPAD.encode(&raw))
-    }
-}
-
-super::message::as_string!(PublicNkey);
-
-impl fmt::Debug for PublicNkey {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "PublicNkey({self})")
-    }
-}
-
-/// The text is not a valid public key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a NATS public key: copy the 56 letters and digits that `quartermaster-mesh init` prints")]
-pub struct NkeyError;
-
-impl FromStr for PublicNkey {
-    type Err = NkeyError;
-
-    fn from_str(text: &str) -> Result<Self, NkeyError> {
-        let raw = BASE32_NOPAD
-            .decode(text.as_bytes().get(..64).unwrap_or(text.as_bytes()))
-            .map_err(|_| NkeyError)?;
-        let [prefix, key @ .., _, _] = <[u8; 35]>::try_from(raw).map_err(|_| NkeyError)?;
-        let found = Self { prefix, key };
-        // Prefixes of operator, server, cluster, account and user keys. Seeds have another prefix.
-        let is_public = [14 << 3, 13 << 3, 2 << 3, 0, 20 << 3].contains(&prefix);
-        // Encoding the key again also verifies its checksum.
-        if is_public && found.to_string() == text { Ok(found) } else { Err(NkeyError) }
-    }
 }
 
 /// The text that is signed: format, serial number, subject, and the hash of the body, each on its own line.
@@ -175,32 +114,6 @@ fn verify_text(key: &str, signature: &str, trusted: &[PublicNkey], text: &str) -
         .map_err(|_| SignatureError::Mismatch)
 }
 
-/// Whether `body` is a reply of the broker itself. By naming a bucket's subject as reply subject, anyone can make the broker
-/// write its reply into the bucket. To store JSON that looks like a publish acknowledgement, add another member.
-pub fn is_broker_answer(body: &[u8]) -> bool {
-    let Ok(members) = json::object::<BTreeMap<String, &RawValue>>(body, &Limits::FRAME) else {
-        return false;
-    };
-    let has_type = members.get("type").is_some_and(|value| {
-        serde_json::from_str::<String>(value.get())
-            .is_ok_and(|text| text.starts_with("io.nats.jetstream.api."))
-    });
-    let known = ["stream", "seq", "domain", "duplicate", "val", "batch", "count", "error"];
-    let is_acknowledgement = members.contains_key("stream")
-        && members.contains_key("seq")
-        && members.keys().all(|member| known.contains(&member.as_str()));
-    has_type || is_acknowledgement
-}
-
-/// CRC-16/XMODEM, as used in NATS keys.
-fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0_u16, |crc, byte| {
-        (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| {
-            if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 }
-        })
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,34 +161,5 @@ mod tests {
         assert_eq!(next_serial(0, now), 1_795_975_200_000);
         assert_eq!(next_serial(1_795_975_200_000, now), 1_795_975_200_001);
         assert_eq!(next_serial(9_795_975_200_000, now), 9_795_975_200_001);
-    }
-
-    #[test]
-    fn public_keys_are_written_as_nats_writes_them() {
-        let key = public_of(&SEED);
-        let text = key.to_string();
-        assert_eq!(text.len(), 56);
-        assert_eq!(text.parse(), Ok(key));
-        assert!(text.to_lowercase().parse::<PublicNkey>().is_err());
-        assert!(text[..55].parse::<PublicNkey>().is_err());
-        // The check value of CRC-16/XMODEM is defined as the CRC of the digits 1 to 9.
-        assert_eq!(crc16(b"123456789"), 0x31c3);
-    }
-
-    #[test]
-    fn a_brokers_answer_is_recognised() {
-        for body in [
-            r#"{"type":"io.nats.jetstream.api.v1.stream_msg_get_response","message":{}}"#,
-            r#"{"stream":"KV_mesh-config_resolved","seq":3}"#,
-            r#"{"stream":"S","domain":"hub","seq":3,"duplicate":true}"#,
-            r#"{"error":{"code":503},"stream":"S","seq":0}"#,
-        ] {
-            assert!(is_broker_answer(body.as_bytes()), "{body}");
-        }
-        for body in
-            ["", "3000", "{}", r#"{"stream":"S"}"#, r#"{"stream":"S","seq":3,"x":1}"#, r#"{"type":"http"}"#]
-        {
-            assert!(!is_broker_answer(body.as_bytes()), "{body}");
-        }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quartermaster_mesh::operator::SigningNkey;
+use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::service::{AdminReply, AdminRequest};
 use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::vault::{GetReply, GetRequest};

@@ -3,7 +3,8 @@
 use async_nats::HeaderMap;
 use quartermaster_mesh::bus::{Bus, Credentials};
 use quartermaster_mesh::join::{JoinSettings, MachineIdentity};
-use quartermaster_mesh::operator::{SigningNkey, members};
+use quartermaster_mesh::operator::members;
+use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::wire::accounts::{Account, create, kv_stream};
 use quartermaster_mesh::wire::join::{IdentityDocument, JoinRequest, MeshMember};
 use quartermaster_mesh::wire::key;

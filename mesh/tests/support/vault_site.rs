@@ -11,8 +11,8 @@ use std::{
 
 use async_nats::{HeaderMap, jetstream};
 use quartermaster_mesh::bus::{Bus, BusSettings};
-use quartermaster_mesh::operator::SigningNkey;
 use quartermaster_mesh::sealed::BoxKey;
+use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::kv::{KvClient, KvSettings};
 use quartermaster_mesh::vault::service::{

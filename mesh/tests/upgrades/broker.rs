@@ -7,7 +7,7 @@ use async_nats::{HeaderMap, jetstream};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use nkeys::KeyPair;
-use quartermaster_mesh::operator::read_entries;
+use quartermaster_mesh::bus::entries::read_entries;
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_mesh::wire::key::{self, ASSIGNMENTS, CONFIG, REGISTRY};
 use quartermaster_runtime::clock::now;

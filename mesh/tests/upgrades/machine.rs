@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quartermaster_mesh::client::seen::Seen;
+use quartermaster_mesh::bus::seen::Seen;
 use quartermaster_mesh::wire::key;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};

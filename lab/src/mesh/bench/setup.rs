@@ -9,9 +9,8 @@ use std::sync::Arc;
 use quartermaster_mesh::archive::Templates;
 use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::client::service::machine_key;
-use quartermaster_mesh::operator::{
-    SigningNkey, Site, assign_unchecked, bundle, prepare, register, set_config,
-};
+use quartermaster_mesh::operator::{Site, assign_unchecked, bundle, prepare, register, set_config};
+use quartermaster_mesh::signer::SigningNkey;
 use quartermaster_mesh::vault::SecretValue;
 use quartermaster_mesh::vault::service::{AdminClient, AdminReply, AdminRequest};
 use quartermaster_mesh::wire::accounts::Account;

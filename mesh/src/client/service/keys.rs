@@ -10,9 +10,10 @@ use zeroize::Zeroizing;
 
 use super::NodeError;
 use crate::files;
-use crate::operator::SigningNkey;
+use crate::signer::SigningNkey;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::Digest;
-use crate::wire::signature::{PublicNkey, public_of};
+use crate::wire::signature::public_of;
 
 /// File names in the state folder.
 const DIGEST_KEY: &str = "digest.key";

@@ -1,16 +1,18 @@
 //! The client as a program: its settings, its tasks, and what it tells users and the node's tool runner.
 
+mod hints;
 mod keys;
 mod metrics;
 mod requests;
 mod status;
+mod status_socket;
 
-pub use super::Clock;
 pub(super) use keys::DigestKey;
 pub use keys::{digest_of, machine_key, public_key};
 pub use metrics::NodeMetrics;
 pub(super) use status::Statuses;
-pub use status::{Missing, ModuleState, ModuleStatus, Status, ask_status};
+pub use status::{Missing, ModuleState, ModuleStatus, Status};
+pub use status_socket::ask_status;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::future::Future;
@@ -19,24 +21,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use tokio::time::timeout;
 
 use self::requests::{serve_health, serve_requests};
-use self::status::{STATUS_SOCKET, serve_status};
+use self::status_socket::{STATUS_SOCKET, serve_status};
+use crate::bus::membership::Membership;
+use crate::bus::seen::Seen;
 use crate::bus::{Bus, BusError, BusSettings, Credentials, CredentialsError};
 use crate::client::assignments::{follow_assignments, follow_consumers, run_modules};
 use crate::client::mirrors::{mirror_buckets, mirror_registry};
 use crate::client::records::write_records;
 use crate::client::secrets::ask_vault;
-use crate::client::seen::Seen;
-use crate::client::templates::{Cache, CacheError, Fetcher, TemplateStore};
 use crate::client::{Node, Timers};
+use crate::fetch::{Cache, CacheError, Fetcher, TemplateStore};
 use crate::format::NewerFormat;
-use crate::join::Membership;
 use crate::tasks::Tasks;
 use crate::wire::accounts::Account;
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 
 /// Why the client can't run.
 #[derive(Debug, thiserror::Error)]

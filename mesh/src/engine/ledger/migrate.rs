@@ -10,8 +10,8 @@ use serde::Deserialize;
 
 use super::{FILES, FileRecord, LedgerError, META, UNREADABLE, json};
 use crate::engine::disk::FileAttributes;
-use crate::engine::managed::Keys;
 use crate::format::{self, MigrationCopy};
+use crate::managed::Keys;
 use crate::wire::plan::{Format, Managed, MarkerPlace, WriteMode};
 
 #[derive(Deserialize)]

@@ -2,7 +2,7 @@ use redb::{Database, ReadableDatabase as _, TableDefinition};
 
 use super::*;
 use crate::engine::disk::{FileAttributes, FilePath};
-use crate::engine::managed::Keys;
+use crate::managed::Keys;
 use crate::wire::plan::{Format, OnChange, WriteMode};
 
 fn path(text: &str) -> FilePath {

@@ -12,11 +12,11 @@ use serde_json::json;
 use super::sources::DeclarationsSender;
 use crate::assigned::{Assigned, AssignmentWatcher};
 use crate::bus::Bus;
-use crate::client::seen::Seen;
+use crate::bus::seen::Seen;
 use crate::engine::declaration::{Declaration, Declarations};
 use crate::files;
 use crate::format::{self, NewerFormat};
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 use crate::wire::{esc, key};
 
 /// File name of the saved assignments in the state folder.

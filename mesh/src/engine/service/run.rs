@@ -14,17 +14,17 @@ use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::requests::serve;
 use super::sources::follow_folder;
 use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
+use crate::bus::membership::Membership;
 use crate::bus::{BusError, BusSettings};
 use crate::engine::disk::{Accounts, PathError, Roots};
 use crate::engine::ledger::{LedgerError, LedgerStore};
 use crate::engine::program::SystemRunner;
 use crate::engine::writer::FileWriter;
 use crate::format::NewerFormat;
-use crate::join::Membership;
 use crate::peers::bind;
 use crate::tasks::Tasks;
 use crate::wire::fill::FileFailure;
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 
 /// File name of the ledger in the state folder.
 const LEDGER: &str = "ledger";

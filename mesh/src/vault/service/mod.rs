@@ -24,14 +24,15 @@ use tokio::sync::oneshot;
 
 use self::changes::{announce_changes, follow_assignments};
 pub use self::external::{ExternalStore, StoreReply};
+use quartermaster_runtime::clock::Clock;
+
 use self::external::{check_location, poll_external};
 use self::operations::VaultService;
 use self::requests::serve_requests;
 use self::rollouts::serve_rollouts;
 use crate::assigned::AssignmentWatcher;
+use crate::bus::seen::Seen;
 use crate::bus::{Bus, BusError, BusSettings, Credentials};
-use crate::client::seen::Seen;
-use crate::client::service::Clock;
 use crate::format::NewerFormat;
 use crate::join::JoinTrust;
 use crate::peers::bind;
@@ -39,7 +40,7 @@ use crate::tasks::Tasks;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
 };
-use crate::wire::signature::PublicNkey;
+use crate::wire::nkey::PublicNkey;
 
 /// Stop timeout of each task.
 const STOP_LIMIT: Duration = Duration::from_secs(5);

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, RwLock, oneshot, watch};
 
 use super::external::{ExternalStore, ExternalValues};
 use super::{AdminReply, AdminRequest, VaultMetrics};
-use crate::client::service::Clock;
 use crate::vault::{
     ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
     Requester, SecretError, SecretValue, Vault, may_get, random_value, secret_name,

@@ -14,8 +14,8 @@ use crate::vault::{ADMIN, SecretError, SecretValue};
 use crate::wire::accounts::Account;
 use crate::wire::key::VAULT_SERVICE;
 use crate::wire::message::{decode, encode};
+use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
-use crate::wire::signature::PublicNkey;
 use crate::wire::vault::MAX_VALUE;
 
 /// Maximum number of concurrent requests. Further ones wait in the NATS client.

@@ -2,7 +2,7 @@ use super::{
     drive::{ModuleDriver, items, put},
     life::FILE,
 };
-use crate::client::bucket::BucketEvent;
+use crate::bus::bucket::BucketEvent;
 use crate::wire::key;
 use crate::wire::report::Action;
 

@@ -1,7 +1,8 @@
 use std::time::Duration;
 
 use super::drive::{ModuleDriver, START, config};
-use crate::client::{bucket::BucketEvent, vault::VaultReply};
+use crate::bus::bucket::BucketEvent;
+use crate::client::vault::VaultReply;
 use crate::wire::report::{Action, Outcome};
 
 /// A plan with one file from the template `a`.

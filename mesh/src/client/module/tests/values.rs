@@ -6,7 +6,8 @@ use super::{
     drive::{ModuleDriver, START},
     life::FILE,
 };
-use crate::client::{bucket::BucketEvent, vault::VaultReply};
+use crate::bus::bucket::BucketEvent;
+use crate::client::vault::VaultReply;
 use crate::wire::report::{Action, Outcome, Program, ProgramReport, ProgramResult};
 
 /// Returns a module whose only file was sent to the engine, filled with the values `a` and `b`.

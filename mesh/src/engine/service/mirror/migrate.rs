@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use super::SavedAssignment;
-use crate::client::seen::Seen;
-use crate::operator::serial_in_assignment;
+use crate::bus::seen::Seen;
 use crate::wire::key;
+use crate::wire::signature::serial_in_assignment;
 
 /// Records the serial numbers of the saved assignments, so that older assignments are refused.
 pub(super) fn remember_serials(node: &str, saved: &BTreeMap<String, SavedAssignment>, seen: &Seen) {

@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_runtime::clock::now;
 use quartermaster_runtime::text::causes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connect_to_join;
 use crate::backoff::RetryDelays;
+use crate::bus::login::{LoginClaims, connect_to_join};
+use crate::bus::request::request;
 use crate::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
+use crate::error::MeshError;
 use crate::files;
-use crate::operator::{LoginClaims, MeshError, now, request};
 use crate::tasks::Tasks;
 use crate::wire::accounts::Account;
 use crate::wire::join::{JoinReply, RenewRequest};
@@ -89,6 +91,7 @@ impl Membership {
                 // From now on, this machine's clock doesn't matter.
                 Ok(renewed) => (due, current) = (renewal_time(&renewed, renewed.iat), renewed),
                 Err(error) if failed % 100 == 0 => tracing::warn!(
+                    component = "join",
                     error = causes(&error),
                     "could not renew the login for the broker, will retry"
                 ),
@@ -118,12 +121,12 @@ impl Membership {
             )
         })?;
         if let Err(error) = files::replace(&self.file, jwt.as_bytes()) {
-            tracing::warn!(file = %self.file.display(), %error, "could not save the renewed login");
+            tracing::warn!(component = "join", file = %self.file.display(), %error, "could not save the renewed login");
         }
         let renewed = LoginClaims::read(&jwt);
         login.jwt = Some(jwt);
         self.login.send_replace(login);
-        tracing::info!("renewed the login for the broker");
+        tracing::info!(component = "join", "renewed the login for the broker");
         if bus.is_connected() {
             // Fails only if the connection is being closed.
             let _ = bus.client().force_reconnect().await;

@@ -45,7 +45,7 @@ impl RevisionFile {
     /// Call this when its successor is saved.
     pub(super) fn remove(self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(file = %self.path.display(), %error, "could not remove a file that is no longer needed");
+            tracing::warn!(component = "client", file = %self.path.display(), %error, "could not remove a file that is no longer needed");
         }
     }
 }

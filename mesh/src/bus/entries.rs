@@ -1,29 +1,24 @@
-//! Reads and writes bucket entries for an operator. Writes are acknowledged and, if requested, signed.
+//! Reads and writes bucket entries with the rights of an operator or a service. Writes are acknowledged and, if requested, signed.
 
 use async_nats::HeaderMap;
-use async_nats::jetstream::{self, context::PublishErrorKind, response::Response};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use async_nats::jetstream::ErrorCode;
+use async_nats::jetstream::context::PublishErrorKind;
+use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use bytes::Bytes;
-use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::clock::now;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Value, json};
-use time::OffsetDateTime;
 
-use super::MeshError;
-use super::assign::check_names;
-use super::signer::SigningNkey;
+use crate::bus::request::{failed, stream};
 use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
+use crate::error::MeshError;
 use crate::format;
+use crate::signer::SigningNkey;
 use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
+use crate::wire::key;
 use crate::wire::message::{decode, encode};
-use crate::wire::records::Bound;
-use crate::wire::signature::{HEADER, PublicNkey, SignatureError, next_serial, verify};
-use crate::wire::value::Json;
-use crate::wire::vault::Binding;
-use crate::wire::{FieldError, is_bucket_name, is_name, key};
+use crate::wire::nkey::PublicNkey;
+use crate::wire::signature::{HEADER, SignatureError, next_serial, verify};
 
-/// Timeout of a request.
-const REPLY_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Most data that is read from a bucket, in bytes.
 const MAX_READ: usize = 1024 * 1024 * 1024;
 
@@ -36,7 +31,7 @@ pub struct BucketEntry {
     /// `None` for the marker of a deleted key.
     pub value: Option<Bytes>,
     /// When the broker stored the entry, in nanoseconds since 1970.
-    pub(super) time: u64,
+    pub(crate) time: u64,
     subject: String,
     signature: Option<String>,
 }
@@ -84,50 +79,32 @@ pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Buc
 }
 
 /// The signer and the serial number for a signature.
-pub(super) type Signing<'a> = (&'a SigningNkey, u64);
+pub(crate) type Signing<'a> = (&'a SigningNkey, u64);
 
 /// Returns the serial number that follows `last`.
-pub(super) fn serial_after(last: u64) -> u64 {
+pub(crate) fn serial_after(last: u64) -> u64 {
     next_serial(last, now())
-}
-
-pub(crate) fn now() -> WallClock {
-    WallClock::from_nanos(i64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos()).unwrap_or_default())
-}
-
-/// Sends a request and decodes its reply.
-pub(crate) async fn request<T: DeserializeOwned>(
-    bus: &Bus,
-    subject: &str,
-    body: &impl Serialize,
-) -> Result<T, MeshError> {
-    Ok(decode(&request_bytes(bus, subject.to_owned(), encode(body)).await?)?)
-}
-
-async fn request_bytes(bus: &Bus, subject: String, body: Vec<u8>) -> Result<Bytes, MeshError> {
-    let reply = tokio::time::timeout(REPLY_LIMIT, bus.client().request(subject.clone(), body.into())).await;
-    reply.ok().and_then(Result::ok).map(|reply| reply.payload).ok_or(MeshError::NoAnswer(subject))
-}
-
-/// Calls the JetStream API; `null` stands for an empty request. Returns `None` if the stream or consumer doesn't exist.
-pub(crate) async fn api(bus: &Bus, what: String, body: Value) -> Result<Option<Value>, MeshError> {
-    let body = if body.is_null() { Vec::new() } else { encode(&body) };
-    match decode(&request_bytes(bus, format!("$JS.API.{what}"), body).await?)? {
-        Response::Ok(reply) => Ok(Some(reply)),
-        Response::Err { error } if error.code() == 404 => Ok(None),
-        Response::Err { error } => Err(MeshError::Broker { what, why: error.to_string() }),
-    }
 }
 
 /// Returns the value and the revision of a key. The revision is 0 if there never was one.
 pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), MeshError> {
-    let asked = json!({"last_by_subj": key::kv_subject(bucket, key)});
-    let reply = api(bus, format!("STREAM.MSG.GET.{}", kv_stream(bucket)), asked).await?.unwrap_or_default();
-    let part = |pointer| reply.pointer(pointer).and_then(|data| STANDARD.decode(data.as_str()?).ok());
-    let headers = String::from_utf8(part("/message/hdrs").unwrap_or_default()).unwrap_or_default();
-    let version = headers.lines().find_map(|line| line.strip_prefix(format::HEADER)?.strip_prefix(':'));
-    format::check(key::kv_subject(bucket, key), version.and_then(|version| version.trim().parse().ok()))?;
-    Ok((part("/message/data"), reply.pointer("/message/seq").and_then(Value::as_u64).unwrap_or_default()))
+    let subject = key::kv_subject(bucket, key);
+    match stream(bus, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
+        Ok(entry) => {
+            format::check(subject, format::of_entry(&entry.headers))?;
+            Ok(((!entry.payload.is_empty()).then(|| entry.payload.into()), entry.sequence))
+        }
+        Err(error) => match error.kind() {
+            LastRawMessageErrorKind::NoMessageFound => Ok((None, 0)),
+            LastRawMessageErrorKind::JetStream(why) if why.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+                Ok((None, 0))
+            }
+            LastRawMessageErrorKind::JetStream(why) => {
+                Err(failed(format!("reading {key} in {bucket}"), Some(why)))
+            }
+            _ => Err(failed(format!("reading {key} in {bucket}"), None)),
+        },
+    }
 }
 
 /// Like [`get`], for a record in JSON.
@@ -172,7 +149,7 @@ pub(crate) struct EntryWrite {
 }
 
 impl EntryWrite {
-    pub(super) fn new(bucket: &str, key: &str, value: Option<String>, signing: Option<Signing<'_>>) -> Self {
+    pub(crate) fn new(bucket: &str, key: &str, value: Option<String>, signing: Option<Signing<'_>>) -> Self {
         let body = value.as_deref().unwrap_or_default().as_bytes();
         let signature =
             signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), body));
@@ -189,7 +166,7 @@ impl EntryWrite {
 /// Writes an entry and returns its revision after the broker has stored it.
 ///
 /// With `last`, the write fails if the entry's current revision is another one. 0 means that the entry must not exist.
-pub(super) async fn put(
+pub(crate) async fn put(
     bus: &Bus,
     bucket: &str,
     key: &str,
@@ -226,7 +203,7 @@ async fn write(
 }
 
 /// Deletes an entry by writing a marker, and returns the marker's revision.
-pub(super) async fn delete(
+pub(crate) async fn delete(
     bus: &Bus,
     bucket: &str,
     key: &str,
@@ -243,7 +220,7 @@ pub(crate) async fn publish(
     body: Bytes,
     what: &str,
 ) -> Result<u64, MeshError> {
-    let context = jetstream::new(bus.client().clone());
+    let context = bus.jetstream();
     let stored = async { context.publish_with_headers(subject, headers, body).await?.await }.await;
     stored.map(|stored| stored.sequence).map_err(|error| match error.kind() {
         PublishErrorKind::StreamNotFound => MeshError::NoStream(format!("stream for {what}")),
@@ -251,46 +228,4 @@ pub(crate) async fn publish(
         PublishErrorKind::TimedOut | PublishErrorKind::BrokenPipe => MeshError::NoAnswer(what.to_owned()),
         _ => MeshError::Broker { what: what.to_owned(), why: error.to_string() },
     })
-}
-
-/// Writes a config value, with the account `mesh-config`.
-pub async fn set_config(
-    bus: &Bus,
-    node: &str,
-    module: &str,
-    name: &str,
-    value: &Json,
-) -> Result<u64, MeshError> {
-    check_names(node, module)?;
-    let key = key::config_key(node, module, name)?;
-    put(bus, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await
-}
-
-/// Deletes a config value, with the account `mesh-config`.
-pub async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
-    check_names(node, module)?;
-    delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await
-}
-
-fn binding_key(binding: &Binding) -> Result<String, FieldError> {
-    let Binding { provider, provision, node, module, local } = binding;
-    check_names(node, module)?;
-    if !is_bucket_name(provider) {
-        return Err(FieldError::new("the provider", "must consist of letters, digits, `_` and `-`"));
-    }
-    if !is_name(provision) || local.as_ref().is_some_and(|local| !is_name(local)) {
-        return Err(FieldError::new("the provision", "is not a valid name"));
-    }
-    key::bound_key(node, module, provision, local.as_deref())
-}
-
-/// Writes the values that a provider serves, or its refusal, with the provider's account.
-pub async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, MeshError> {
-    let key = binding_key(binding)?;
-    put(bus, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await
-}
-
-/// Deletes the values that a provider serves.
-pub async fn unbind(bus: &Bus, binding: &Binding) -> Result<u64, MeshError> {
-    delete(bus, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await
 }

@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::archive::{MAX_FETCHED, Templates};
+use crate::archive::{FetchError, MAX_FETCHED, Templates};
 use crate::backoff::RetryDelays;
 use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamFilter, read_all};
 use crate::wire::plan::{Digest, Reference, Templates as TemplatesPlan};
@@ -92,7 +92,7 @@ impl TemplateStore {
                 return Err(failed(what, Some(RetryDelays::WRONG_ARCHIVE)));
             }
             if let Some(Err(error)) = cache.map(|cache| cache.store(&digest, &bytes)) {
-                tracing::warn!(%error, "could not cache an archive of templates");
+                tracing::warn!(component = "client", %error, "could not cache an archive of templates");
             }
             read(&bytes)
         });
@@ -130,19 +130,6 @@ const fn failed(reason: String, retry: Option<RetryDelays>) -> Unavailable {
 const LIMIT: Duration = Duration::from_mins(1);
 /// Maximum number of redirects. All of them must use HTTPS.
 const MAX_REDIRECTS: usize = 3;
-
-/// Why an archive could not be fetched.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum FetchError {
-    /// The archive isn't available yet.
-    #[error("it does not exist ({})", .0.name())]
-    Waiting(MissingReason),
-    #[error("it has more than {MAX_FETCHED} bytes")]
-    TooLong,
-    /// The content can't be an archive.
-    #[error("{0}")]
-    Failed(String),
-}
 
 const NO_ANSWER: FetchError = FetchError::Waiting(MissingReason::NoAnswer);
 const ABSENT: FetchError = FetchError::Waiting(MissingReason::Absent);
@@ -188,7 +175,7 @@ impl Fetcher {
 
     async fn web(&self, address: &str) -> Result<Vec<u8>, FetchError> {
         let silent = |error: reqwest::Error| {
-            tracing::debug!(error = %error.without_url(), "could not fetch an archive");
+            tracing::debug!(component = "client", error = %error.without_url(), "could not fetch an archive");
             NO_ANSWER
         };
         let Some(web) = &*self.web else { return Err(NO_ANSWER) };
@@ -306,7 +293,7 @@ impl Cache {
         if Digest::of(&bytes) == *digest {
             return Some(bytes);
         }
-        tracing::warn!(%digest, "a cached archive of templates is corrupted and will be fetched again");
+        tracing::warn!(component = "client", %digest, "a cached archive of templates is corrupted and will be fetched again");
         let _ = fs::remove_file(&path);
         None
     }

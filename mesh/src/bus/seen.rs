@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::bus::StreamEntry;
 use crate::format::{self, NewerFormat};
-use crate::wire::signature::{HEADER, PublicNkey, SignatureError, verify};
+use crate::wire::nkey::PublicNkey;
+use crate::wire::signature::{HEADER, SignatureError, verify};
 use crate::{files, lock};
 
 /// Why a signed entry is refused.
@@ -137,7 +138,7 @@ impl Seen {
             let kept = if text.is_ok() { fs::copy(&file, &copy).map(drop) } else { fs::rename(&file, &copy) };
             let kept = kept.map_or_else(|error| error.to_string(), |()| copy.display().to_string());
             let error = text.err().map(|error| error.to_string());
-            tracing::error!(
+            tracing::error!(component = "client",
                 file = %file.display(), unreadable, error, kept,
                 "some entries about the last seen versions cannot be read: older assignments and values might be accepted as new"
             );
@@ -163,7 +164,7 @@ impl Seen {
         };
         if let Err(error) = files::replace(&self.file, &text) {
             lock(&self.state).is_changed = true;
-            tracing::warn!(file = %self.file.display(), %error, "failed to save the last seen versions");
+            tracing::warn!(component = "client", file = %self.file.display(), %error, "failed to save the last seen versions");
         }
     }
 

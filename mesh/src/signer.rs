@@ -10,8 +10,9 @@ use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
-use super::MeshError;
-use crate::wire::signature::{HEADER, PublicNkey, next_serial, public_of, sign};
+use crate::error::MeshError;
+use crate::wire::nkey::PublicNkey;
+use crate::wire::signature::{HEADER, next_serial, public_of, sign};
 
 /// A private key. It is zeroed when dropped and never printed.
 #[derive(Clone)]

@@ -1,0 +1,139 @@
+//! `quartermaster-mesh invite`, `join` and `accept`: how a machine becomes a member.
+
+use std::io;
+use std::io::{IsTerminal as _, Read as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quartermaster_runtime::child::system_tool;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::{LogArgs, log_to_stderr};
+use quartermaster_runtime::clock::now;
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use super::daemon::failed;
+use super::site::{CommandResult, SiteArgs, escaped, fail};
+use crate::error::MeshError;
+use crate::join::{InvitationToken, JoinSettings, MeshAddress};
+use crate::machine::run_machine;
+use crate::operator::{OwnBroker, Site};
+use crate::signer::SigningNkey;
+use crate::wire::join::{Invitation, NamePattern, purpose};
+use crate::wire::message::encode;
+use crate::wire::nkey::PublicNkey;
+
+/// Where the systemd units read a machine's credentials.
+const DIR: &str = "/etc/quartermaster";
+
+/// Longest invitation, in bytes.
+const MAX_TOKEN: u16 = 16 * 1024;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct InviteArgs {
+    /// The machines that may join with it: `web1` or `web[001-250].example.net`
+    #[arg(value_name = "NODES", required_unless_present = "choria")]
+    names: Option<NamePattern>,
+    /// How long it can be used
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_cfg_duration)]
+    valid_for: Duration,
+    /// Print the three settings for the `configuration` in a helper's reply instead
+    #[arg(long, conflicts_with_all = ["names", "valid_for"])]
+    choria: bool,
+}
+
+pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> CommandResult {
+    // Machines get the address that `init` has saved; the operator may use another one.
+    let broker = OwnBroker::open(&Site::open(&site_args.site)?)?.ok_or(MeshError::NoOwnBroker)?;
+    let mesh = broker.address();
+    let Some(names) = args.names.clone() else {
+        let [servers, pin, login] = MeshAddress::CHORIA_KEYS;
+        out.text(&format!("{:#}\n", json!({servers: mesh.servers, pin: mesh.pin, login: mesh.login})));
+        return Ok(Exit::Success);
+    };
+    let key = SigningNkey::generate();
+    let invitation = Invitation {
+        names,
+        key: key.public(),
+        expires: now().seconds().saturating_add_unsigned(args.valid_for.as_secs()),
+    };
+    let signature = broker.controller.sign(0, purpose::INVITE, &encode(&invitation));
+    out.text(&InvitationToken { mesh, invitation, signature, key }.encode());
+    out.text("\n");
+    Ok(Exit::Success)
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct JoinArgs {
+    /// Join as the Choria server with this configuration, instead of reading an invitation from standard input
+    #[arg(long, value_name = "FILE")]
+    choria_config: Option<PathBuf>,
+    /// This machine's name [default: the one in the invitation, or the host name if that has several]
+    #[arg(long, value_name = "NAME", conflicts_with = "choria_config")]
+    node: Option<String>,
+    /// Folder for keys and settings. With the default, the systemd units of client and engine are enabled and started
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// For trials: run client and engine in this process, and write all files below DIR/root
+    #[arg(long, requires = "dir")]
+    run: bool,
+    /// How long to retry
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_cfg_duration)]
+    timeout: Duration,
+}
+
+pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> CommandResult {
+    log_to_stderr(log);
+    let mut settings =
+        args.choria_config.as_deref().map_or_else(read_invitation, JoinSettings::from_choria)?;
+    settings.node = args.node.clone().unwrap_or(settings.node);
+    let dir = args.dir.as_deref().unwrap_or(Path::new(DIR));
+    crate::join::join(&settings, dir, args.timeout).await?;
+    out.text(&format!("{} has joined the mesh\n", escaped(&settings.node)));
+    if args.run {
+        return Ok(Box::pin(run_machine(&settings, dir))
+            .await
+            .map_or_else(|error| failed(&*error), |()| Exit::Success));
+    }
+    let systemctl = |verb| {
+        let status = system_tool("systemctl")
+            .args([verb, "--quiet", "quartermaster-engine", "quartermaster-node"])
+            .status();
+        status.is_ok_and(|status| status.success())
+    };
+    if args.dir.is_none() && !["enable", "restart"].into_iter().all(systemctl) {
+        return Ok(fail("could not start the units quartermaster-engine and quartermaster-node"));
+    }
+    Ok(Exit::Success)
+}
+
+fn read_invitation() -> Result<JoinSettings, MeshError> {
+    if io::stdin().is_terminal() {
+        say("Paste the output of `quartermaster-mesh invite`, then press Enter and Ctrl-D:\n");
+    }
+    let mut token = Zeroizing::new(String::with_capacity(MAX_TOKEN.into()));
+    io::stdin()
+        .take(MAX_TOKEN.into())
+        .read_to_string(&mut token)
+        .map_err(MeshError::read("standard input"))?;
+    JoinSettings::from_invitation(&token)
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct AcceptArgs {
+    /// The machine
+    node: String,
+    /// Accept only this key, which `join` has printed on the machine
+    #[arg(long, value_name = "NKEY")]
+    key: Option<PublicNkey>,
+}
+
+pub(super) async fn accept(site_args: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> CommandResult {
+    let _lock = Site::open(&site_args.site)?.lock()?;
+    let (mut broker, connections) = site_args.connect_service().await?;
+    let key = crate::operator::accept(&mut broker, &connections.state, &args.node, args.key).await?;
+    out.text(&format!("accepted {} with the key {key}\n", escaped(&args.node)));
+    Ok(Exit::Success)
+}

@@ -1,0 +1,96 @@
+//! The errors of the operator's commands, of joining and of rollouts.
+
+use std::path::PathBuf;
+
+use async_nats::ConnectError;
+
+use crate::archive::FetchError;
+use crate::format::NewerFormat;
+use crate::offline::OfflineError;
+use crate::wire::FieldError;
+use crate::wire::accounts::Account;
+
+#[derive(Debug, thiserror::Error)]
+pub enum MeshError {
+    #[error("failed to read {}", path.display())]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("failed to write {}", path.display())]
+    Write { path: PathBuf, source: std::io::Error },
+    #[error("{} is not the folder of a mesh: create one with `quartermaster-mesh init`, or choose another with --site", .0.display())]
+    NoSite(PathBuf),
+    /// A key file has no valid seed. The message never contains the content of the file.
+    #[error("{} does not contain a user seed", .0.display())]
+    NoSeed(PathBuf),
+    #[error("{} does not contain the settings of a mesh", .0.display())]
+    Settings(PathBuf),
+    #[error("no broker is configured: use --server, or save it with `quartermaster-mesh init --server`")]
+    NoServers,
+    #[error(
+        "joining, groups and rollouts need a mesh with its own broker: run `quartermaster-mesh init --broker HOST:PORT`"
+    )]
+    NoOwnBroker,
+    #[error("`quartermaster-mesh serve` does not respond")]
+    NoService,
+    #[error("the vault does not respond")]
+    NoVault,
+    #[error("the service cannot continue: {0}")]
+    Fatal(String),
+    #[error("the account {account} has no credentials: {help}")]
+    NoAccount { account: String, help: &'static str },
+    #[error("could not connect to the broker at {servers}")]
+    Away { servers: String, source: ConnectError },
+    #[error(
+        "the broker refused the login of {account}: start it with the folder's nats.conf, or include the folder's broker.conf in the broker's configuration and reload it"
+    )]
+    Login { account: String },
+    #[error(
+        "the broker did not acknowledge {0}: it is not available, or this account does not have the permission"
+    )]
+    NoAnswer(String),
+    #[error(
+        "{0} does not exist on the broker: run `quartermaster-mesh init`, or assign the provider that it belongs to"
+    )]
+    NoStream(String),
+    #[error("the broker refused {what}: {why}")]
+    Broker { what: String, why: String },
+    #[error(
+        "{} is neither a folder nor a reference (nats-object:<bucket>/<name>, file:<path> or https://…)",
+        .0.display()
+    )]
+    NoTemplates(PathBuf),
+    #[error(transparent)]
+    Offline(#[from] OfflineError),
+    #[error(transparent)]
+    Newer(#[from] NewerFormat),
+    #[error("{0} was changed by somebody else at the same time: check it and try again")]
+    Changed(String),
+    #[error("refused: {}", .0.join("; "))]
+    Refused(Vec<String>),
+    #[error(transparent)]
+    Fault(#[from] FieldError),
+    #[error("the templates {reference} cannot be checked")]
+    Templates { reference: String, source: FetchError },
+}
+
+impl MeshError {
+    pub(crate) fn refused(reason: impl Into<String>) -> Self {
+        Self::Refused(vec![reason.into()])
+    }
+
+    pub(crate) fn connect(servers: &str, account: &Account, source: ConnectError) -> Self {
+        match source.kind() {
+            async_nats::ConnectErrorKind::AuthorizationViolation => Self::Login { account: account.name() },
+            _ => Self::Away { servers: servers.to_owned(), source },
+        }
+    }
+
+    pub(crate) fn read(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+        let path = path.into();
+        |source| Self::Read { path, source }
+    }
+
+    pub(crate) fn write(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+        let path = path.into();
+        |source| Self::Write { path, source }
+    }
+}

@@ -1,0 +1,52 @@
+//! Writes config values and the values of providers in place of their owners.
+
+use super::assign::check_names;
+use crate::bus::Bus;
+use crate::bus::entries::{delete, put};
+use crate::error::MeshError;
+use crate::wire::records::Bound;
+use crate::wire::value::Json;
+use crate::wire::vault::Binding;
+use crate::wire::{FieldError, is_bucket_name, is_name, key};
+
+/// Writes a config value, with the account `mesh-config`.
+pub async fn set_config(
+    bus: &Bus,
+    node: &str,
+    module: &str,
+    name: &str,
+    value: &Json,
+) -> Result<u64, MeshError> {
+    check_names(node, module)?;
+    let key = key::config_key(node, module, name)?;
+    put(bus, key::CONFIG, &key, value.get().as_bytes().to_vec(), None, None).await
+}
+
+/// Deletes a config value, with the account `mesh-config`.
+pub async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
+    check_names(node, module)?;
+    delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await
+}
+
+fn binding_key(binding: &Binding) -> Result<String, FieldError> {
+    let Binding { provider, provision, node, module, local } = binding;
+    check_names(node, module)?;
+    if !is_bucket_name(provider) {
+        return Err(FieldError::new("the provider", "must consist of letters, digits, `_` and `-`"));
+    }
+    if !is_name(provision) || local.as_ref().is_some_and(|local| !is_name(local)) {
+        return Err(FieldError::new("the provision", "is not a valid name"));
+    }
+    key::bound_key(node, module, provision, local.as_deref())
+}
+
+/// Writes the values that a provider serves, or its refusal, with the provider's account.
+pub async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, MeshError> {
+    let key = binding_key(binding)?;
+    put(bus, &key::bound_bucket(&binding.provider), &key, entry.encode(), None, None).await
+}
+
+/// Deletes the values that a provider serves.
+pub async fn unbind(bus: &Bus, binding: &Binding) -> Result<u64, MeshError> {
+    delete(bus, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await
+}
