@@ -28,7 +28,7 @@ fn settings() -> RosterSettings {
         silent: 4096,
         interval: minute,
         busy: 2 * minute,
-        retry: RetryPolicy::new(minute, 15 * minute, None).unwrap(),
+        retry: RetryPolicy { first: minute, cap: 15 * minute, give_up_after: None },
     }
 }
 

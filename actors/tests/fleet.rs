@@ -54,7 +54,7 @@ fn roster() -> RosterSettings {
         silent: 4096,
         interval: MINUTE,
         busy: 2 * MINUTE,
-        retry: RetryPolicy::new(MINUTE, 15 * MINUTE, None).unwrap(),
+        retry: RetryPolicy { first: MINUTE, cap: 15 * MINUTE, give_up_after: None },
     }
 }
 

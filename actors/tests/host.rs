@@ -104,7 +104,7 @@ impl Bench {
         let commits: Arc<Mutex<Vec<_>>> = Arc::default();
         let mut context = hosts.context(&helper, receiver, Recorder::new("test").unwrap());
         context.settings = Arc::new(CycleSettings {
-            features,
+            features: quartermaster_actors::host::FeatureKeys(features),
             token: SecretString::from("s3cret"),
             ..CycleSettings::default()
         });

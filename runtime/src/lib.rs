@@ -5,6 +5,7 @@ pub mod backoff;
 pub mod child;
 pub mod cli;
 pub mod clock;
+pub mod config;
 pub mod duration;
 pub mod exit;
 pub mod http;

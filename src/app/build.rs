@@ -112,17 +112,16 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let rollout = Rollout::new(RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
-        token_validity: config.features.ed25519.then_some(config.server_jwt_validity),
+        token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
         signer_expires: rollout::signer_expiry(vault.clone()),
         digest: rollout::digest(config),
         shared: config
             .staging
             .shared
             .then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link))),
-        servers: config
-            .fleet
-            .is_some()
-            .then(|| Arc::new(FleetLogin { links, vault: vault.clone(), token: config.token.clone() }) as _),
+        servers: config.fleet.is_some().then(|| {
+            Arc::new(FleetLogin { links, vault: vault.clone(), token: config.cycle.token.clone() }) as _
+        }),
         renews: Box::new(move || members.is_first(&identity)),
         is_connected: Box::new(move || connections.iter().all(LinkHandle::is_connected)),
         fleet: Arc::new(move |seen| keeper.noticed(seen)),
@@ -133,7 +132,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     });
 
     let cycles = CycleContext {
-        settings: Arc::new(settings::plan(config, site(config)?, link.reserved_names())),
+        settings: Arc::new(settings::cycle(config, site(config)?, link.reserved_names())),
         link: Arc::new(link.clone()),
         helper: Arc::new(helper),
         vault: Arc::new(vault.clone()),
@@ -149,7 +148,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         cycles,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
-        roster: SharedRoster::restored(settings::roster(config)?, found, unix_ms()),
+        roster: SharedRoster::restored(settings::roster(config), found, unix_ms()),
         publish: Arc::new(publish),
     };
     let fleet_keeper =
@@ -239,7 +238,7 @@ fn discoverer(
     recorder: &Recorder,
 ) -> ChildSpec<Discoverer> {
     let settings = DiscoverySettings {
-        interval: config.interval,
+        interval: config.roster.interval,
         component: config.lifecycle_component.clone(),
         link: Arc::new(link.clone()),
         seen,

@@ -45,7 +45,7 @@ pub fn claims(
     if config.cluster.mode != ClusterMode::Shared {
         return None;
     }
-    let (noticed, numbers, at_once) = (fleet.clone(), fleet.clone(), config.in_flight);
+    let (noticed, numbers, at_once) = (fleet.clone(), fleet.clone(), config.roster.in_flight);
     let room = move || {
         let counts = numbers.snapshot().counts;
         at_once.saturating_sub(counts.waiting + counts.provisioning - counts.silent)
@@ -63,8 +63,8 @@ pub fn claims(
         fleet: Arc::new(move |seen| noticed.noticed(seen)),
         room: Arc::new(room),
         help: at_once.div_ceil(TAKEOVER_DIVISOR),
-        most: config.queue,
-        interval: config.interval,
+        most: config.roster.queue,
+        interval: config.roster.interval,
         limit: CLAIM_TIMEOUT,
         recorder,
     }))

@@ -51,12 +51,9 @@ const ANNOUNCE_WITHIN: Duration = Duration::from_hours(1);
 /// Why an instance could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// The delays of the retry policy contradict each other.
-    #[error("invalid setting `retry`")]
-    Retry(#[from] quartermaster_actors::fleet::RetryError),
     /// A step in the configuration is invalid.
     #[error(transparent)]
-    Steps(#[from] steps::StepError),
+    Steps(#[from] quartermaster_providers::steps::StepError),
     #[error(transparent)]
     State(#[from] quartermaster_actors::journal::StateDirError),
     #[error("could not set up the metrics")]
@@ -147,7 +144,7 @@ impl App {
             identity = %config.identity,
             site = %config.site,
             workers = config.workers,
-            in_flight = config.in_flight,
+            in_flight = config.roster.in_flight,
             version = env!("CARGO_PKG_VERSION"),
             "Quartermaster is up"
         );

@@ -142,7 +142,7 @@ mod tests {
         let first = current();
         std::fs::write(log, "a line").unwrap();
         assert_eq!(first, digest(&Config { identity: "prov2".to_owned(), ..config.clone() })());
-        assert_ne!(first, digest(&Config { upgrades_optional: true, ..config })());
+        assert_ne!(first, digest(&Config { choria_insecure: true, ..config })());
         std::fs::write(script, "corrected").unwrap();
         assert_ne!(first, current());
     }

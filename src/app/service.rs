@@ -10,12 +10,13 @@ use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkObserver, LinkParts}
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 use quartermaster_runtime::clock::rfc3339;
+use quartermaster_runtime::config::Choice as _;
 use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 
 use super::build::AppParts;
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
-use crate::config::{Choice as _, Config};
+use crate::config::Config;
 use crate::operate::{Audit, AuditPublisher, Operator};
 
 /// The control service of one instance.

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{RetryError, RetryPolicy, RosterSettings};
+use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
 use quartermaster_actors::link::{
@@ -12,50 +12,37 @@ use quartermaster_actors::link::{
 use quartermaster_actors::vault::{PROVISIONER_USER, Security, TlsMode, VaultSettings};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
-use quartermaster_providers::provider::ProviderSettings;
+use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, StartMode};
 
-use super::providers;
-use crate::config::{Config, ControlConfig, FleetConfig, HELPER_PROVIDER, HELPER_WINDOW};
+use crate::config::{Config, ControlConfig, FleetConfig};
 
-/// A Choria server stays locked to one provisioner for this long.
-const LOCK_WINDOW: Duration = Duration::from_mins(2);
-/// Additional cycles for servers that haven't answered yet. They only wait for a reply, which costs almost nothing.
-const SILENT: usize = 4096;
 /// A helper's provider process exits after being idle for this long.
 const IDLE_STOP: Duration = Duration::from_mins(5);
 /// Concurrent requests on the control connection. It publishes audit records and little else.
 const CONTROL_CALLS: usize = 256;
 
-pub fn roster(config: &Config) -> Result<RosterSettings, RetryError> {
-    Ok(RosterSettings {
-        queue: config.queue,
-        in_flight: config.in_flight,
-        silent: SILENT,
-        interval: config.interval,
-        busy: LOCK_WINDOW,
+pub fn roster(config: &Config) -> RosterSettings {
+    RosterSettings {
         confirm_within: config.staging.confirm_within,
         sees_restarts: config.fleet.is_some(),
-        retry: RetryPolicy::new(config.retry.first, config.retry.cap, config.retry.give_up_after)?,
-    })
+        ..config.roster
+    }
 }
 
 /// The settings shared by all cycles.
-pub fn plan(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> CycleSettings {
-    let repository = &config.upgrades_repository;
+pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -> CycleSettings {
+    let deny = config.cert_deny_list.iter().map(|pattern| pattern.0.clone()).collect();
     CycleSettings {
-        features: config.features,
-        token: config.token.clone(),
-        csr: CsrPolicy { deny: config.cert_deny_list.clone(), names: config.csr_names.clone() },
+        csr: CsrPolicy { deny, names: config.csr_names.clone() },
         reserved_names,
-        upgrades_repository: (!repository.is_empty()).then(|| repository.clone()),
-        upgrades_optional: config.upgrades_optional,
         steps,
+        ..config.cycle.clone()
     }
 }
 
 /// The largest possible number of cycles at the same time.
 pub const fn max_cycles(config: &Config) -> usize {
-    config.in_flight.saturating_mul(2).saturating_add(SILENT)
+    config.roster.in_flight.saturating_mul(2).saturating_add(config.roster.silent)
 }
 
 fn workers(config: &Config) -> NonZeroUsize {
@@ -64,13 +51,14 @@ fn workers(config: &Config) -> NonZeroUsize {
 
 /// The helper and its limits. The queue has room for every possible cycle, so the runner never refuses a request.
 pub fn helper(config: &Config) -> HelperSettings {
-    let mut settings = HelperSettings::new(config.helper.program.clone(), config.helper.arguments.clone());
-    settings.slots = workers(config);
-    settings.queue = max_cycles(config);
-    settings.timeout = config.helper_timeout;
-    settings.environment = allowed_environment(std::env::vars_os(), &config.helper_env);
-    settings.user.clone_from(&config.helper_user);
-    settings
+    HelperSettings {
+        program: config.helper.program.clone(),
+        arguments: config.helper.arguments.clone(),
+        slots: workers(config),
+        queue: max_cycles(config),
+        environment: allowed_environment(std::env::vars_os(), &config.helper_runs.env),
+        ..config.helper_runs.clone()
+    }
 }
 
 /// The helper as a provider, with as many processes as are needed for `workers` concurrent calls. They start with the first call,
@@ -78,22 +66,22 @@ pub fn helper(config: &Config) -> HelperSettings {
 pub fn helper_provider(config: &Config) -> ProviderSettings {
     let workers = workers(config);
     let mut settings = if let Some(described) = config.providers.get(HELPER_PROVIDER) {
-        let mut settings = providers::settings(config, described);
-        settings.max_in_flight = described.max_in_flight.unwrap_or(workers).min(workers);
+        let mut settings = described.with_environment();
+        settings.max_in_flight = Some(described.max_in_flight.unwrap_or(workers).min(workers));
         settings
     } else {
         let mut settings = ProviderSettings::new(HELPER_PROVIDER, config.helper.program.clone());
         settings.arguments = config.helper.arguments.iter().map(Into::into).collect();
-        settings.environment = allowed_environment(std::env::vars_os(), &config.helper_env);
-        settings.max_in_flight = workers;
+        settings.environment = allowed_environment(std::env::vars_os(), &config.helper_runs.env);
+        settings.max_in_flight = Some(workers);
         settings.restart.window = HELPER_WINDOW;
         settings
     };
-    settings.user.clone_from(&config.helper_user);
+    settings.user.clone_from(&config.helper_runs.user);
     // An explicitly configured number of processes takes precedence.
     settings.at_once = Some(workers).filter(|_| settings.instances.get() == 1);
     settings.queue = max_cycles(config);
-    settings.eager = false;
+    settings.start = StartMode::Lazy;
     settings.idle_stop = settings.idle_stop.or(Some(IDLE_STOP));
     settings
 }
@@ -200,7 +188,7 @@ pub fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings {
 
 /// The vault's keys, tokens and passwords.
 pub fn vault(config: &Config) -> VaultSettings {
-    let mut settings = VaultSettings::new(config.certname.clone());
+    let mut settings = VaultSettings { certname: config.certname.clone(), ..config.vault.clone() };
     settings.tls = match &config.security {
         Security::Insecure => TlsMode::Off,
         // Like the Choria Provisioner, don't verify the broker's certificate without a CA.
@@ -210,11 +198,7 @@ pub fn vault(config: &Config) -> VaultSettings {
     settings.security = config.security.clone();
     settings.broker_user.clone_from(&config.broker.user);
     settings.broker_password.clone_from(&config.broker.password);
-    settings.provisioning_token = config.token.clone();
-    settings.jwt_verify_cert.clone_from(&config.jwt_verify_cert);
-    settings.jwt_signing_key.clone_from(&config.jwt_signing_key);
-    settings.jwt_signing_token.clone_from(&config.jwt_signing_token);
-    settings.server_jwt_validity = config.server_jwt_validity;
+    settings.provisioning_token = config.cycle.token.clone();
     settings.threads = signing_threads();
     // All cycles may need signatures at the same time, and none may be refused.
     settings.queue = NonZeroUsize::new(max_cycles(config).saturating_mul(2)).unwrap_or(settings.queue);

@@ -6,24 +6,15 @@ use std::sync::Arc;
 use quartermaster_actors::host::SiteSteps;
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
-use quartermaster_kit::provider::ValidationError;
-use quartermaster_providers::steps::{Ledger, Providers, StepEntry, StepRetry, StepSpec, StepTemplate};
+use quartermaster_providers::steps::{Ledger, Providers, StepConfig, StepEntry, StepError, StepSpec};
 use serde_json::Value;
 
-use super::providers::{self, ProviderFactory};
+use super::providers::ProviderFactory;
 use super::settings::max_cycles;
-use crate::config::{Config, OnFailure, StepConfig};
+use crate::config::Config;
 
 /// Frame fields that contain values, or messages from a provider that may repeat values.
 const VALUE_FIELDS: [&str; 5] = ["attrs", "outputs", "config", "message", "detail"];
-
-/// An invalid value in a step.
-#[derive(Debug, thiserror::Error)]
-#[error("invalid setting `{key}`: {what}")]
-pub struct StepError {
-    key: String,
-    what: String,
-}
 
 /// Creates all providers that steps use or that still have something to undo.
 pub(super) fn step_providers(
@@ -37,7 +28,7 @@ pub(super) fn step_providers(
     used.extend(ledgers.flat_map(Ledger::entries).map(|entry: &StepEntry| entry.provider.as_str()));
     let mut handles = Vec::new();
     for provider in config.providers.values().filter(|provider| used.contains(provider.name.as_str())) {
-        let mut settings = providers::settings(config, provider);
+        let mut settings = provider.with_environment();
         // Room for every possible cycle, so the runner never refuses a request.
         settings.queue = max_cycles(config);
         // Leaked once per configured provider, because slots need a static name.
@@ -66,28 +57,7 @@ fn mask_values(part: &mut Value, is_value: bool) {
 /// # Errors
 /// A template or condition is invalid; `check` reports the same.
 pub fn site(config: &Config) -> Result<SiteSteps, StepError> {
-    let all = |steps: &[StepConfig]| steps.iter().map(spec).collect::<Result<Arc<[StepSpec]>, _>>();
+    let all =
+        |steps: &[StepConfig]| steps.iter().map(StepConfig::spec).collect::<Result<Arc<[StepSpec]>, _>>();
     Ok(SiteSteps { before: all(&config.steps.before)?, after: all(&config.steps.after)? })
-}
-
-fn spec(step: &StepConfig) -> Result<StepSpec, StepError> {
-    let wrong = |part: &str, complaints: Vec<ValidationError>| StepError {
-        key: format!("{}.{part}", step.path),
-        what: complaints.first().map(ToString::to_string).unwrap_or_default(),
-    };
-    let attrs = StepTemplate::read(&step.attrs.clone().into()).map_err(|found| wrong("attrs", found))?;
-    let when =
-        step.when.as_ref().map(StepTemplate::read).transpose().map_err(|found| wrong("when", found))?;
-    Ok(StepSpec {
-        name: step.name.clone(),
-        provider: step.provider.clone(),
-        action: step.action.clone(),
-        attrs,
-        when,
-        timeout: Some(step.timeout).filter(|limit| !limit.is_zero()),
-        undo: step.undo,
-        tries: step.tries,
-        retry: StepRetry::DEFAULT,
-        ignore_failure: step.on_failure == OnFailure::Ignore,
-    })
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::{Parser, Subcommand, ValueEnum};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{AnyCommand, CommandLine, LogArgs, Program, log_to_stderr, parse};
+use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry;
 use quartermaster_runtime::telemetry::{LogConfig, LogLevel};
@@ -21,7 +22,6 @@ use crate::commands::helper::HelperTestArgs;
 use crate::commands::provider::ProviderCommand;
 use crate::commands::steps::StepsCommand;
 use crate::commands::{check, control, helper, provider, steps};
-use crate::config::Faults;
 use crate::{app, machine};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use quartermaster_actors::link::{ServerAddress, Servers};
 use quartermaster_actors::vault::Security;
+use quartermaster_providers::provider::ProviderSource;
 use quartermaster_runtime::duration::show_duration;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::{Value, json};
 
-use crate::config::{BrokerConfig, Config, ControlConfig, ProviderSource};
+use crate::config::{BrokerConfig, Config, ControlConfig};
 
 /// The configuration without secrets, with the old members beside today's.
 pub fn redacted(config: &Config) -> Value {

@@ -1,33 +1,30 @@
-//! The top-level keys of the YAML file, and the default file that lists all keys. Nested keys are in `sections`, `rollout`,
-//! `providers` and `steps`.
+//! The top-level keys of the YAML file, and the default file that lists all keys. The other keys are in `sections` and in
+//! the settings of the parts that use them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::LazyLock;
-use std::time::Duration;
 
-use quartermaster_actors::host::Features;
+use quartermaster_actors::fleet::RosterSettings;
+use quartermaster_actors::helper::HelperSettings;
+use quartermaster_actors::host::CycleSettings;
 use quartermaster_actors::rollout::{RenewalSettings, StagingSettings};
-use quartermaster_actors::vault::Security;
-use quartermaster_providers::provider::ProgramDigest;
+use quartermaster_actors::vault::{Security, VaultSettings};
+use quartermaster_providers::provider::{AllowedPrograms, ProviderSettings};
+use quartermaster_providers::steps::StepsConfig;
+use quartermaster_runtime::config::setting::{KeyDefinition, SettingType as _};
+use quartermaster_runtime::section;
 use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
-use regex::Regex;
 use secrecy::SecretString;
-use serde_json::Value as Json;
 
 use super::choria_cfg::ChoriaCfg;
 use super::network::BrokerConfig;
-use super::providers::ProviderConfig;
 use super::rollout::FleetConfig;
 use super::sections::{
-    ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, RetryConfig,
+    ClusterConfig, ControlConfig, DenyPattern, HelperCommand, HelperProtocol, ListenAddress, ListenTls,
     WebConfig, default_deny_list,
 };
-use super::setting::{KeyDefinition, SettingType as _, section};
-use super::steps::StepsConfig;
-use super::yaml;
-use super::yaml::YamlValue;
 
 /// All keys in the order of the default file and the reference.
 pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {
@@ -52,37 +49,24 @@ pub const HEADINGS: [(&str, &str); 7] = [
 // The descriptions are shown to users. (+) marks keys that the Choria Provisioner doesn't have.
 section! {
     /// The configuration of one instance, from the YAML file and choria.cfg. Its `Debug` output contains no secrets.
+    #[derive(Debug)]
     pub struct Config {
         /// Your helper, which decides what a server becomes: program and arguments, with shell quoting but run without
         /// a shell. Required. See docs/helpers.md.
         helper: HelperCommand = HelperCommand::default(), example "/etc/quartermaster/helper --site london";
         /// Helpers that run at once, or concurrent calls if the helper is a provider. 0: one for each processor.
         workers: usize = 0, in 0..=10_000;
-        /// Time between two discoveries. Servers that announce themselves are provisioned at once.
-        interval: Duration = Duration::from_mins(1), in Duration::from_mins(1)..;
-        /// The provisioning token that servers carry in their provisioning.jwt.
-        token: SecretString = SecretString::default();
-        /// The steps that are done for a server.
-        features: Features = Features::default();
+        /// How many servers are provisioned at once, and when.
+        roster as "": RosterSettings = RosterSettings::default();
+        /// What is done for each server.
+        cycle as "": CycleSettings = CycleSettings::default();
         /// Component of the startup events to listen for: one word.
         lifecycle_component: String = "provision_mode_server".to_owned();
-        /// (+) Limit of one helper run, or of one call if the helper is a provider.
-        helper_timeout: Duration = Duration::from_secs(10), in Duration::from_millis(1)..=Duration::from_hours(1);
+        /// How the helper is run.
+        helper_runs as "": HelperSettings = HelperSettings::default();
         /// (+) `exec`: one helper process for each server. `provider`: one long-lived process for all servers, see
         /// docs/helpers.md#a-long-running-helper.
         helper_protocol: HelperProtocol = HelperProtocol::Exec;
-        /// (+) Environment variables that helpers get: names, prefixes such as `SITE_*`, or `*` for all. Quartermaster's own
-        /// credentials are never passed on, see docs/helpers.md#the-environment.
-        helper_env: Vec<String> = vec!["*".to_owned()];
-        /// (+) Run helpers as this user, `USER` or `USER:GROUP`, who can't read Quartermaster's keys. The service needs
-        /// additional rights for it, see docs/helpers.md#another-user.
-        helper_user: Option<String> = None, example "quartermaster-helper";
-        /// (+) Servers that are provisioned at once. 0: 32 for each worker.
-        in_flight: usize = 0, in 0..=10_000_000;
-        /// (+) Maximum number of waiting servers. A later discovery finds the others again.
-        queue: usize = 50_000, in 0..=10_000_000;
-        /// (+) When a server that failed is tried again. The wait grows with each failure.
-        retry: RetryConfig = RetryConfig::default();
 
         /// (+) A few servers go first after each change, and provisioning pauses if servers don't come up, see docs/renewal.md.
         staging: StagingSettings = StagingSettings::default();
@@ -91,25 +75,14 @@ section! {
         /// (+) New tokens and certificates for running servers.
         renewal: RenewalSettings = RenewalSettings::default();
 
-        /// Verifies the signature of provisioning.jwt: a file with a certificate, a public key or a hexadecimal Ed25519 key,
-        /// or that hexadecimal key itself.
-        jwt_verify_cert: Option<String> = None, example "/etc/quartermaster/signer.pem";
-        /// File with the key that signs server JWTs. It is read again for each server.
-        jwt_signing_key: Option<PathBuf> = None, example "/etc/quartermaster/signer.seed";
-        /// File with the token that belongs to that key, if the key is part of a chain of trust.
-        jwt_signing_token: Option<PathBuf> = None, example "/etc/quartermaster/signer.jwt";
-        /// Validity of a server JWT if the helper doesn't set one.
-        server_jwt_validity: Duration = Duration::from_hours(365 * 24), in Duration::from_secs(1)..;
+        /// The keys that verify and sign tokens.
+        vault as "": VaultSettings = VaultSettings::default();
         /// Names that certificate requests must not contain, as regular expressions that match anywhere in the name. An empty
         /// list means the default.
-        cert_deny_list: Vec<Regex> = default_deny_list();
+        cert_deny_list: Vec<DenyPattern> = default_deny_list();
         /// (+) Names and IP addresses that certificate requests may contain besides the server's identity, see
         /// docs/configuration.md#names-in-certificate-requests.
         csr_names: Vec<String> = Vec::new(), example "['${identity}.internal', www.example.net]";
-        /// Base address of the releases to which servers are upgraded.
-        upgrades_repository: String = String::new(), example "https://releases.example.net/choria";
-        /// If an upgrade fails, log a warning and configure the server anyway.
-        upgrades_optional: bool = false;
 
         /// Password of the broker user `provisioner`: the broker's `plugin.choria.network.provisioning.client_password`. Broker
         /// addresses, identity and keys are in choria.cfg, see docs/configuration.md#choriacfg.
@@ -126,11 +99,9 @@ section! {
 
         /// (+) Long-lived programs that do work for servers, each under a name you choose, see docs/writing-a-provider.md. Only
         /// `source` is required.
-        providers: BTreeMap<String, ProviderConfig> = BTreeMap::new();
-        /// (+) The only folder from which providers may be started, after symbolic links are resolved. Default: any folder.
-        providers_dir: Option<PathBuf> = None, example "/usr/lib/providers";
-        /// (+) SHA-256 digests of the programs that may be started as providers. An empty list allows none. Default: any program.
-        providers_allow: Option<Vec<ProgramDigest>> = None, example "[]";
+        providers: BTreeMap<String, ProviderSettings> = BTreeMap::new();
+        /// The programs that may be started as providers.
+        allowed_providers as "": AllowedPrograms = AllowedPrograms::default();
         /// (+) What providers do for a server, see docs/steps.md. If its provisioning fails, the steps are undone.
         steps: StepsConfig = StepsConfig::default();
 
@@ -175,18 +146,6 @@ section! {
         /// The name in caller IDs of protocol 1. For protocol 2, the identity.
         certname: String = String::new();
     }
-}
-
-section! {
-    Features:
-    /// x509 networks: fetch a certificate signing request. Not together with `ed25519`.
-    pki;
-    /// Fetch and verify the server's provisioning.jwt. Needs `jwt_verify_cert`.
-    jwt;
-    /// Issuer networks: fetch a public key and issue a server JWT. Turns on `jwt` and needs `jwt_signing_key`.
-    ed25519;
-    /// Upgrade servers before they are configured, if the helper asks for it.
-    upgrades;
 }
 
 #[cfg(test)]
@@ -278,35 +237,4 @@ fn write_comment(file: &mut String, indent: usize, text: &str) {
         let _ = write!(file, " {word}");
     }
     file.push('\n');
-}
-
-impl KeyDefinition {
-    /// The default in YAML; `None` if there is none or it is empty.
-    pub fn default_text(&self) -> Option<String> {
-        let is_empty = match &self.default {
-            Json::Null => true,
-            Json::String(text) => text.is_empty(),
-            Json::Array(items) => items.is_empty(),
-            Json::Object(members) => members.is_empty(),
-            Json::Bool(_) | Json::Number(_) => false,
-        };
-        (!is_empty).then(|| yaml_text(&self.default))
-    }
-}
-
-fn yaml_text(value: &Json) -> String {
-    match value {
-        Json::String(text) => {
-            let read = yaml::parse(&format!("[{text}]")).ok().and_then(|document| document.root);
-            let is_plain = read.is_some_and(|root| match root.value {
-                YamlValue::List(items) => {
-                    matches!(items.as_slice(), [item] if item.value == YamlValue::Text(text.clone()))
-                }
-                _ => false,
-            });
-            if is_plain { text.clone() } else { format!("'{}'", text.replace('\'', "''")) }
-        }
-        Json::Array(items) => format!("[{}]", items.iter().map(yaml_text).collect::<Vec<_>>().join(", ")),
-        other => other.to_string(),
-    }
 }

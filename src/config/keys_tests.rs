@@ -1,14 +1,15 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::config::fault::Severity;
+use quartermaster_runtime::config::{Faults, yaml};
+
 use super::*;
-use crate::config::fault::Severity;
-use crate::config::read_root;
-use crate::config::{DEFAULT_DENY_LIST, Faults, default_file, yaml};
+use crate::config::{DEFAULT_DENY_LIST, default_file, read_root};
 
 fn read(text: &str) -> (Config, Faults) {
     let file = Path::new("p.yaml");
-    let mut faults = Faults::of(file, Path::new("choria.cfg"));
+    let mut faults = crate::config::schema::faults(file, Path::new("choria.cfg"));
     faults.add_text(file, text);
     let root = yaml::parse(text).unwrap().root.unwrap();
     (read_root(root, &mut faults).unwrap(), faults)
@@ -89,8 +90,14 @@ mod spelling {
 fn null_leaves_the_default() {
     let config =
         clean("workers: null\ninterval: ~\nfeatures:\nretry: ~\ncert_deny_list:\nchoria_insecure: null\n");
-    assert_eq!((config.workers, config.interval, config.choria_insecure), (0, Duration::from_mins(1), false));
-    assert_eq!(config.cert_deny_list.iter().map(Regex::as_str).collect::<Vec<_>>(), DEFAULT_DENY_LIST);
+    assert_eq!(
+        (config.workers, config.roster.interval, config.choria_insecure),
+        (0, Duration::from_mins(1), false)
+    );
+    assert_eq!(
+        config.cert_deny_list.iter().map(|pattern| pattern.0.as_str()).collect::<Vec<_>>(),
+        DEFAULT_DENY_LIST
+    );
 }
 
 #[test]
@@ -99,7 +106,7 @@ fn what_the_peer_reads_is_read_alike() {
         "workers: 8.0\nfeatures: {pki: yes, jwt: on}\nmonitor_port: 0x1F90\ncert_deny_list: [a]\nbroker_port: 1\n",
     );
     assert_eq!((config.workers, config.monitor_port), (8, 8080));
-    assert!(config.features.pki && config.features.jwt);
+    assert!(config.cycle.features.pki && config.cycle.features.jwt);
 }
 
 #[test]

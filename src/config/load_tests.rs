@@ -203,21 +203,21 @@ mod warned {
 #[test]
 fn a_small_file_means_what_it_means_to_the_peer() {
     let config = yaml("token: s3cret\n").config();
-    assert_eq!((config.workers, config.interval), (6, Duration::from_mins(1)));
+    assert_eq!((config.workers, config.roster.interval), (6, Duration::from_mins(1)));
     assert_eq!((config.logfile.clone(), config.loglevel), (LogTarget::Stdout, LogLevel::Info));
     assert_eq!(config.lifecycle_component, "provision_mode_server");
-    assert_eq!(config.server_jwt_validity, Duration::from_hours(365 * 24));
+    assert_eq!(config.vault.server_jwt_validity, Duration::from_hours(365 * 24));
     assert_eq!(
-        config.cert_deny_list.iter().map(regex::Regex::as_str).collect::<Vec<_>>(),
+        config.cert_deny_list.iter().map(|pattern| pattern.0.as_str()).collect::<Vec<_>>(),
         crate::config::DEFAULT_DENY_LIST
     );
     assert_eq!((config.listen, config.cluster.mode), (None, ClusterMode::Off));
-    assert_eq!(config.token.expose_secret(), "s3cret");
+    assert_eq!(config.cycle.token.expose_secret(), "s3cret");
     assert_eq!(
-        (config.helper_timeout, config.helper_protocol),
+        (config.helper_runs.timeout, config.helper_protocol),
         (Duration::from_secs(10), HelperProtocol::Exec)
     );
-    assert_eq!((config.in_flight, config.queue), (6 * 32, 50_000));
+    assert_eq!((config.roster.in_flight, config.roster.queue), (6 * 32, 50_000));
     assert_eq!((config.broker.user.as_deref(), config.broker.ttl), (Some("provisioner"), 60));
     assert_eq!(
         (config.broker.connect_timeout, config.broker.discovery_timeout),
@@ -235,7 +235,7 @@ fn every_key_of_the_peer_is_taken() {
          upgrades_repository: http://r\nupgrades_optional: yes\nfeatures: {ed25519: on, upgrades: true}\n",
     )
     .config();
-    assert_eq!((config.workers, config.interval), (4, Duration::from_mins(90)));
+    assert_eq!((config.workers, config.roster.interval), (4, Duration::from_mins(90)));
     assert_eq!(
         (config.logfile, config.loglevel),
         (LogTarget::File("/var/log/p.log".into()), LogLevel::Error)
@@ -244,12 +244,15 @@ fn every_key_of_the_peer_is_taken() {
     assert_eq!(config.helper.arguments, ["--site", "a b"]);
     assert_eq!((config.lifecycle_component.as_str(), config.site.as_str()), ("other", "london"));
     assert_eq!(config.listen, Some(ListenAddress::Everywhere { port: 8888 }));
-    assert_eq!(config.cert_deny_list[0].as_str(), "x$");
-    assert_eq!(config.jwt_verify_cert.as_deref(), Some("signer.pem"));
-    assert_eq!(config.jwt_signing_key.as_deref(), Some(Path::new("k")));
-    assert_eq!(config.server_jwt_validity, Duration::from_hours(14 * 24));
-    assert!(config.features.jwt && config.features.ed25519, "ed25519 turns jwt on");
-    assert_eq!((config.upgrades_repository.as_str(), config.upgrades_optional), ("http://r", true));
+    assert_eq!(config.cert_deny_list[0].0.as_str(), "x$");
+    assert_eq!(config.vault.jwt_verify_cert.as_deref(), Some("signer.pem"));
+    assert_eq!(config.vault.jwt_signing_key.as_deref(), Some(Path::new("k")));
+    assert_eq!(config.vault.server_jwt_validity, Duration::from_hours(14 * 24));
+    assert!(config.cycle.features.jwt && config.cycle.features.ed25519, "ed25519 turns jwt on");
+    assert_eq!(
+        (config.cycle.upgrades_repository.as_str(), config.cycle.upgrades_optional),
+        ("http://r", true)
+    );
     assert_eq!(config.cluster.mode, ClusterMode::Election);
 }
 
@@ -257,7 +260,7 @@ fn every_key_of_the_peer_is_taken() {
 fn a_verify_key_may_be_written_out() {
     let key = "3899a8bb4b6e6e09c91c27f28f086f0b40f1d3091a8c83c07320bc6cfdf67730";
     let config = yaml(&format!("jwt_verify_cert: '{key}'\n")).config();
-    assert_eq!(config.jwt_verify_cert.as_deref(), Some(key));
+    assert_eq!(config.vault.jwt_verify_cert.as_deref(), Some(key));
 }
 
 #[rustfmt::skip]
@@ -427,8 +430,8 @@ fn where_providers_may_lie_and_which() {
     let loaded = yaml(&format!("providers_dir: providers\nproviders_allow: ['{digest}', x]\n")).load();
     assert_eq!(loaded.faults.list()[0].key.as_deref(), Some("providers_allow[1]"));
     let config = loaded.config.unwrap();
-    assert_eq!(config.providers_dir.unwrap(), config.yaml_file.with_file_name("providers"));
-    assert_eq!(config.providers_allow.unwrap()[0].0, [0xff; 32]);
+    assert_eq!(config.allowed_providers.directory.unwrap(), config.yaml_file.with_file_name("providers"));
+    assert_eq!(config.allowed_providers.digests.unwrap()[0].0, [0xff; 32]);
 }
 
 #[test]
@@ -449,7 +452,7 @@ fn names_in_certificate_requests_are_written_in_full() {
 mod deny_patterns {
     use super::*;
     fn denies(patterns: &str, name: &str) -> bool {
-        yaml(&format!("cert_deny_list: {patterns}\n")).config().cert_deny_list.iter().any(|pattern| pattern.is_match(name))
+        yaml(&format!("cert_deny_list: {patterns}\n")).config().cert_deny_list.iter().any(|pattern| pattern.0.is_match(name))
     }
     #[test] fn the_default_list() {
         for name in ["ops.mcollective", "ops.choria", "x.privileged.choria"] { assert!(denies("[]", name), "{name}") }

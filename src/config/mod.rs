@@ -1,50 +1,44 @@
 //! Reads and checks the configuration files, which are compatible with the Choria Provisioner.
 //!
-//! Each key of the YAML file is defined once, as a field of a struct in `keys`, `sections`, `providers` or `steps`; `setting`
-//! explains how. `rules` checks combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks
+//! Each key of the YAML file is defined once, as a field of a struct in `keys` or `sections`, or in the settings of the part that uses it;
+//! [`quartermaster_runtime::config`] explains how. `rules` checks combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks
 //! its values. [`load`] does all of this.
 
 pub mod choria_cfg;
-pub mod fault;
 pub mod keys;
 mod network;
-mod providers;
+#[cfg(test)]
+mod providers_tests;
 #[cfg(test)]
 mod recorded_tests;
 mod rollout;
 mod rules;
+mod schema;
 mod sections;
-mod setting;
-mod steps;
+#[cfg(test)]
+mod steps_tests;
 #[cfg(test)]
 #[path = "load_tests.rs"]
 mod tests;
-mod values;
-pub mod yaml;
 
 use std::path::Path;
 
 use serde_json::json;
 
-pub use self::fault::{Fault, FaultKind, Faults, SECRET_KEYS, Severity, TextPosition};
 use self::keys::KEYS;
 pub use self::keys::{Config, default_file};
 pub use self::network::BrokerConfig;
-pub use self::providers::{
-    HELPER_PROVIDER, HELPER_WINDOW, MemorySize, PinMode, PingMode, ProviderConfig, ProviderConfine,
-    ProviderSource, SchemaProbe, StartMode, StrayStdout,
-};
 pub use self::rollout::FleetConfig;
+pub use self::schema::SECRET_KEYS;
 pub use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, DEFAULT_DENY_LIST, HelperCommand, HelperProtocol,
     ListenAddress, ListenTls, WebConfig,
 };
-use self::setting::SettingType as _;
-pub use self::setting::{Choice, KeyDefinition};
-pub use self::steps::{OnFailure, StepConfig, StepsConfig};
-use self::yaml::{YamlNode, YamlValue};
 use crate::account::how_to_read;
 pub use crate::machine::SystemContext;
+use quartermaster_runtime::config::SettingType as _;
+use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_runtime::config::{Fault, Faults, Severity};
 
 /// The configuration of the packaged service, which commands use by default.
 pub const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
@@ -75,7 +69,7 @@ impl Loaded {
 /// Reads the YAML file and choria.cfg (by default the standard one) with the files it includes.
 pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
     let choria = choria.map_or_else(|| choria_cfg::default_path(system), Path::to_owned);
-    let mut faults = Faults::of(yaml, &choria);
+    let mut faults = schema::faults(yaml, &choria);
     let config = read_yaml(yaml, &mut faults);
     let cfg = choria_cfg::read(&choria, system, &mut faults);
     let config = config.zip(cfg).and_then(|(mut config, cfg)| {
@@ -91,7 +85,7 @@ pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> L
 
 /// Loads a file of which only `providers` and `steps` are used. The other settings of a provisioner may be missing or invalid.
 pub fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
-    let mut faults = Faults::of(yaml, Path::new(""));
+    let mut faults = schema::faults(yaml, Path::new(""));
     let mut config = read_yaml(yaml, &mut faults);
     if let Some(config) = &mut config {
         config.yaml_file = system.absolute(yaml);
@@ -110,7 +104,7 @@ pub fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
 
 /// Reads the section `providers` from JSON, as if it were in the file with this absolute path. Unknown keys are errors.
 pub fn load_providers(json: &str, file: &Path) -> Loaded {
-    let mut faults = Faults::of(file, Path::new(""));
+    let mut faults = schema::faults(file, Path::new(""));
     let root = yaml::parse(&format!(r#"{{"strict":true,"providers":{json}}}"#)).map(|document| document.root);
     let root = root.unwrap_or_else(|error| faults.reject("providers", error.what, ""));
     let mut config = root.and_then(|root| read_root(root, &mut faults));

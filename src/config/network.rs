@@ -6,11 +6,11 @@ use std::time::Duration;
 use quartermaster_actors::link::{ServerAddress, Servers};
 use quartermaster_actors::vault::{ClientTls, PROVISIONER_USER, Security};
 use quartermaster_proto::choria::{Generation, Identity};
+use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::suggest::alike;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::choria_cfg::ChoriaCfg;
-use super::fault::Faults;
 use super::keys::Config;
 use crate::machine::SystemContext;
 

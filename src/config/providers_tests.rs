@@ -1,14 +1,23 @@
+//! The section `providers`.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::time::Duration;
+
+use quartermaster_providers::builtin::Builtin;
+use quartermaster_providers::provider::*;
+use quartermaster_runtime::config::fault::Severity;
+use quartermaster_runtime::config::{Faults, SettingType as _, yaml};
 use secrecy::ExposeSecret as _;
 
-use super::*;
-use crate::config::fault::Severity;
 use crate::config::keys::Config;
 
 const BASE: &str = "providers:\n  dns:\n    source: exec:./bin/dns\n";
 
-fn read(text: &str) -> (BTreeMap<String, ProviderConfig>, Faults) {
+fn read(text: &str) -> (BTreeMap<String, ProviderSettings>, Faults) {
     let file = Path::new("/etc/q/p.yaml");
-    let mut faults = Faults::of(file, Path::new(""));
+    let mut faults = crate::config::schema::faults(file, Path::new(""));
     faults.add_text(file, text);
     let root = yaml::parse(text).unwrap().root.unwrap();
     let mut providers = Config::read("", root, &mut faults).unwrap().providers;

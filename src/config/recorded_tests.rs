@@ -3,12 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::path::Path;
 
+use quartermaster_runtime::config::setting::SettingType as _;
+use quartermaster_runtime::config::yaml;
+use quartermaster_runtime::section;
 use quartermaster_runtime::shell::split;
 use serde_json::{Value as Json, json};
 
-use super::setting::{SettingType as _, section};
-use super::{Faults, choria_cfg, yaml};
+use super::choria_cfg;
 use crate::machine::{MachineNames, SystemContext};
 
 fn cases(text: &str) -> Vec<Json> {
@@ -19,6 +22,7 @@ fn cases(text: &str) -> Vec<Json> {
 
 section! {
     /// Some keys with the types of the Go struct.
+    #[derive(Debug)]
     pub struct GoConfig {
         /// A number.
         workers: i64 = 0;
@@ -38,6 +42,7 @@ section! {
 }
 
 section! {
+    #[derive(Debug)]
     pub struct GoFeatures {
         /// A boolean.
         pki: bool = false;
@@ -48,7 +53,7 @@ section! {
 
 /// Parses the configuration or returns the first error.
 fn read(text: &str) -> Result<GoConfig, String> {
-    let mut faults = Faults::default();
+    let mut faults = crate::config::schema::faults(Path::new(""), Path::new(""));
     let document = yaml::parse(text.strip_prefix('\u{feff}').unwrap_or(text)).map_err(|error| error.what)?;
     let config = document.root.and_then(|root| GoConfig::read("", root, &mut faults));
     match (config, faults.errors().next()) {
@@ -98,7 +103,7 @@ fn client_files_are_read_alike() {
     for case in cases(include_str!("vectors/cfg.json")) {
         let text = case["text"].as_str().unwrap();
         std::fs::write(&file, text).unwrap();
-        let mut faults = Faults::default();
+        let mut faults = crate::config::schema::faults(Path::new(""), Path::new(""));
         let cfg = choria_cfg::read(&file, &system, &mut faults).unwrap();
         let mut expected = case["cfg"].as_object().unwrap().clone();
         let lines = choria_cfg::parse_lines(text).filter_map(|line| match line {

@@ -6,15 +6,16 @@ use std::path::{Path, PathBuf};
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::csr::IDENTITY;
+use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, check_variables};
+use quartermaster_runtime::config::FaultKind;
+use quartermaster_runtime::config::fault::Faults;
+use quartermaster_runtime::config::setting::Choice as _;
 
-use super::fault::Faults;
 use super::keys::Config;
-use super::providers::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, check_variables};
 use super::sections::{
     ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenAddress,
     default_deny_list,
 };
-use super::setting::Choice as _;
 use crate::machine::SystemContext;
 
 const IN_FLIGHT_PER_WORKER: usize = 32;
@@ -29,11 +30,11 @@ impl Config {
         if self.workers == 0 {
             self.workers = system.cpus.get();
         }
-        if self.queue == 0 {
-            self.queue = Self::default().queue;
+        if self.roster.queue == 0 {
+            self.roster.queue = Self::default().roster.queue;
         }
-        if self.in_flight == 0 {
-            self.in_flight = self.workers.saturating_mul(IN_FLIGHT_PER_WORKER);
+        if self.roster.in_flight == 0 {
+            self.roster.in_flight = self.workers.saturating_mul(IN_FLIGHT_PER_WORKER);
         }
         if self.cert_deny_list.is_empty() {
             self.cert_deny_list = default_deny_list();
@@ -56,10 +57,12 @@ impl Config {
     /// Checks `providers` and `steps`.
     pub(super) fn complete_steps(&mut self, faults: &mut Faults) {
         let folder = self.yaml_file.parent().unwrap_or_else(|| Path::new("/"));
+        self.allowed_providers.directory =
+            self.allowed_providers.directory.take().map(|dir| folder.join(dir));
         for (name, provider) in &mut self.providers {
+            provider.allowed = self.allowed_providers.clone();
             provider.complete(name, folder, faults);
         }
-        self.providers_dir = self.providers_dir.take().map(|dir| folder.join(dir));
         if let Some(helper) = self.providers.get_mut(HELPER_PROVIDER)
             && !faults.is_set("providers.helper.restart.window")
         {
@@ -93,39 +96,39 @@ impl Config {
             }
             None => {}
         }
-        check_variables("helper_env", &self.helper_env, faults);
+        check_variables("helper_env", &self.helper_runs.env, faults);
         let is_name = |name: &str| {
             let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
             !name.is_empty() && !name.starts_with('-') && name.bytes().all(is_allowed)
         };
-        if let Some(user) = self.helper_user.as_ref().filter(|user| !user.splitn(2, ':').all(is_name)) {
+        if let Some(user) = self.helper_runs.user.as_ref().filter(|user| !user.splitn(2, ':').all(is_name)) {
             let help = "use the name of a user, or USER:GROUP if its main group has another name";
             faults.error("helper_user", format!("{user:?} is not a valid user name"), help);
         }
     }
 
     fn complete_features(&mut self, faults: &mut Faults) {
-        let features = &mut self.features;
+        let features = &mut self.cycle.features;
         if features.pki && features.ed25519 {
             let help = "disable one of them: pki is for x509 networks, ed25519 for issuer networks";
             faults.error("features.pki", "it cannot be enabled together with features.ed25519", help);
         }
-        if (features.jwt || features.ed25519) && self.jwt_verify_cert.is_none() {
+        if (features.jwt || features.ed25519) && self.vault.jwt_verify_cert.is_none() {
             faults.error(
                 if features.jwt { "features.jwt" } else { "features.ed25519" },
                 "it requires jwt_verify_cert; without it, no server can be provisioned because tokens cannot be verified",
                 "set jwt_verify_cert to the public key or certificate that verifies provisioning.jwt",
             );
         }
-        if features.ed25519 && self.jwt_signing_key.is_none() {
+        if features.ed25519 && self.vault.jwt_signing_key.is_none() {
             faults.error(
                 "features.ed25519",
                 "it requires jwt_signing_key; without it, no server can be provisioned because no server JWT can be issued",
                 "set jwt_signing_key to the key that signs server JWTs",
             );
         }
-        if features.upgrades && self.upgrades_repository.is_empty() {
-            let what = if self.upgrades_optional {
+        if features.upgrades && self.cycle.upgrades_repository.is_empty() {
+            let what = if self.cycle.upgrades_optional {
                 "it has no effect without upgrades_repository"
             } else {
                 "without upgrades_repository, every server fails for which the helper requests an upgrade"
@@ -158,14 +161,14 @@ impl Config {
 
     /// The key is an existing file or else 64 hexadecimal digits.
     fn check_verify_key(&mut self, system: &SystemContext<'_>, faults: &mut Faults) {
-        let Some(source) = &self.jwt_verify_cert else { return };
+        let Some(source) = &self.vault.jwt_verify_cert else { return };
         let is_key = hex::decode_to_slice(source.trim(), &mut [0; 32]).is_ok();
         if !is_key && !system.absolute(Path::new(source)).exists() {
             let what =
                 format!("`{source}` is neither an existing file nor a public key of 64 hexadecimal digits");
             let help = "set jwt_verify_cert to the certificate or public key that verifies provisioning.jwt";
-            faults.with_kind(super::FaultKind::Files, |faults| faults.error("jwt_verify_cert", what, help));
-            self.jwt_verify_cert = None;
+            faults.with_kind(FaultKind::Files, |faults| faults.error("jwt_verify_cert", what, help));
+            self.vault.jwt_verify_cert = None;
         }
     }
 
@@ -181,12 +184,12 @@ impl Config {
     }
 
     fn check_retry(&mut self, faults: &mut Faults) {
-        if self.retry.cap < self.retry.first {
+        if self.roster.retry.cap < self.roster.retry.first {
             if faults.is_set("retry.cap") {
                 let help = "the delay grows from retry.first to retry.cap";
                 faults.error("retry.cap", "it is shorter than retry.first", help);
             }
-            self.retry.cap = self.retry.first;
+            self.roster.retry.cap = self.roster.retry.first;
         }
     }
 

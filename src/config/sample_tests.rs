@@ -17,7 +17,7 @@ fn a_plain_site() {
     assert_eq!(warned, ["choria_insecure", "monitor_port"], "a listener for everybody");
     assert_eq!((config.workers, config.site.as_str()), (4, "testing"));
     assert_eq!(config.logfile, LogTarget::File("/var/log/choria-provisioner.log".into()));
-    assert_eq!(config.server_jwt_validity, Duration::from_hours(14 * 24));
+    assert_eq!(config.vault.server_jwt_validity, Duration::from_hours(14 * 24));
     assert!(matches!(config.security, Security::Insecure) && config.certname == "prov.example.net");
     assert_eq!((config.broker.user, config.broker.password.is_none()), (None, true));
 }
@@ -35,10 +35,10 @@ fn an_x509_site() {
     );
     assert_eq!(config.helper.arguments, ["--ca", "Site CA", "--site", "north 1"]);
     assert_eq!(
-        config.cert_deny_list.iter().map(regex::Regex::as_str).collect::<Vec<_>>()[1..],
+        config.cert_deny_list.iter().map(|pattern| pattern.0.as_str()).collect::<Vec<_>>()[1..],
         [r"\.mcollective$", "^admin"]
     );
-    assert!(config.features.pki && config.features.jwt && !config.features.ed25519);
+    assert!(config.cycle.features.pki && config.cycle.features.jwt && !config.cycle.features.ed25519);
     let Servers::Srv { domain, .. } = config.broker.servers else { panic!() };
     assert_eq!(domain, "north.example.net");
     assert_eq!((config.broker.ttl, config.broker.connect_timeout), (90, Duration::from_secs(5)));
@@ -49,10 +49,10 @@ fn an_x509_site() {
 fn an_issuer_site() {
     let (config, warned) = sample(include_str!("samples/issuer.yaml"), include_str!("samples/issuer.cfg"));
     assert_eq!(warned, ["interval", "plugin.security.choria.ca"], "written with a capital, and not set");
-    assert_eq!(config.interval, Duration::from_mins(2));
+    assert_eq!(config.roster.interval, Duration::from_mins(2));
     assert_eq!(config.helper.program, "/opt/provisioner/helper");
     assert_eq!(config.helper.arguments, ["--zone", "eu"]);
-    assert_eq!(config.token.expose_secret(), "12345");
+    assert_eq!(config.cycle.token.expose_secret(), "12345");
     assert_eq!(
         config.broker.password.as_ref().map(secrecy::ExposeSecret::expose_secret),
         Some("s3cret: with # signs")

@@ -7,32 +7,17 @@ use std::time::Duration;
 use quartermaster_actors::link::{ServerAddress, ServerAddressError};
 use quartermaster_actors::vault::ClientTls;
 use quartermaster_proto::choria::csr::deny_pattern;
-use quartermaster_providers::provider::ProgramDigest;
-use quartermaster_runtime::shell;
-use quartermaster_runtime::telemetry::{LogLevel, LogTarget};
+use quartermaster_runtime::config::fault::Faults;
+use quartermaster_runtime::config::setting::{SettingType, text};
+use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
+use quartermaster_runtime::{choices, section, shell};
 use regex::Regex;
 use secrecy::SecretString;
 use serde_json::Value as Json;
 
-use super::fault::Faults;
-use super::setting::{SettingType, choices, section, text};
-use super::yaml::{YamlNode, YamlValue};
-
-section! {
-    /// Delays before failed servers are retried.
-    #[derive(Copy)]
-    pub struct RetryConfig {
-        /// The wait after the first failure.
-        first: Duration = Duration::from_mins(1), in Duration::from_millis(1)..;
-        /// The longest wait.
-        cap: Duration = Duration::from_mins(15);
-        /// Stop retrying a server that has been failing for this long.
-        give_up_after: Option<Duration> = None;
-    }
-}
-
 section! {
     /// How several instances cooperate.
+    #[derive(Debug)]
     pub struct ClusterConfig {
         /// `off`, `election` (the same as `leader_election: true`), or `shared`: every instance works, and claims its servers in
         /// a JetStream bucket. The keys below are for `shared`.
@@ -70,6 +55,7 @@ choices! {
 
 section! {
     /// The control service over NATS, and the login of commands that use it. Without a login, the provisioning connection is used.
+    #[derive(Debug)]
     pub struct ControlConfig {
         /// Answer requests over NATS.
         enabled: bool = true;
@@ -150,6 +136,7 @@ impl SettingType for Brokers {
 
 section! {
     /// The certificate of the web listener, reloaded when its files change.
+    #[derive(Debug)]
     pub struct ListenTls {
         /// File with the certificate and its intermediate certificates.
         certificate: PathBuf = PathBuf::new(), example "/etc/quartermaster/web.pem";
@@ -160,6 +147,7 @@ section! {
 
 section! {
     /// Access to the web listener.
+    #[derive(Debug)]
     pub struct WebConfig {
         /// File with the token for changes, such as pause and retry. Without it, nothing can be changed there.
         admin_token_file: Option<PathBuf> = None, example "/etc/quartermaster/admin.token";
@@ -214,52 +202,6 @@ impl SettingType for ListenAddress {
     }
 }
 
-impl SettingType for LogTarget {
-    const KIND: &'static str = "text";
-
-    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let text = text(key, node, faults)?;
-        Some(match text.to_ascii_lowercase().as_str() {
-            "" | "stdout" => Self::Stdout,
-            "stderr" => Self::Stderr,
-            "discard" => Self::Discard,
-            _ => Self::File(text.into()),
-        })
-    }
-
-    fn show(&self) -> Json {
-        match self {
-            Self::Stdout => "stdout".into(),
-            Self::Stderr => "stderr".into(),
-            Self::Discard => "discard".into(),
-            Self::File(path) => path.show(),
-        }
-    }
-}
-
-impl SettingType for LogLevel {
-    const KIND: &'static str = "`debug`, `info`, `warn`, `error` or `fatal`";
-
-    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let text = text(key, node, faults)?;
-        Some(match text.to_ascii_lowercase().as_str() {
-            "debug" => Self::Debug,
-            "" | "info" => Self::Info,
-            "warn" => Self::Warn,
-            "error" | "fatal" => Self::Error,
-            _ => {
-                let what = format!("unknown level {text:?}; warn is used, as in Choria");
-                faults.warning(key, what, "use debug, info, warn, error or fatal");
-                Self::Warn
-            }
-        })
-    }
-
-    fn show(&self) -> Json {
-        format!("{self:?}").to_lowercase().into()
-    }
-}
-
 /// The helper's command line, split like in a shell; no shell runs it. Only a configuration with errors has an empty `program`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HelperCommand {
@@ -302,13 +244,16 @@ impl SettingType for HelperCommand {
 pub const DEFAULT_DENY_LIST: [&str; 4] =
     [r"\.privileged.mcollective$", r"\.privileged.choria$", r"\.mcollective$", r"\.choria$"];
 
-pub fn default_deny_list() -> Vec<Regex> {
-    DEFAULT_DENY_LIST.iter().filter_map(|pattern| deny_pattern(pattern).ok()).collect()
+pub fn default_deny_list() -> Vec<DenyPattern> {
+    DEFAULT_DENY_LIST.iter().filter_map(|pattern| deny_pattern(pattern).ok()).map(DenyPattern).collect()
 }
+
+#[derive(Debug, Clone)]
+pub struct DenyPattern(pub Regex);
 
 /// A pattern of `cert_deny_list`. It is unanchored and ignores case, because host names do. An invalid pattern is an error. The
 /// Choria Provisioner ignores it, which would allow the names it was meant to deny.
-impl SettingType for Regex {
+impl SettingType for DenyPattern {
     const KIND: &'static str = "regular expression";
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
@@ -320,7 +265,7 @@ impl SettingType for Regex {
                     let what = "the pattern matches every name, so every certificate request is refused";
                     faults.warning(key, what, "remove or correct it");
                 }
-                Some(regex)
+                Some(Self(regex))
             }
             Err(error) => {
                 let reason = error.source.to_string();
@@ -332,7 +277,7 @@ impl SettingType for Regex {
     }
 
     fn show(&self) -> Json {
-        self.as_str().into()
+        self.0.as_str().into()
     }
 }
 
@@ -364,18 +309,4 @@ fn quoted_parts(pattern: &str) -> String {
     }
     out.push_str(rest);
     out
-}
-
-impl SettingType for ProgramDigest {
-    const KIND: &'static str = "SHA-256 digest";
-
-    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let digest = Self::parse(&text(key, node, faults)?);
-        let help = "use the 64 hexadecimal digits that `quartermaster provider lock` prints";
-        digest.or_else(|| faults.reject(key, "it is not a SHA-256 digest", help))
-    }
-
-    fn show(&self) -> Json {
-        self.to_string().into()
-    }
 }

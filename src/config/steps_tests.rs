@@ -1,14 +1,19 @@
-use std::path::Path;
+//! The section `steps`.
 
-use super::*;
+use std::path::Path;
+use std::time::Duration;
+
+use quartermaster_kit::provider::{UndoRequest, Value};
+use quartermaster_providers::steps::{OnFailure, StepsConfig};
+use quartermaster_runtime::config::setting::SettingType as _;
+use quartermaster_runtime::config::{Faults, yaml};
+
 use crate::config::keys::Config;
-use crate::config::setting::SettingType as _;
-use crate::config::yaml;
 
 const PROVIDERS: &str = "providers: {dns: {source: exec:/bin/dns}, ca: {source: exec:/bin/ca}}\n";
 
 fn read(text: &str) -> (StepsConfig, Faults) {
-    let mut faults = Faults::of(Path::new("/etc/q/p.yaml"), Path::new(""));
+    let mut faults = crate::config::schema::faults(Path::new("/etc/q/p.yaml"), Path::new(""));
     let root = yaml::parse(&format!("{PROVIDERS}{text}")).unwrap().root.unwrap();
     let mut config = Config::read("", root, &mut faults).unwrap();
     config.steps.complete(&config.providers, &mut faults);

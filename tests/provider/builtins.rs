@@ -109,7 +109,7 @@ async fn each_answers_the_same_in_this_process_and_through_a_pipe() {
             let root = TempDir::new().unwrap();
             let probed = probe(&settings, &Orphans::unadopted()).await.unwrap();
             if builtin == Builtin::File {
-                settings.config = members(&format!(r#"{{"root":{:?}}}"#, root.path()));
+                settings.config.0 = members(&format!(r#"{{"root":{:?}}}"#, root.path()));
             }
             let mut said = vec![probed.schema.to_value().to_json()];
             said.extend(conversation(settings, root.path(), calls).await);

@@ -36,7 +36,7 @@ async fn a_strict_provider_takes_every_line_of_this_host() {
     require::programs(&["go"]);
     let folder = TempDir::new().unwrap();
     let mut settings = ProviderSettings::new("tank", go_program(SOURCE, folder.path()));
-    settings.config = members(r#"{"depot":"yard","site":{"a":1}}"#);
+    settings.config.0 = members(r#"{"depot":"yard","site":{"a":1}}"#);
     settings.folder = "/srv/site".into();
     settings.timeouts.describe = Duration::from_mins(1);
     let handle = runner(settings);

@@ -64,7 +64,7 @@ impl Sample {
             silent: 100,
             interval: MINUTE,
             busy: MINUTE,
-            retry: RetryPolicy::new(60 * MINUTE, 120 * MINUTE, None).unwrap(),
+            retry: RetryPolicy { first: 60 * MINUTE, cap: 120 * MINUTE, give_up_after: None },
             confirm_within: 2 * MINUTE,
             sees_restarts: false,
         });

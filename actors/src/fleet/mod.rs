@@ -19,8 +19,8 @@ mod view;
 
 pub use handle::FleetHandle;
 pub use roster::{
-    Admission, AfterCycle, ContactPhase, RetryError, RetryPolicy, Roster, RosterEntry, RosterEvent,
-    RosterSettings, ServerState, Sighting, SightingOutcome,
+    Admission, AfterCycle, ContactPhase, RetryPolicy, Roster, RosterEntry, RosterEvent, RosterSettings,
+    ServerState, Sighting, SightingOutcome,
 };
 pub use view::{
     CANNOT_CONFIRM, Counts, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery,

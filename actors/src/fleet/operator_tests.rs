@@ -10,7 +10,7 @@ use crate::host::{CallFailure, CycleError, CycleOutcome, Step};
 
 /// A roster in which these servers wait, and its start time.
 fn waiting(hosts: &[&str]) -> (Roster, Instant) {
-    let retry = RetryPolicy::new(MINUTE, 15 * MINUTE, Some(MINUTE)).unwrap();
+    let retry = RetryPolicy { first: MINUTE, cap: 15 * MINUTE, give_up_after: Some(MINUTE) };
     let mut roster = Roster::new(RosterSettings { in_flight: 1, retry, ..settings() });
     let start = Instant::now();
     for host in hosts {

@@ -30,7 +30,7 @@ fn roster() -> Roster {
 }
 
 fn roster_that_gives_up(after: Option<Duration>) -> Roster {
-    let retry = RetryPolicy::new(MINUTE, 15 * MINUTE, after).unwrap();
+    let retry = RetryPolicy { first: MINUTE, cap: 15 * MINUTE, give_up_after: after };
     Roster::new(RosterSettings { retry, ..settings() })
 }
 

@@ -27,7 +27,7 @@ pub(super) fn settings() -> RosterSettings {
         silent: 3,
         interval: MINUTE,
         busy: 2 * MINUTE,
-        retry: RetryPolicy::new(MINUTE, 15 * MINUTE, None).unwrap(),
+        retry: RetryPolicy { first: MINUTE, cap: 15 * MINUTE, give_up_after: None },
     }
 }
 
@@ -332,7 +332,7 @@ fn failures_wait_longer_each_time_and_success_forgets_them() {
 
 #[test]
 fn given_up_a_host_is_left_alone_until_it_starts_anew() {
-    let retry = RetryPolicy::new(MINUTE, MINUTE, Some(Duration::ZERO)).unwrap();
+    let retry = RetryPolicy { first: MINUTE, cap: MINUTE, give_up_after: Some(Duration::ZERO) };
     let mut b = Bench::new(RosterSettings { retry, ..settings() });
     assert_eq!(b.run("a", failed(), 0), AfterCycle::Retry { retry_in: None });
     assert_eq!(b.answered("a", 300), SightingOutcome::Known);

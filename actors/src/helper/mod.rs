@@ -22,6 +22,7 @@ use std::time::Duration;
 use actix::Actor as _;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_runtime::section;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -29,46 +30,43 @@ use zeroize::Zeroizing;
 
 use self::runner::QueueRun;
 
-#[derive(Debug, Clone)]
-pub struct HelperSettings {
-    /// The program as configured: a path, or a name that is searched in the helper's `PATH`.
-    pub program: String,
-    /// The user to run as: `USER` or `USER:GROUP`. `None` keeps our own.
-    pub user: Option<String>,
-    /// The arguments. Don't put secrets here: every user of the machine can read them.
-    pub arguments: Vec<String>,
-    /// Maximum number of helpers running at the same time (`workers`).
-    pub slots: NonZeroUsize,
-    /// Maximum length of the queue. Further runs are rejected.
-    pub queue: usize,
-    /// Timeout of one run, without the time in the queue.
-    pub timeout: Duration,
-    /// Time between SIGTERM and SIGKILL.
-    pub grace: Duration,
-    /// How long to wait for more output after the helper has exited while a child of it still holds the pipe.
-    pub pipe_grace: Duration,
-    /// Maximum size of the standard output, in bytes.
-    pub max_stdout: usize,
-    /// The helper's complete environment.
-    pub environment: Vec<(OsString, OsString)>,
+section! {
+    #[derive(Debug)]
+    pub struct HelperSettings {
+        /// (+) Limit of one helper run, or of one call if the helper is a provider.
+        timeout as "helper_timeout": Duration = Duration::from_secs(10), in Duration::from_millis(1)..=Duration::from_hours(1);
+        /// (+) Environment variables that helpers get: names, prefixes such as `SITE_*`, or `*` for all. Quartermaster's own
+        /// credentials are never passed on, see docs/helpers.md#the-environment.
+        env as "helper_env": Vec<String> = vec!["*".to_owned()];
+        /// (+) Run helpers as this user, `USER` or `USER:GROUP`, who can't read Quartermaster's keys. The service needs
+        /// additional rights for it, see docs/helpers.md#another-user.
+        user as "helper_user": Option<String> = None, example "quartermaster-helper";
+    }
+    and {
+        /// The program as configured: a path, or a name that is searched in the helper's `PATH`.
+        program: String = String::new();
+        /// The arguments. Don't put secrets here: every user of the machine can read them.
+        arguments: Vec<String> = Vec::new();
+        /// Maximum number of helpers running at the same time (`workers`).
+        slots: NonZeroUsize = NonZeroUsize::MIN;
+        /// Maximum length of the queue. Further runs are rejected.
+        queue: usize = 1_024;
+        /// Time between SIGTERM and SIGKILL.
+        grace: Duration = Duration::from_secs(1);
+        /// How long to wait for more output after the helper has exited while a child of it still holds the pipe.
+        pipe_grace: Duration = Duration::from_millis(200);
+        /// Maximum size of the standard output, in bytes.
+        max_stdout: usize = 16 * 1024 * 1024;
+        /// The helper's complete environment.
+        environment: Vec<(OsString, OsString)> = Vec::new();
+    }
 }
 
 impl HelperSettings {
     /// Settings with default limits: one slot, a queue of 1,024 runs, and our own environment without our secrets.
     pub fn new(program: impl Into<String>, arguments: Vec<String>) -> Self {
-        Self {
-            program: program.into(),
-            user: None,
-            arguments,
-            slots: NonZeroUsize::MIN,
-            queue: 1_024,
-            // The Choria Provisioner uses the same value as a fixed limit.
-            timeout: Duration::from_secs(10),
-            grace: Duration::from_secs(1),
-            pipe_grace: Duration::from_millis(200),
-            max_stdout: 16 * 1024 * 1024,
-            environment: allowed_environment(std::env::vars_os(), &["*"]),
-        }
+        let environment = allowed_environment(std::env::vars_os(), &["*"]);
+        Self { program: program.into(), arguments, environment, ..Self::default() }
     }
 }
 

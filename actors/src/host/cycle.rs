@@ -216,7 +216,7 @@ impl Cycle {
         }
         // The decision can't be reused if it depends on a key or certificate request, because the next cycle creates
         // new ones.
-        let Features { pki, ed25519, .. } = self.context.settings.features;
+        let Features { pki, ed25519, .. } = *self.context.settings.features;
         let decision = self.decision.filter(|_| outcome == CycleOutcome::Busy && !pki && !ed25519);
         let end = CycleEnd { outcome, unfinished: self.reply_lost && !has_expired, decision };
         self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Ended(end) });

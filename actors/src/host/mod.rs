@@ -10,6 +10,7 @@ mod ports;
 mod progress;
 mod provider_steps;
 mod provision;
+mod settings;
 #[cfg(test)]
 mod tests;
 
@@ -22,17 +23,16 @@ pub use ports::{
 };
 pub use progress::{CycleProgress, StepProgress};
 pub use provision::{CALLS, Step};
+pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 
 use std::fmt;
 use std::sync::Arc;
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, Recipient, WrapFuture};
-use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_providers::steps::{StepLog, StepPort, StepSpec};
+use quartermaster_providers::steps::{StepLog, StepPort};
 use quartermaster_runtime::supervise::ExitNotice;
-use secrecy::SecretString;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
 use zeroize::Zeroizing;
@@ -40,7 +40,6 @@ use zeroize::Zeroizing;
 use self::cycle::Cycle;
 use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
-use crate::link::ReservedNames;
 use crate::metrics::Recorder;
 use crate::rollout::Rollout;
 
@@ -64,32 +63,6 @@ pub struct CycleContext {
     pub recorder: Recorder,
     /// The wall clock, in Unix milliseconds.
     pub wall_ms: fn() -> i64,
-}
-
-#[derive(Debug, Default)]
-pub struct CycleSettings {
-    /// Which optional steps are enabled.
-    pub features: Features,
-    /// The configured `token`. It is sent with every `choria_provision` call.
-    pub token: SecretString,
-    /// Rules for certificate requests.
-    pub csr: CsrPolicy,
-    /// Names for which no server may get a certificate.
-    pub reserved_names: ReservedNames,
-    /// URL from which servers download updates.
-    pub upgrades_repository: Option<String>,
-    /// Continue the cycle if an update fails.
-    pub upgrades_optional: bool,
-    pub steps: SiteSteps,
-}
-
-/// The provider steps of a cycle, in order.
-#[derive(Debug, Clone, Default)]
-pub struct SiteSteps {
-    /// Steps before `configure`.
-    pub before: Arc<[StepSpec]>,
-    /// Steps between `configure` and the restart.
-    pub after: Arc<[StepSpec]>,
 }
 
 /// Records in the roster where the next cycle continues if this one is interrupted from now on; `None` means that it

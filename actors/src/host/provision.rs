@@ -336,7 +336,7 @@ impl Cycle {
         let software = self.server.inventory.as_ref().map_or_else(ServerSoftware::default, |inventory| {
             ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable }
         });
-        let repository = self.context.settings.upgrades_repository.as_deref();
+        let repository = self.context.settings.repository();
         let Some(request) = update_request(decision, software, repository, self.token()) else {
             return Ok(false);
         };

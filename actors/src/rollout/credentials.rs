@@ -8,25 +8,12 @@ use quartermaster_proto::choria::{Identity, certificate};
 use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
 
-use super::stages::{Percent, StagingSlot};
+use super::stages::StagingSlot;
+use super::{Percent, RenewalSettings};
 
 /// Maximum number of servers.
 const MAX_SERVERS: usize = 500_000;
 pub(super) const DAY: i64 = 86_400;
-
-/// The section `renewal` of the configuration, where its keys are described.
-#[derive(Debug, Clone, Copy)]
-pub struct RenewalSettings {
-    pub enabled: bool,
-    pub between: [Percent; 2],
-    pub rate: u32,
-}
-
-impl Default for RenewalSettings {
-    fn default() -> Self {
-        Self { enabled: false, between: [Percent(50), Percent(80)], rate: 60 }
-    }
-}
 
 /// What is known of a server's token or certificate. Contains no secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,7 +150,7 @@ impl FleetCredentials {
 
     /// When the server is renewed. A hash of its name selects the moment, so it is the same on all instances.
     pub fn renews(&self, host: &Identity, credential: &ServerCredential) -> Option<i64> {
-        let [first, last] = self.settings.enabled.then_some(self.settings.between)?;
+        let [first, last] = self.settings.enabled.then_some(self.settings.between.0)?;
         let (first, last) = (credential.at(first)?, credential.at(last)?);
         let hash = i64::from_be_bytes(*digest(&SHA256, host.as_str().as_bytes()).as_ref().first_chunk()?);
         Some(first.saturating_add(hash.rem_euclid(last.saturating_sub(first).max(1))))

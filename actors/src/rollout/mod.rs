@@ -10,19 +10,20 @@ mod credentials;
 mod renew;
 mod report;
 mod servers;
+mod settings;
 mod shared;
 mod slots;
 mod stages;
 #[cfg(test)]
 mod tests;
 
-pub use credentials::{RenewalSettings, ServerCredential};
+pub use credentials::ServerCredential;
 pub use renew::{LeftOut, RenewalResult, ReprovisionPlan};
 pub use report::{CredentialView, CredentialsView, EXPIRY_DAYS, RolloutView};
 pub use servers::{FleetLogin, RunningServers};
+pub use settings::{Percent, PercentRange, RenewalSettings, StagingSettings};
 pub use shared::SharedStore;
 pub use slots::PlannedChange;
-pub use stages::{Percent, StagingSettings};
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

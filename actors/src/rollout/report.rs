@@ -89,7 +89,7 @@ impl Rollout {
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
-        let (now, [_, overdue_at]) = (self.now(), self.settings.renewal.between);
+        let (now, [_, overdue_at]) = (self.now(), self.settings.renewal.between.0);
         let mut view = CredentialsView {
             expiring: vec![0; EXPIRY_DAYS.len()],
             by_week: vec![0; WEEKS],

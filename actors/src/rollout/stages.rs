@@ -1,9 +1,9 @@
 //! Decides how many servers may be unconfirmed, and when provisioning pauses.
 
-use std::time::Duration;
-
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
+
+use super::{Percent, StagingSettings};
 
 /// Results are judged among this many servers that were changed one after the other. The order of the results would
 /// mislead: those of lost servers arrive last, and all together.
@@ -12,34 +12,6 @@ const WINDOW: usize = 50;
 const MAX_STAGES: usize = 32;
 /// Number of servers that the reason of a pause names.
 const NAMED: usize = 5;
-
-/// From 0 to 100.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Percent(pub u8);
-
-/// The section `staging` of the configuration, where its keys are described.
-#[derive(Debug, Clone, Copy)]
-pub struct StagingSettings {
-    pub enabled: bool,
-    pub canary: usize,
-    pub max_unconfirmed: usize,
-    pub confirm_within: Duration,
-    pub pause_at: Percent,
-    pub shared: bool,
-}
-
-impl Default for StagingSettings {
-    fn default() -> Self {
-        Self {
-            enabled: true,
-            canary: 5,
-            max_unconfirmed: 2000,
-            confirm_within: Duration::from_mins(2),
-            pause_at: Percent(10),
-            shared: false,
-        }
-    }
-}
 
 /// The permission to change one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::section;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
@@ -54,39 +55,43 @@ pub enum TlsMode {
     Verify,
 }
 
-/// The settings of the vault. Only the vault itself opens the files.
-#[derive(Debug, Clone)]
-pub struct VaultSettings {
-    /// The name of its actor.
-    pub position: &'static str,
-    /// How requests are signed.
-    pub security: Security,
-    /// Our name in protocol 1: the caller id is `choria=<certname>`.
-    pub certname: String,
-    /// Whether the connection to the broker uses TLS.
-    pub tls: TlsMode,
-    /// The user name for the broker. Defaults to `provisioner` if there is a password.
-    pub broker_user: Option<String>,
-    /// The provisioning password of the broker.
-    pub broker_password: Option<SecretString>,
-    /// A NATS credentials file, for connections that don't belong to a Choria network.
-    pub nats_credentials: Option<PathBuf>,
-    /// TLS files to use instead of those in `security`.
-    pub own_tls: Option<ClientTls>,
-    /// The token that servers expect in every request.
-    pub provisioning_token: SecretString,
-    /// The key that verifies provisioning tokens: a path or 64 hexadecimal digits (`jwt_verify_cert`).
-    pub jwt_verify_cert: Option<String>,
-    /// The key that signs server tokens (`jwt_signing_key`).
-    pub jwt_signing_key: Option<PathBuf>,
-    /// The token of the chain issuer (`jwt_signing_token`).
-    pub jwt_signing_token: Option<PathBuf>,
-    /// Default validity of server tokens; the helper can override it (`server_jwt_validity`).
-    pub server_jwt_validity: Duration,
-    /// Number of signing threads.
-    pub threads: NonZeroUsize,
-    /// Maximum number of requests waiting or in progress. Further ones are rejected.
-    pub queue: NonZeroUsize,
+section! {
+    #[derive(Debug)]
+    pub struct VaultSettings {
+        /// Verifies the signature of provisioning.jwt: a file with a certificate, a public key or a hexadecimal Ed25519 key,
+        /// or that hexadecimal key itself.
+        jwt_verify_cert: Option<String> = None, example "/etc/quartermaster/signer.pem";
+        /// File with the key that signs server JWTs. It is read again for each server.
+        jwt_signing_key: Option<PathBuf> = None, example "/etc/quartermaster/signer.seed";
+        /// File with the token that belongs to that key, if the key is part of a chain of trust.
+        jwt_signing_token: Option<PathBuf> = None, example "/etc/quartermaster/signer.jwt";
+        /// Validity of a server JWT if the helper doesn't set one.
+        server_jwt_validity: Duration = Duration::from_hours(365 * 24), in Duration::from_secs(1)..;
+    }
+    and {
+        /// The name of its actor.
+        position: &'static str = "vault";
+        /// How requests are signed.
+        security: Security = Security::Insecure;
+        /// Our name in protocol 1: the caller id is `choria=<certname>`.
+        certname: String = String::new();
+        /// Whether the connection to the broker uses TLS.
+        tls: TlsMode = TlsMode::Off;
+        /// The user name for the broker. Defaults to `provisioner` if there is a password.
+        broker_user: Option<String> = None;
+        /// The provisioning password of the broker.
+        broker_password: Option<SecretString> = None;
+        /// A NATS credentials file, for connections that don't belong to a Choria network.
+        nats_credentials: Option<PathBuf> = None;
+        /// TLS files to use instead of those in `security`.
+        own_tls: Option<ClientTls> = None;
+        /// The token that servers expect in every request.
+        provisioning_token: SecretString = SecretString::default();
+        /// Number of signing threads.
+        threads: NonZeroUsize = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
+        /// Maximum number of requests waiting or in progress. Further ones are rejected.
+        queue: NonZeroUsize = NonZeroUsize::new(DEFAULT_QUEUE).unwrap_or(NonZeroUsize::MIN);
+    }
 }
 
 /// The default user name for the broker.
@@ -98,24 +103,7 @@ pub const DEFAULT_QUEUE: usize = 4096;
 impl VaultSettings {
     /// Creates settings for an unsigned network without tokens. The caller sets the rest.
     pub fn new(certname: impl Into<String>) -> Self {
-        let threads = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
-        Self {
-            position: "vault",
-            security: Security::Insecure,
-            certname: certname.into(),
-            tls: TlsMode::Off,
-            broker_user: None,
-            broker_password: None,
-            nats_credentials: None,
-            own_tls: None,
-            provisioning_token: SecretString::default(),
-            jwt_verify_cert: None,
-            jwt_signing_key: None,
-            jwt_signing_token: None,
-            server_jwt_validity: Duration::from_hours(365 * 24),
-            threads,
-            queue: NonZeroUsize::new(DEFAULT_QUEUE).unwrap_or(NonZeroUsize::MIN),
-        }
+        Self { certname: certname.into(), ..Self::default() }
     }
 
     /// The TLS files to use.

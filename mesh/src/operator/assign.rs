@@ -247,6 +247,7 @@ pub(super) fn providers(plan: &Plan, others: &[Assignment]) -> ProviderFaults {
 mod tests {
     use std::sync::Arc;
 
+    use crate::archive::Templates;
     use crate::check::plans::provision_faults;
     use crate::wire::plan::read_module_file;
 

@@ -2,7 +2,6 @@
 //! kind of value.
 
 use async_nats::jetstream::{
-    self,
     context::{CreateStreamErrorKind, UpdateStreamError},
     stream,
 };

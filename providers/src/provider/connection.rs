@@ -22,6 +22,7 @@ use super::compat::UndoForm;
 use super::events::{LogLine, ProcessId, ProviderEvent, Stderr, read_log};
 use super::process::Deadline;
 use super::session::ProviderSession;
+use crate::provider::StrayStdout;
 
 /// Maximum number of bytes read from a pipe at once.
 const CHUNK: usize = 64 * 1024;
@@ -338,7 +339,7 @@ impl Connection {
 
     /// Reads standard output until it ends or breaks the protocol.
     pub async fn read(&self, mut stdout: impl AsyncRead + Unpin) {
-        let mut lines = Lines::new(self.parts.settings.max_frame, Overlong::Refuse);
+        let mut lines = Lines::new(self.parts.settings.max_frame_bytes, Overlong::Refuse);
         let mut chunk = vec![0; CHUNK];
         while let Ok(read @ 1..) = stdout.read(&mut chunk).await {
             lines.push(chunk.get(..read).unwrap_or_default());
@@ -346,7 +347,7 @@ impl Connection {
             tokio::task::yield_now().await;
             while let Some(line) = lines.next_line() {
                 let result = line.map_err(|_| {
-                    let limit = self.parts.settings.max_frame;
+                    let limit = self.parts.settings.max_frame_bytes;
                     let what = format!("wrote a line of more than {limit} bytes");
                     self.error(CallOutcome::Unknown, HostCode::FrameTooLarge, &what)
                 });
@@ -379,7 +380,8 @@ impl Connection {
 
     fn frame(&self, line: &[u8]) -> Result<(), CallError> {
         let settings = &self.parts.settings;
-        let logs_stray = settings.compat.log_stray_stdout && self.status().phase != Phase::Starting;
+        let logs_stray =
+            settings.compat.stray_stdout == StrayStdout::Log && self.status().phase != Phase::Starting;
         let decoded = match decode(line, &settings.limits()) {
             Ok(decoded) => decoded,
             Err(error) if error.is_stray() && logs_stray => {

@@ -5,14 +5,18 @@
 
 mod call;
 mod compat;
+mod confine;
 mod connection;
+mod environment;
 mod events;
 mod pool;
 mod probe;
 mod process;
 mod program;
+mod restart;
 mod session;
 mod settings;
+mod timeouts;
 
 #[cfg(test)]
 mod tests;
@@ -21,15 +25,20 @@ pub use call::{
     CallError, CallOutcome, JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest,
 };
 pub use compat::UndoForm;
+pub use confine::{MemorySize, ProviderConfine};
+pub use environment::{Inherit, ProviderEnv, check_variables};
 pub use events::{
     CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
 };
 pub use probe::{Probed, probe, probe_by_describe};
 pub use program::{ProgramDigest, Trust, command, digest, has_schema_digest, schema_digest};
+pub use restart::Restart;
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
-    Compat, DEFAULT_MAX_FRAME, EnvironmentRules, Inherit, ProviderSettings, Restart, Timeouts, environment,
+    AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat,
+    ProviderSettings, ProviderSource, SchemaProbe, StartMode, StrayStdout, ValueForm,
 };
+pub use timeouts::Timeouts;
 
 use std::fmt;
 use std::path::Path;

@@ -17,8 +17,9 @@ use super::call::{CallError, CallOutcome, ProgressSink, ProviderCall, ProviderRe
 use super::connection::{Connection, Phase};
 use super::events::{CallEnded, Load, ProcessId, ProviderEvent};
 use super::process::ProcessEnding;
-use super::settings::Crashes;
 use super::{ProviderParts, process};
+use crate::provider::StartMode;
+use crate::provider::restart::Crashes;
 
 /// A call whose caller waits for the answer.
 pub struct QueuedCall {
@@ -277,7 +278,7 @@ impl Pool {
         let starting = self.count(|phase| *phase == Phase::Starting);
         let occupied = self.count(|phase| !matches!(phase, Phase::Retired(_)));
         let state = self.state.borrow();
-        let needs_all = self.parts.settings.eager || !state.starting.is_empty();
+        let needs_all = self.parts.settings.start == StartMode::Eager || !state.starting.is_empty();
         let needed = if needs_all { state.size } else { state.queue.len() };
         // Start only one process until its schema is known; the others have to declare the same.
         let needed = if state.schema.is_none() { needed.min(1) } else { needed };
@@ -367,7 +368,7 @@ impl Pool {
         state.crashes = Crashes::default();
         state.disabled = Some((Instant::now() + window, error));
         // Otherwise, the next call starts one.
-        if self.parts.settings.eager { window } else { Duration::ZERO }
+        if self.parts.settings.start == StartMode::Eager { window } else { Duration::ZERO }
     }
 
     /// Ends all waiting calls with this error.

@@ -11,6 +11,7 @@ use quartermaster_runtime::child::{Execution, Orphans, RunEnding, RunError, RunL
 use super::call::{CallError, CallOutcome};
 use super::program::{command, verify};
 use super::settings::ProviderSettings;
+use crate::provider::ProviderSource;
 
 const LIMITS: Limits = Limits::PROVIDER_SCHEMA;
 /// Time between SIGTERM and SIGKILL, and for the output of a process that has exited.
@@ -30,7 +31,7 @@ pub struct Probed {
 
 /// Runs `<program> schema` and parses the output. For a builtin, returns the built-in schema.
 pub async fn probe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Probed, CallError> {
-    if let Some(builtin) = settings.builtin {
+    if let ProviderSource::Builtin(builtin) = settings.source {
         return parse(builtin.schema_text().as_bytes())
             .map_err(|error| settings.error(CallOutcome::NotSent, HostCode::BadSchema, &error.message));
     }
@@ -52,7 +53,7 @@ fn parse(printed: &[u8]) -> Result<Probed, ProviderError> {
 
 /// Starts the program, sends `describe` and `shutdown`, and reads the schema.
 pub async fn probe_by_describe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Probed, CallError> {
-    if settings.builtin.is_some() {
+    if matches!(settings.source, ProviderSource::Builtin(_)) {
         return probe(settings, orphans).await;
     }
     let probe = ProbeRun { settings, orphans, name: "describe", timeout: settings.timeouts.describe };

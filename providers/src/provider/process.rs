@@ -19,6 +19,7 @@ use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
 use super::program;
 use super::session::ProviderSession;
+use crate::provider::PingMode;
 
 /// After a process has ended or closed its output, how long to wait for the rest of its output and its exit status.
 const LINGER: Duration = Duration::from_millis(500);
@@ -121,7 +122,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     let reply = process.ask(Call::Describe, settings.timeouts.describe).await?;
     let read = reply.describe().map_err(|error| refused("describe", error))?;
     process.warn(&read.warnings);
-    let schema = Arc::new(read.value.with_rules(settings.compat.values));
+    let schema = Arc::new(read.value.with_rules(settings.compat.value_rules()));
     if let Some(expected) = expected {
         let changes = expected.differences(&schema);
         if !changes.is_empty() {
@@ -144,7 +145,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
 /// Sends pings while no call is open. Returns `Ok` if the process was idle for too long.
 async fn keep_alive(process: &Connection, pool: &Rc<Pool>) -> Result<(), CallError> {
     let settings = &process.parts.settings;
-    let sends_pings = settings.compat.ping_probe || process.has(Extension::Ping);
+    let sends_pings = settings.compat.ping == PingMode::Probe || process.has(Extension::Ping);
     let mut missed = 0;
     loop {
         process.until(|status| status.open == 0).await;

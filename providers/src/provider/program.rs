@@ -18,9 +18,12 @@ use tokio::io::{AsyncRead, AsyncWrite, duplex};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::AllowedPrograms;
 use super::call::{CallError, CallOutcome};
+use super::confine::launcher;
 use super::settings::ProviderSettings;
 use crate::builtin::{Builtin, Surroundings};
+use crate::provider::ProviderSource;
 
 /// The buffer of a builtin's stream, in bytes. The same as a Linux pipe.
 const PIPE: usize = 64 * 1024;
@@ -49,7 +52,7 @@ pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
     if let Some(fakes) = &settings.fakes {
         return Ok(super::tests::start_fake(fakes));
     }
-    if let Some(builtin) = settings.builtin {
+    if let ProviderSource::Builtin(builtin) = settings.source {
         return Ok(start_builtin(builtin, settings, orphans));
     }
     let verified = verify(settings).await?;
@@ -59,7 +62,7 @@ pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
     let (leader, pipes) = GroupLeader::start(&launch, &mark, deadline).await.map_err(|error| {
         let hint = settings.install_hint.as_deref().filter(|_| error.kind() == std::io::ErrorKind::NotFound);
         let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-        let what = format!("{} could not be started: {error}{hint}", settings.program.display());
+        let what = format!("{} could not be started: {error}{hint}", settings.program().display());
         settings.error(CallOutcome::NotSent, HostCode::SpawnFailed, &what)
     })?;
     let child = Rc::new(Child { leader, _mark: mark, _verified: verified });
@@ -82,7 +85,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
     let [(stdin, input), (stdout, output), (stderr, errors)] = [duplex(PIPE), duplex(PIPE), duplex(PIPE)];
     let surroundings = Surroundings {
         environment: settings.environment.clone(),
-        directory: settings.directory.clone(),
+        directory: settings.cwd.clone(),
         orphans: orphans.clone(),
     };
     let killed = CancellationToken::new();
@@ -106,7 +109,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
 
 /// Checks the program against the settings before it is started.
 pub async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> {
-    let (trust, program) = (settings.trust.clone(), settings.program.clone());
+    let (trust, program) = (settings.trust(), settings.program().to_owned());
     let refused = |code, what: &str| settings.error(CallOutcome::NotSent, code, what);
     // This reads whole files.
     let verified = tokio::task::spawn_blocking(move || trust.verify(&program))
@@ -122,7 +125,10 @@ pub async fn verify(settings: &ProviderSettings) -> Result<Verified, CallError> 
 
 /// Builds the command line, including the wrapper and the variables that are always set.
 pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) -> Launch {
-    let mut command = settings.wrapper.iter().cloned().chain([program.as_os_str().to_owned()]);
+    let mut command = launcher(&settings.confine)
+        .into_iter()
+        .chain(settings.wrapper.iter().map(OsString::from))
+        .chain([program.as_os_str().to_owned()]);
     let program = command.next().unwrap_or_default();
     let mut environment = settings.environment.clone();
     let set = [
@@ -138,7 +144,7 @@ pub fn command(settings: &ProviderSettings, program: &Path, arguments: &[&str]) 
             .chain(arguments.iter().map(OsString::from))
             .collect(),
         environment,
-        directory: settings.directory.clone(),
+        directory: settings.cwd.clone(),
         user: settings.user.clone(),
     }
 }
@@ -174,10 +180,7 @@ pub struct Trust {
     pub sha256: Option<ProgramDigest>,
     /// Start a private copy of the verified file, so that nobody can replace it between check and start.
     pub copy: bool,
-    /// If set, programs must be in this directory after resolving symbolic links.
-    pub directory: Option<PathBuf>,
-    /// If set, only programs with these digests may be started.
-    pub allowed: Option<Vec<ProgramDigest>>,
+    pub allowed: AllowedPrograms,
 }
 
 /// Why a program may not be started.
@@ -227,7 +230,7 @@ impl Trust {
     pub fn verify(&self, program: &Path) -> Result<Verified, TrustError> {
         let read = |source| TrustError::Read { path: program.to_owned(), source };
         let mut path = program.to_owned();
-        if let Some(directory) = &self.directory {
+        if let Some(directory) = &self.allowed.directory {
             let within = fs::canonicalize(directory)
                 .map_err(|source| TrustError::Read { path: directory.clone(), source })?;
             path = fs::canonicalize(program).map_err(read)?;
@@ -235,7 +238,7 @@ impl Trust {
                 return Err(TrustError::Outside { path: program.to_owned(), directory: directory.clone() });
             }
         }
-        if self.sha256.is_none() && !self.copy && self.allowed.is_none() {
+        if self.sha256.is_none() && !self.copy && self.allowed.digests.is_none() {
             return Ok(Verified { path, _copy: None });
         }
         let (found, copy) = if self.copy {
@@ -255,7 +258,7 @@ impl Trust {
             return Err(TrustError::Mismatch { path: path(), found, expected });
         }
         let allowed =
-            self.allowed.as_ref().is_none_or(|list| list.iter().any(|digest| digest.matches(&found)));
+            self.allowed.digests.as_ref().is_none_or(|list| list.iter().any(|digest| digest.matches(&found)));
         if allowed { Ok(()) } else { Err(TrustError::Denied { path: path(), found }) }
     }
 }

@@ -41,8 +41,8 @@ impl ProviderSession {
         settings: Arc<ProviderSettings>,
         masks: Masks,
     ) -> Result<Self, CallError> {
-        let max_in_flight = u32::try_from(settings.max_in_flight.get()).unwrap_or(u32::MAX);
-        let offer = HostOffer::new(max_in_flight, settings.max_frame);
+        let max_in_flight = u32::try_from(settings.max_in_flight()).unwrap_or(u32::MAX);
+        let offer = HostOffer::new(max_in_flight, settings.max_frame_bytes);
         let host = schema.extensions.as_ref().map(|extensions| offer.agree(extensions)).transpose();
         let host = host.map_err(|mut error| {
             error.message = format!("provider `{}`: {}", settings.name, error.message);
@@ -64,7 +64,7 @@ impl ProviderSession {
     /// Builds the `configure` request. Registers the secrets in the configuration for masking.
     pub fn configure(&self, id: CallId) -> Result<EncodedFrame, CallError> {
         let declared = &self.schema.config;
-        let mut config = self.settings.config.clone();
+        let mut config = self.settings.config.0.clone();
         absolute_paths(declared, &mut config, &self.settings.folder);
         let is_secret = |name: &str| SECRET_NAMES.iter().any(|part| name.to_ascii_lowercase().contains(part));
         let by_name = config.iter().filter(|(name, _)| is_secret(name)).map(|(_, value)| value);

@@ -1,124 +1,238 @@
-//! Settings of a provider, and the rules that follow from them: the environment of its processes, and the backoff after crashes.
+//! The settings of a provider: an entry of `providers`, and what the caller adds to it.
 
-use std::collections::VecDeque;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fmt;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_kit::provider::{HostCode, Limits, Members, Schema, ValueRules};
-use quartermaster_runtime::backoff::Backoff;
-use quartermaster_runtime::child::{WITHHELD_VARIABLES, is_listed};
-use tokio::time::Instant;
-
 use super::call::{CallError, CallOutcome};
 use super::compat::UndoForm;
-use super::program::Trust;
+use super::confine::ProviderConfine;
+use super::environment::{ProviderEnv, check_variables, is_variable};
+use super::program::{ProgramDigest, Trust};
+use super::restart::Restart;
+use super::timeouts::Timeouts;
+use quartermaster_kit::provider::{AnyEncoding, HostCode, Limits, Schema, ValueRules, is_name};
+use quartermaster_runtime::config::HiddenMembers;
+use quartermaster_runtime::config::fault::Faults;
+use quartermaster_runtime::config::setting::{SettingType, text};
+use quartermaster_runtime::config::yaml::YamlNode;
+use quartermaster_runtime::{choices, section};
+use serde_json::Value as Json;
+
 use crate::builtin::Builtin;
+
+/// The entry in `providers` that describes the helper if it is a provider.
+pub const HELPER_PROVIDER: &str = "helper";
+/// Time window in which crashes of a helper are counted, and the pause after too many of them. It is short because servers soon
+/// make their next attempt.
+pub const HELPER_WINDOW: Duration = Duration::from_mins(1);
+
+section! {
+    /// The settings of a runner. The caller reads files and the environment.
+    pub struct ProviderSettings {
+        /// `exec:` and the path of the program, relative to this file. Or a provider that is part of Quartermaster:
+        /// `builtin/file` or `builtin/exec`, see docs/configuration.md#builtin-providers.
+        source: ProviderSource = ProviderSource::default(), example "exec:/usr/lib/providers/dns";
+        /// Configuration of the provider, by its schema. It may contain secrets and is never shown. Relative paths begin at
+        /// this file.
+        config: HiddenMembers = HiddenMembers::default(), example "{endpoint: 'https://dns.example.net'}";
+        /// SHA-256 digest of the program, as printed by `quartermaster provider lock`. A program with another digest is not
+        /// started. Default: not checked.
+        sha256: Option<ProgramDigest> = None, example "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
+        /// `copy`: run a private copy of the verified program. `check`: run the program itself.
+        pin: PinMode = PinMode::Check;
+        /// Limits for the responses of the provider.
+        timeouts: Timeouts = Timeouts::default();
+        /// Concurrent calls per process, if the provider accepts as many. Default: 64.
+        max_in_flight: Option<NonZeroUsize> = None, in NonZeroUsize::new(1)..=NonZeroUsize::new(1_000), example "8";
+        /// Number of processes.
+        instances: NonZeroUsize = NonZeroUsize::MIN, in NonZeroUsize::MIN..=MAX_INSTANCES;
+        /// Working folder of the processes. Default: that of Quartermaster.
+        cwd: Option<PathBuf> = None, example "/var/lib/dns";
+        /// Environment variables of the processes.
+        env: ProviderEnv = ProviderEnv::default();
+        /// How the processes are restarted after a crash.
+        restart: Restart = Restart::default();
+        /// Workarounds for providers that don't follow the protocol.
+        compat: ProviderCompat = ProviderCompat::default();
+        /// Command that starts the program, such as a sandbox.
+        wrapper: Vec<String> = Vec::new(), example "[bwrap, --ro-bind, /, /, --tmpfs, /tmp, --unshare-net, --]";
+        /// Fail a call if its outputs don't match the schema.
+        strict_outputs: bool = false;
+        /// `eager`: start with Quartermaster. `lazy`: start with the first call.
+        start: StartMode = StartMode::Lazy;
+        /// Stop a process after this long without work.
+        idle_stop: Option<Duration> = None;
+        /// Help text that is shown if the program is missing.
+        install_hint: Option<String> = None, example "apt install provider-dns";
+        /// Maximum length of a line, in both directions.
+        max_frame_bytes: usize = DEFAULT_MAX_FRAME, in 4_096..=1_073_741_824;
+        /// Restrictions for the processes and everything they start, see docs/configuration.md#restrict-a-provider.
+        confine: ProviderConfine = ProviderConfine::default();
+    }
+    and {
+        name: String = String::new();
+        arguments: Vec<OsString> = Vec::new();
+        /// The user to run as: `USER` or `USER:GROUP`. `None` keeps our own.
+        user: Option<String> = None;
+        /// The programs that may be started at all.
+        allowed: AllowedPrograms = AllowedPrograms::default();
+        /// The base of relative paths in the configuration and in steps: the folder of the file that contains them.
+        folder: PathBuf = PathBuf::new();
+        /// Start as many processes as are needed for this many calls at once, given the limit that the provider declares.
+        /// Takes precedence over `instances`.
+        at_once: Option<NonZeroUsize> = None;
+        /// The longest queue; further calls are rejected.
+        queue: usize = 1_024;
+        /// The complete environment of its processes, except for the variables that are always set.
+        environment: Vec<(OsString, OsString)> = Vec::new();
+        /// The run id, for `X_PROVIDER_RUN` and the log.
+        run: String = String::new();
+        /// The output of its `schema` subcommand, if it was run. A process that declares something else causes a warning.
+        probed: Option<Arc<Schema>> = None;
+        /// Unit tests get the processes here instead of starting a program.
+        #[cfg(test)]
+        fakes: Option<super::tests::Fakes> = None;
+    }
+}
+
+section! {
+    #[derive(Debug)]
+    pub struct AllowedPrograms {
+        /// (+) The only folder from which providers may be started, after symbolic links are resolved. Default: any folder.
+        directory as "providers_dir": Option<PathBuf> = None, example "/usr/lib/providers";
+        /// (+) SHA-256 digests of the programs that may be started as providers. An empty list allows none. Default: any program.
+        digests as "providers_allow": Option<Vec<ProgramDigest>> = None, example "[]";
+    }
+}
 
 /// The largest frame in either direction, in bytes.
 pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
-/// The longest queue; further calls are rejected.
-const DEFAULT_QUEUE: usize = 1_024;
 /// Maximum number of open calls on one process, if the provider allows as many.
 const DEFAULT_IN_FLIGHT: usize = 64;
+const MAX_INSTANCES: NonZeroUsize = NonZeroUsize::MIN.saturating_add(255);
 
-/// The configuration of a runner. The caller reads files and the environment.
-#[derive(Clone)]
-pub struct ProviderSettings {
-    pub name: String,
-    /// The absolute path of the program.
-    pub program: PathBuf,
-    /// A provider that is part of this program. If set, no process is started and `program` is ignored.
-    pub builtin: Option<Builtin>,
-    pub arguments: Vec<OsString>,
-    /// A command to put in front of the program, such as a sandbox tool with its arguments.
-    pub wrapper: Vec<OsString>,
-    /// The user to run as: `USER` or `USER:GROUP`. `None` keeps our own.
-    pub user: Option<String>,
-    /// Checks of the program before it is started.
-    pub trust: Trust,
-    /// The configuration for the provider. Contains secrets.
-    pub config: Members,
-    /// The base of relative paths in the configuration and in steps: the folder of the file that contains them.
-    pub folder: PathBuf,
-    pub timeouts: Timeouts,
-    /// Maximum number of open calls on one process. The provider's own limit applies too.
-    pub max_in_flight: NonZeroUsize,
-    /// The number of processes.
-    pub instances: NonZeroUsize,
-    /// Start as many processes as are needed for this many calls at once, given the limit that the provider declares. Takes
-    /// precedence over `instances`.
-    pub at_once: Option<NonZeroUsize>,
-    /// The longest queue; further calls are rejected.
-    pub queue: usize,
-    /// The working directory of its processes. `None` uses our own.
-    pub directory: Option<PathBuf>,
-    /// The complete environment of its processes, except for the variables that are always set.
-    pub environment: Vec<(OsString, OsString)>,
-    /// The run id, for `X_PROVIDER_RUN` and the log.
-    pub run: String,
-    /// Backoff and limits for restarts after a crash.
-    pub restart: Restart,
-    /// Workarounds for providers that need them.
-    pub compat: Compat,
-    /// The largest frame in either direction, in bytes.
-    pub max_frame: usize,
-    /// Fail a call if its outputs don't match the schema.
-    pub strict_outputs: bool,
-    /// Start the processes with the runner instead of with the first call.
-    pub eager: bool,
-    /// Stop processes that were idle for this long. `None` keeps them.
-    pub idle_stop: Option<Duration>,
-    /// Shown if the program is missing: how to install it.
-    pub install_hint: Option<String>,
-    /// The output of its `schema` subcommand, if it was run. A process that declares something else causes a warning.
-    pub probed: Option<Arc<Schema>>,
-    /// Unit tests get the processes here instead of starting a program.
-    #[cfg(test)]
-    pub(super) fakes: Option<super::tests::Fakes>,
+section! {
+    #[derive(Debug, Copy)]
+    pub struct ProviderCompat {
+        /// `log`: log invalid lines on standard output. `fail`: end the process.
+        stray_stdout: StrayStdout = StrayStdout::Fail;
+        /// `probe`: check for signs of life although the provider doesn't declare support for it.
+        ping: PingMode = PingMode::Declared;
+        /// `describe`: for a program without the subcommand `schema`.
+        schema_probe: SchemaProbe = SchemaProbe::Schema;
+        /// How an undo is requested. `auto`: with an object, or with `true` if the provider asks for a boolean. `boolean`: with
+        /// `true`. `never`: not at all.
+        undo: UndoForm = UndoForm::Auto;
+        /// `legacy`: `null` gets the default, only `x_path` marks a path, a default in a string is JSON, `any` is plain JSON,
+        /// and outputs are not converted.
+        values: ValueForm = ValueForm::Standard;
+        /// Which values of type `any` are sent with their type. `nested`: those inside another type. `plain`: none. `cty`: all.
+        /// Default: `nested`, or `plain` with `values: legacy`.
+        any_encoding: Option<AnyEncoding> = None, example "cty";
+    }
+}
+
+impl ProviderCompat {
+    pub fn value_rules(self) -> ValueRules {
+        let is_legacy = self.values == ValueForm::Legacy;
+        let usual = if is_legacy { AnyEncoding::Plain } else { AnyEncoding::Nested };
+        ValueRules { any_encoding: self.any_encoding.unwrap_or(usual), is_legacy }
+    }
+}
+
+choices! {
+    pub enum PinMode { "check" => Check, "copy" => Copy }
+    pub enum StartMode { "lazy" => Lazy, "eager" => Eager }
+    pub enum StrayStdout { "fail" => Fail, "log" => Log }
+    pub enum PingMode { "declared" => Declared, "probe" => Probe }
+    pub enum SchemaProbe { "schema" => Schema, "describe" => Describe }
+    pub enum ValueForm { "standard" => Standard, "legacy" => Legacy }
+}
+choices! {
+    UndoForm { "auto" => Auto, "boolean" => Boolean, "never" => Never }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ProviderSource {
+    /// The absolute path of a program. Only a configuration with errors has an empty one.
+    Program(PathBuf),
+    Builtin(Builtin),
+}
+
+impl Default for ProviderSource {
+    fn default() -> Self {
+        Self::Program(PathBuf::new())
+    }
+}
+
+impl SettingType for ProviderSource {
+    const KIND: &'static str = "text";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let source = text(key, node, faults)?;
+        if let Some(name) = source.strip_prefix("builtin/") {
+            let builtin = Builtin::from_name(name);
+            if builtin.is_none() {
+                let help = format!("known: {}", Builtin::ALL.map(Builtin::name).join(", "));
+                faults.error(key, format!("unknown builtin provider {name:?}"), &help);
+            }
+            return builtin.map(Self::Builtin);
+        }
+        let program = source.strip_prefix("exec:").filter(|path| !path.is_empty());
+        if program.is_none() {
+            let help = "use `exec:` and the path of the program, absolute or relative to this file, or `builtin/` and a name";
+            faults.error(key, "it has no program", help);
+        }
+        program.map(|path| Self::Program(path.into()))
+    }
+
+    fn show(&self) -> Json {
+        match self {
+            Self::Program(path) if path.as_os_str().is_empty() => "".into(),
+            Self::Program(path) => format!("exec:{}", path.display()).into(),
+            Self::Builtin(builtin) => builtin.to_string().into(),
+        }
+    }
+}
+
+impl fmt::Debug for ProviderSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProviderSettings")
+            .field("name", &self.name)
+            .field("source", &self.source)
+            .field("instances", &self.instances)
+            .finish_non_exhaustive()
+    }
 }
 
 impl ProviderSettings {
-    /// Settings with default limits, no configuration and an empty environment. Processes start with the first call and keep
-    /// running.
+    /// Settings with default limits, no configuration and an empty environment.
     pub fn new(name: impl Into<String>, program: impl Into<PathBuf>) -> Self {
-        Self {
-            name: name.into(),
-            program: program.into(),
-            builtin: None,
-            arguments: Vec::new(),
-            wrapper: Vec::new(),
-            user: None,
-            trust: Trust::default(),
-            config: Members::new(),
-            folder: PathBuf::new(),
-            timeouts: Timeouts::default(),
-            max_in_flight: NonZeroUsize::new(DEFAULT_IN_FLIGHT).unwrap_or(NonZeroUsize::MIN),
-            instances: NonZeroUsize::MIN,
-            at_once: None,
-            queue: DEFAULT_QUEUE,
-            directory: None,
-            environment: Vec::new(),
-            run: String::new(),
-            restart: Restart::default(),
-            compat: Compat::default(),
-            max_frame: DEFAULT_MAX_FRAME,
-            strict_outputs: false,
-            eager: false,
-            idle_stop: None,
-            install_hint: None,
-            probed: None,
-            #[cfg(test)]
-            fakes: None,
-        }
+        Self { name: name.into(), source: ProviderSource::Program(program.into()), ..Self::default() }
     }
 
     /// Settings of a builtin with default limits.
     pub fn builtin(name: impl Into<String>, builtin: Builtin) -> Self {
-        Self { builtin: Some(builtin), ..Self::new(name, PathBuf::new()) }
+        Self { name: name.into(), source: ProviderSource::Builtin(builtin), ..Self::default() }
+    }
+
+    /// A copy for a runner, whose processes get what `env` lets through of our environment.
+    #[must_use]
+    pub fn with_environment(&self) -> Self {
+        Self { environment: self.env.apply(std::env::vars_os()), ..self.clone() }
+    }
+
+    /// Checks of the program before it is started.
+    pub fn trust(&self) -> Trust {
+        Trust { sha256: self.sha256, copy: self.pin == PinMode::Copy, allowed: self.allowed.clone() }
+    }
+
+    pub(super) fn max_in_flight(&self) -> usize {
+        self.max_in_flight.map_or(DEFAULT_IN_FLIGHT, NonZeroUsize::get)
     }
 
     /// An error of this provider.
@@ -128,203 +242,69 @@ impl ProviderSettings {
 
     /// The limits of a frame in either direction.
     pub(super) const fn limits(&self) -> Limits {
-        Limits { max_bytes: self.max_frame, ..Limits::PROVIDER }
+        Limits { max_bytes: self.max_frame_bytes, ..Limits::PROVIDER }
     }
-}
 
-impl fmt::Debug for ProviderSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ProviderSettings")
-            .field("name", &self.name)
-            .field("program", &self.program)
-            .field("instances", &self.instances)
-            .finish_non_exhaustive()
+    /// True if the schema comes from a `describe` request instead of the subcommand `schema`.
+    pub fn is_probed_by_describe(&self) -> bool {
+        self.compat.schema_probe == SchemaProbe::Describe
     }
-}
 
-#[derive(Debug, Clone, Copy)]
-pub struct Timeouts {
-    pub schema: Duration,
-    /// From the start of the process to its answer to `describe`.
-    pub describe: Duration,
-    /// From writing the request to the answer. Also applies to `x/lookup` and `x/validate`.
-    pub configure: Duration,
-    /// From writing the request to the answer. `None` means no timeout. The timeout of the call or the action takes precedence.
-    pub execute: Option<Duration>,
-    /// The longest time that one write may be blocked.
-    pub write: Duration,
-    /// The whole shutdown. The request is sent at the start, standard input is closed after 3/5, SIGTERM is sent after 4/5 and
-    /// SIGKILL at the end.
-    pub shutdown: Duration,
-    /// How long to wait for the answer to a cancelled call if the provider doesn't support `x/cancel`.
-    pub abandon: Duration,
-    /// How long to wait for the answer after sending `x/cancel`.
-    pub cancel: Duration,
-    /// Send a ping after this long without a frame, if the provider supports it.
-    pub ping_every: Duration,
-    /// How long to wait for the answer to a ping.
-    pub ping: Duration,
-}
+    /// The absolute path of the program; empty for a builtin provider.
+    pub fn program(&self) -> &Path {
+        match &self.source {
+            ProviderSource::Program(path) => path,
+            ProviderSource::Builtin(_) => Path::new(""),
+        }
+    }
 
-impl Default for Timeouts {
-    fn default() -> Self {
-        Self {
-            schema: Duration::from_secs(10),
-            describe: Duration::from_secs(5),
-            configure: Duration::from_secs(30),
-            execute: Some(Duration::from_mins(10)),
-            write: Duration::from_secs(30),
-            shutdown: Duration::from_secs(5),
-            abandon: Duration::from_secs(2),
-            cancel: Duration::from_secs(10),
-            ping_every: Duration::from_secs(30),
-            ping: Duration::from_secs(10),
+    /// Checks an entry and resolves its relative paths, which start at `folder`.
+    pub fn complete(&mut self, name: &str, folder: &Path, faults: &mut Faults) {
+        let entry = format!("providers.{name}");
+        let key = |key: &str| format!("{entry}.{key}");
+        name.clone_into(&mut self.name);
+        folder.clone_into(&mut self.folder);
+        if !is_name(name) {
+            let help = "use letters, digits, _ and -, starting with a letter";
+            faults.error(&entry, "this is not a valid provider name", help);
+        }
+        if !faults.is_set(&key("source")) {
+            let help = "set `source: exec:<path of the program>` or `source: builtin/<name>`";
+            faults.error(&entry, "it has no source", help);
+        }
+        match &mut self.source {
+            ProviderSource::Program(path) if path.as_os_str().is_empty() => {}
+            ProviderSource::Program(path) => *path = folder.join(&*path),
+            ProviderSource::Builtin(_) => {
+                for key in ["sha256", "pin", "wrapper", "install_hint", "confine"].map(key) {
+                    if faults.is_set(&key) {
+                        let help = "remove it, or run the provider as a separate program: `quartermaster provider builtin`";
+                        faults.error(&key, "a builtin provider is not a separate program", help);
+                    }
+                }
+            }
+        }
+        self.cwd = self.cwd.take().map(|cwd| folder.join(cwd));
+        self.timeouts.execute = self.timeouts.execute.filter(|limit| !limit.is_zero());
+        self.idle_stop = self.idle_stop.filter(|idle| !idle.is_zero());
+        check_variables(&key("env.pass"), &self.env.pass, faults);
+        for name in self.env.set.keys().filter(|name| !is_variable(name)) {
+            let key = key(&format!("env.set.{name}"));
+            faults.error(&key, "it is not a valid variable name", "use a name such as TZ");
         }
     }
 }
 
-/// Restarts of crashed processes.
-#[derive(Debug, Clone, Copy)]
-pub struct Restart {
-    /// The first delay. It doubles with each further crash; the actual delay is a random part of it.
-    pub min: Duration,
-    pub max: Duration,
-    /// Number of crashes within the window that disables the provider.
-    pub limit: usize,
-    /// The time in which crashes are counted. A disabled provider is enabled again after this time.
-    pub window: Duration,
-}
+impl SettingType for ProgramDigest {
+    const KIND: &'static str = "SHA-256 digest";
 
-impl Default for Restart {
-    fn default() -> Self {
-        Self {
-            min: Duration::from_millis(500),
-            max: Duration::from_secs(30),
-            limit: 5,
-            window: Duration::from_mins(10),
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Compat {
-    /// After the handshake, log lines on standard output that are not frames instead of ending the process.
-    pub log_stray_stdout: bool,
-    /// Send pings even if the provider doesn't declare support for them: any answer shows that it is alive.
-    pub ping_probe: bool,
-    pub undo: UndoForm,
-    pub values: ValueRules,
-}
-
-/// The variables of [`Inherit::Clean`].
-const CLEAN: [&str; 17] = [
-    "PATH",
-    "HOME",
-    "USER",
-    "LANG",
-    "LC_ALL",
-    "TZ",
-    "TMPDIR",
-    "SSL_CERT_FILE",
-    "SSL_CERT_DIR",
-    "HTTP_PROXY",
-    "HTTPS_PROXY",
-    "NO_PROXY",
-    "ALL_PROXY",
-    "http_proxy",
-    "https_proxy",
-    "no_proxy",
-    "all_proxy",
-];
-
-/// Variables that providers never get, in addition to [`WITHHELD_VARIABLES`]. A `*` at the end matches any suffix.
-const NOT_FOR_PROVIDERS: [&str; 4] = ["CHORIA_*", "MCOLLECTIVE_*", "NATS_*", "X_PROVIDER_*"];
-
-/// How much of our environment a provider inherits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Inherit {
-    /// All variables except our own secrets. Used on the command line.
-    All,
-    /// Only common variables, such as `PATH` and those for proxies. Used in a service.
-    Clean,
-}
-
-#[derive(Debug, Clone)]
-pub struct EnvironmentRules {
-    pub inherit: Inherit,
-    /// More variables to pass on; a `*` at the end matches any suffix.
-    pub pass: Vec<String>,
-    /// Variables to set. Don't put secrets here: other processes may be able to read the environment.
-    pub set: Vec<(OsString, OsString)>,
-}
-
-/// Applies the rules to `variables`.
-pub fn environment(
-    variables: impl IntoIterator<Item = (OsString, OsString)>,
-    rules: &EnvironmentRules,
-) -> Vec<(OsString, OsString)> {
-    let passes = |name: &OsStr| match rules.inherit {
-        Inherit::All => true,
-        Inherit::Clean => is_listed(name, &CLEAN) || is_listed(name, &rules.pass),
-    };
-    let is_removed = |name: &OsStr| {
-        is_listed(name, &WITHHELD_VARIABLES)
-            || is_listed(name, &NOT_FOR_PROVIDERS)
-            || rules.set.iter().any(|(set, _)| set == name)
-    };
-    let kept = variables.into_iter().filter(|(name, _)| passes(name) && !is_removed(name));
-    kept.chain(rules.set.iter().cloned()).collect()
-}
-
-/// The recent crashes of a provider.
-#[derive(Debug, Default)]
-pub struct Crashes(VecDeque<Instant>);
-
-impl Crashes {
-    /// Counts a crash. Returns the delay before the next start: a random part of a maximum that doubles with each crash. `random` is
-    /// uniform in `[0, 1)`.
-    ///
-    /// # Errors
-    /// There were too many crashes. Returns their number.
-    pub fn add(&mut self, restart: &Restart, now: Instant, random: f64) -> Result<Duration, usize> {
-        self.0.push_back(now);
-        self.0.retain(|crash| now.saturating_duration_since(*crash) <= restart.window);
-        let crashes = self.0.len();
-        if crashes >= restart.limit {
-            return Err(crashes);
-        }
-        let doublings = u32::try_from(crashes.saturating_sub(1)).unwrap_or(u32::MAX);
-        let longest = Backoff { first: restart.min, cap: restart.max }.delay(doublings);
-        Ok(longest.mul_f64(random.clamp(0.0, 1.0)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The results for crashes at these seconds, in the middle of the random range.
-    fn delays(seconds: impl IntoIterator<Item = u64>) -> Vec<Result<u128, usize>> {
-        let (start, mut crashes) = (Instant::now(), Crashes::default());
-        let add = |second| crashes.add(&Restart::default(), start + Duration::from_secs(second), 0.5);
-        seconds.into_iter().map(add).map(|delay| delay.map(|delay| delay.as_millis())).collect()
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let digest = Self::parse(&text(key, node, faults)?);
+        let help = "use the 64 hexadecimal digits that `quartermaster provider lock` prints";
+        digest.or_else(|| faults.reject(key, "it is not a SHA-256 digest", help))
     }
 
-    #[test]
-    fn delays_double_and_five_crashes_within_ten_minutes_disable_the_provider() {
-        assert_eq!(delays([0, 1, 2, 3, 4]), [Ok(250), Ok(500), Ok(1_000), Ok(2_000), Err(5)]);
-    }
-
-    #[test]
-    fn crashes_far_apart_do_not_count_together() {
-        assert_eq!(delays((0..20).map(|crash| crash * 601)), [Ok(250); 20]);
-    }
-
-    #[test]
-    fn no_delay_is_longer_than_the_maximum() {
-        let restart = Restart { limit: usize::MAX, ..Restart::default() };
-        let (now, mut crashes) = (Instant::now(), Crashes::default());
-        let longest = (0..100).map(|_| crashes.add(&restart, now, 1.0).unwrap()).max();
-        assert_eq!(longest, Some(restart.max));
+    fn show(&self) -> Json {
+        self.to_string().into()
     }
 }

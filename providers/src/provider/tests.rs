@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::program::Process;
 use super::{ProviderCall, ProviderHandle, ProviderParts, ProviderSettings};
+use crate::provider::{PingMode, StartMode};
 
 /// The buffer of each stream, in bytes. Larger frames block until they are read.
 const PIPE: usize = 4096;
@@ -312,8 +313,10 @@ async fn an_idle_provider_is_pinged_every_thirty_seconds() {
 #[actix::test]
 async fn a_provider_that_declares_nothing_is_never_pinged() {
     for ping_probe in [false, true] {
-        let (_bench, mut process, call) =
-            busy(PLAIN, |settings| settings.compat.ping_probe = ping_probe).await;
+        let (_bench, mut process, call) = busy(PLAIN, |settings| {
+            settings.compat.ping = if ping_probe { PingMode::Probe } else { PingMode::Declared }
+        })
+        .await;
         process.answer(3).await;
         call.await.unwrap();
         let asked = timeout(Duration::from_secs(31), process.next()).await;
@@ -431,7 +434,7 @@ async fn a_partly_written_call_is_not_retried() {
 #[actix::test]
 async fn all_processes_must_declare_the_schema_of_the_first() {
     let mut bench = Bench::new(|settings| {
-        settings.eager = true;
+        settings.start = StartMode::Eager;
         settings.instances = NonZeroUsize::new(3).unwrap();
     });
     let mut first = bench.process().await;

@@ -6,6 +6,7 @@
 //! files: the fleet runs steps for a server, and `quartermaster steps` runs them from a file.
 
 mod call;
+mod config;
 mod expression;
 mod ledger;
 mod record;
@@ -15,6 +16,7 @@ mod scope;
 mod tests;
 
 pub use call::{Boxed, Providers, StepCall, StepPort};
+pub use config::{OnFailure, StepConfig, StepError, StepsConfig};
 pub use expression::{BinaryOperator, PartialValue, Scope, StepReference, StepTemplate};
 pub use ledger::{
     EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quartermaster_providers::provider::CallOutcome;
+use quartermaster_providers::provider::{CallOutcome, StartMode};
 
 use super::support::{alive, eventually, limited, members, provider, there};
 
@@ -119,7 +119,7 @@ async fn processes_start_with_the_first_call_or_with_the_runner() {
     let site = provider(text);
     let lazy = site.run();
     let site = provider(text);
-    let eager = site.with(|settings| settings.eager = true).run();
+    let eager = site.with(|settings| settings.start = StartMode::Eager).run();
     eventually("the eager one runs", || eager.handle.snapshot().ready == 1).await;
     assert_eq!((lazy.handle.snapshot().started, lazy.file("pids")), (0, String::new()));
     limited(lazy.handle.execute("do", members("{}"))).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quartermaster_providers::provider::CallOutcome;
+use quartermaster_providers::provider::{CallOutcome, StrayStdout};
 
 use super::support::{json, limited, provider, shown};
 
@@ -99,7 +99,7 @@ async fn a_text_line_on_stdout_ends_the_process() {
     assert_eq!(error.error.detail.as_deref(), Some("Traceback: oh"));
 
     let site = provider(later);
-    let bench = site.with(|settings| settings.compat.log_stray_stdout = true).run();
+    let bench = site.with(|settings| settings.compat.stray_stdout = StrayStdout::Log).run();
     assert!(bench.act("1").await.is_ok(), "forgiven where it is set so");
     assert!(bench.has_fact("wrote a line that is not a frame: Traceback: oh"), "{:?}", bench.facts());
     bench.close().await;

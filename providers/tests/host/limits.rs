@@ -186,7 +186,7 @@ async fn an_unanswered_cancel_replaces_the_process() {
 async fn dropped_callers_cancel_their_calls() {
     let how = "fail(id, 'cancelled', 'stopped')";
     let site = provider(&cancellable(how));
-    let bench = site.with(|settings| settings.max_in_flight = std::num::NonZeroUsize::MIN).run();
+    let bench = site.with(|settings| settings.max_in_flight = Some(std::num::NonZeroUsize::MIN)).run();
     limited(bench.handle.start()).await.unwrap();
     let (first, second) = (bench.act("1"), bench.act("2"));
     {

@@ -3,7 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use quartermaster_providers::provider::{CallError, CallOutcome, Probed, ProgramDigest, digest, probe};
+use quartermaster_providers::provider::{
+    CallError, CallOutcome, PinMode, Probed, ProgramDigest, ProviderSource, digest, probe,
+};
 use quartermaster_runtime::child::Orphans;
 
 use super::support::{Site, limited, provider, write_program};
@@ -70,12 +72,12 @@ async fn refusal(site: Site) -> Option<String> {
 #[actix::test]
 async fn a_program_with_a_wrong_checksum_is_not_started() {
     let site = provider(GOOD);
-    let right = digest(&site.settings.program).unwrap();
+    let right = digest(site.settings.program()).unwrap();
     assert_eq!(ProgramDigest::parse(&right.to_string().to_uppercase()), Some(right));
-    assert_eq!(refusal(site.with(|settings| settings.trust.sha256 = Some(right))).await, None);
+    assert_eq!(refusal(site.with(|settings| settings.sha256 = Some(right))).await, None);
     let site = provider(GOOD);
     let wrong = ProgramDigest([7; 32]);
-    let site = site.with(|settings| settings.trust.sha256 = Some(wrong));
+    let site = site.with(|settings| settings.sha256 = Some(wrong));
     assert_eq!(refusal(site).await.as_deref(), Some("host.checksum_mismatch"));
 }
 
@@ -83,15 +85,15 @@ async fn a_program_with_a_wrong_checksum_is_not_started() {
 async fn a_private_copy_protects_from_replaced_programs() {
     let text = format!("sys.path.insert(0, os.environ['KIT'])\n{GOOD}");
     let site = provider("");
-    let python = fs::read_to_string(&site.settings.program).unwrap().lines().next().unwrap().to_owned();
+    let python = fs::read_to_string(site.settings.program()).unwrap().lines().next().unwrap().to_owned();
     let kit = "import sys, os; sys.path.insert(0, os.environ['KIT'])\nfrom kit import *";
-    write_program(&site.settings.program, &format!("{python}\n{kit}\n{text}\n"));
-    let pinned = digest(&site.settings.program).unwrap();
-    let program = site.settings.program.clone();
+    write_program(site.settings.program(), &format!("{python}\n{kit}\n{text}\n"));
+    let pinned = digest(site.settings.program()).unwrap();
+    let program = site.settings.program().to_owned();
     let folder = site.dir.path().as_os_str().to_owned();
     let site = site.with(|settings| {
-        settings.trust.sha256 = Some(pinned);
-        settings.trust.copy = true;
+        settings.sha256 = Some(pinned);
+        settings.pin = PinMode::Copy;
         settings.environment.push(("KIT".into(), folder));
     });
     let bench = site.run();
@@ -111,18 +113,18 @@ async fn programs_outside_of_the_directory_or_the_list_are_not_started() {
     let site = provider(GOOD);
     let elsewhere = tempfile::TempDir::new().unwrap();
     let link = elsewhere.path().join("provider");
-    std::os::unix::fs::symlink(&site.settings.program, &link).unwrap();
+    std::os::unix::fs::symlink(site.settings.program(), &link).unwrap();
     let site = site.with(|settings| {
-        settings.trust.directory = Some(elsewhere.path().to_owned());
-        settings.program = link;
+        settings.allowed.directory = Some(elsewhere.path().to_owned());
+        settings.source = ProviderSource::Program(link);
     });
     assert_eq!(refusal(site).await.as_deref(), Some("host.checksum_mismatch"), "a link out of it");
     let site = provider(GOOD);
     let inside = site.dir.path().to_owned();
-    assert_eq!(refusal(site.with(|settings| settings.trust.directory = Some(inside))).await, None);
+    assert_eq!(refusal(site.with(|settings| settings.allowed.directory = Some(inside))).await, None);
     let site = provider(GOOD);
-    let right = digest(&site.settings.program).unwrap();
-    assert_eq!(refusal(site.with(|settings| settings.trust.allowed = Some(vec![right]))).await, None);
+    let right = digest(site.settings.program()).unwrap();
+    assert_eq!(refusal(site.with(|settings| settings.allowed.digests = Some(vec![right]))).await, None);
     let site = provider(GOOD);
-    assert!(refusal(site.with(|settings| settings.trust.allowed = Some(vec![]))).await.is_some());
+    assert!(refusal(site.with(|settings| settings.allowed.digests = Some(vec![]))).await.is_some());
 }

@@ -3,9 +3,7 @@
 use std::ffi::OsString;
 
 use quartermaster_kit::provider::{CallContext, Execute};
-use quartermaster_providers::provider::{
-    EnvironmentRules, Inherit, ProviderCall, ProviderRequest, environment,
-};
+use quartermaster_providers::provider::{Inherit, ProviderCall, ProviderEnv, ProviderRequest};
 
 use super::support::{json, limited, members, provider};
 
@@ -25,16 +23,13 @@ async fn providers_get_only_the_allowed_variables() {
         "NOTIFY_SOCKET",
     ];
     let names = |inherit, pass: &[&str]| {
-        let rules = EnvironmentRules {
-            inherit,
+        let rules = ProviderEnv {
+            mode: inherit,
             pass: pass.iter().map(ToString::to_string).collect(),
-            set: vec![("TZ".into(), "UTC".into())],
+            set: [("TZ".into(), "UTC".into())].into(),
         };
         let variables = ours.map(|name| (OsString::from(name), OsString::from("v")));
-        environment(variables, &rules)
-            .into_iter()
-            .map(|(name, _)| name.into_string().unwrap())
-            .collect::<Vec<_>>()
+        rules.apply(variables).into_iter().map(|(name, _)| name.into_string().unwrap()).collect::<Vec<_>>()
     };
     assert_eq!(
         names(Inherit::Clean, &["AWS_PROFILE", "NATS_PASSWORD"]),

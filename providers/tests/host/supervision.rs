@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quartermaster_providers::provider::{CallOutcome, ProviderCall, ProviderEvent};
+use quartermaster_providers::provider::{CallOutcome, ProviderCall, ProviderEvent, ProviderSource};
 
 use super::support::{Bench, eventually, json, limited, members, provider, shown};
 
@@ -155,7 +155,7 @@ async fn a_missing_program_is_reported_with_the_install_hint() {
     let site = provider("");
     let bench = site
         .with(|settings| {
-            settings.program = settings.program.with_file_name("missing");
+            settings.source = ProviderSource::Program(settings.program().with_file_name("missing"));
             settings.install_hint = Some("get it from the package dns-provider".to_owned());
             settings.restart.limit = 1;
         })

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_providers::provider::{
-    CallError, EnvironmentRules, Inherit, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts,
-    ProviderReply, ProviderRequest, ProviderSettings, TraceLine, environment,
+    CallError, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply, ProviderRequest,
+    ProviderSettings, TraceLine,
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_testkit::require;
@@ -33,8 +33,7 @@ pub fn provider(text: &str) -> Site {
     let text = format!("#!{} -Ss\nfrom kit import *\n{text}\n", python.display());
     write_program(&program, &text);
     let mut settings = ProviderSettings::new("dns", program);
-    let rules = EnvironmentRules { inherit: Inherit::Clean, pass: vec![], set: vec![] };
-    settings.environment = environment(std::env::vars_os(), &rules);
+    settings = settings.with_environment();
     settings.restart.min = Duration::from_millis(20);
     settings.restart.max = Duration::from_millis(100);
     // An interpreter starts slowly on a busy machine.
@@ -58,7 +57,7 @@ pub struct Bench {
 impl Site {
     /// Sets the configuration.
     pub fn config(mut self, config: &str) -> Self {
-        self.settings.config = members(config);
+        self.settings.config.0 = members(config);
         self
     }
 

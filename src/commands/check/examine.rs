@@ -12,7 +12,9 @@ use quartermaster_actors::journal::StateDirError;
 use quartermaster_actors::vault::Security;
 use quartermaster_actors::{journal, vault};
 use quartermaster_kit::provider::Schema;
+use quartermaster_providers::provider::{ProviderSettings, ProviderSource};
 use quartermaster_runtime::child::{SETPRIV, find_program, missing_interpreter};
+use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::telemetry::LogTarget;
 use quartermaster_runtime::{clock, text};
 use rustix::fs::{Access, access};
@@ -24,12 +26,9 @@ use rustix::thread::{CapabilitySet, capabilities};
 use super::service::open_for_service;
 use super::steps;
 use crate::account::{UnixAccount, how_to_read, user_name};
+use crate::app::settings;
 use crate::app::web::{read_certificate, read_token};
-use crate::app::{providers, settings};
-use crate::config::{
-    Config, FaultKind, Faults, FleetConfig, ListenAddress, ProviderConfig, ProviderSource, SECRET_KEYS,
-    Severity, SystemContext,
-};
+use crate::config::{Config, FleetConfig, ListenAddress, SECRET_KEYS, SystemContext};
 
 /// Checks everything the configuration refers to without changing or connecting to anything; providers are only asked for their
 /// schemas. Returns the schemas of the providers used in steps.
@@ -39,7 +38,7 @@ pub fn examine(
     faults: &mut Faults,
 ) -> BTreeMap<String, Arc<Schema>> {
     let path = OsString::from(system.env.get("PATH").unwrap_or_default());
-    match &config.helper_user {
+    match &config.helper_runs.user {
         None => helper(config, &path, faults),
         Some(user) => {
             // The service manager sets this variable. In the service itself, a missing permission is final.
@@ -201,10 +200,12 @@ fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mu
 }
 
 /// Checks that a provider's program exists, is executable and matches the pinned digest, without starting it.
-fn program_of(config: &Config, provider: &ProviderConfig, path: &OsString, faults: &mut Faults) {
+fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, faults: &mut Faults) {
     let key = format!("providers.{}.source", provider.name);
     if let ProviderSource::Builtin(builtin) = provider.source {
-        if builtin.starts_programs() && (config.providers_dir.is_some() || config.providers_allow.is_some()) {
+        if builtin.starts_programs()
+            && (config.allowed_providers.directory.is_some() || config.allowed_providers.digests.is_some())
+        {
             let what = format!(
                 "{builtin} can start any program, but providers_dir or providers_allow limits the allowed ones"
             );
@@ -220,7 +221,7 @@ fn program_of(config: &Config, provider: &ProviderConfig, path: &OsString, fault
         return;
     }
     if startable(&key, program, path, hint, faults)
-        && let Err(error) = providers::settings(config, provider).trust.verify(program)
+        && let Err(error) = provider.trust().verify(program)
     {
         let help = "check who changed the program, or correct sha256, providers_dir or providers_allow";
         faults.error(&key, error.to_string(), help);

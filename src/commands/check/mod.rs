@@ -17,6 +17,7 @@ use serde::Serialize;
 pub use self::examine::examine;
 pub use self::render::{Style, render};
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::LogTarget;
 
@@ -24,8 +25,7 @@ use self::service::InstalledService;
 use crate::account::user_name;
 use crate::app::{ConnectError, ConnectReport, connect_check};
 use crate::config::{
-    Config, FaultKind, Faults, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext,
-    default_file, load,
+    Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, default_file, load,
 };
 use crate::machine;
 
@@ -221,7 +221,7 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     let (yaml, choria) = (config.yaml_file.display(), config.choria_file.display());
     let mut list = vec![format!("configuration files {yaml} and {choria}")];
     let helper = &config.helper.program;
-    match &config.helper_user {
+    match &config.helper_runs.user {
         None => list.push(format!("helper {helper}")),
         // With this warning, the helper could not be tested as that user.
         Some(_) if faults.warnings().any(|fault| fault.key.as_deref() == Some("helper_user")) => {}

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteDiagnostic, NamedSource, Report};
 use quartermaster_runtime::cli::out::allows_color;
+use quartermaster_runtime::config::{Fault, Faults, Severity};
 use quartermaster_runtime::telemetry::plain_text;
 
-use crate::config::{Fault, Faults, Severity};
 use crate::machine::Environment;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use quartermaster_runtime::child::system_tool;
+use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::shell::split;
 use quartermaster_runtime::telemetry::LogTarget;
 use rustix::thread::CapabilitySet;
 
 use crate::account::{AccountError, UnixAccount};
-use crate::config::{Config, Faults};
+use crate::config::Config;
 use crate::machine::Environment;
 
 const UNIT: &str = "quartermaster.service";

@@ -10,12 +10,13 @@ use quartermaster_kit::provider::{
     Value, validate,
 };
 use quartermaster_proto::helper::{HelperInput, schema_problems};
-use quartermaster_providers::provider::{CallError, ProviderSettings};
-use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
+use quartermaster_providers::provider::{CallError, HELPER_PROVIDER, ProviderSettings};
+use quartermaster_providers::steps::{PartialValue, Scope, StepConfig, StepTemplate};
+use quartermaster_runtime::config::{FaultKind, Faults};
 
-use crate::app::{providers, settings};
+use crate::app::settings;
 use crate::commands::provider::{SchemaWithWarnings, cached_schema};
-use crate::config::{Config, FaultKind, Faults, HELPER_PROVIDER, HelperProtocol, ProviderConfig, StepConfig};
+use crate::config::{Config, HelperProtocol};
 
 /// Help for errors in the values of a step.
 const VALUES: &str = "see docs/steps.md for the possible values";
@@ -70,10 +71,10 @@ pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> Pl
 /// Gets the schemas of all providers that steps use, and checks their configurations.
 fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>> {
     let used: BTreeSet<&str> = config.steps.all().map(|step| step.provider.as_str()).collect();
-    let used: Vec<&ProviderConfig> =
+    let used: Vec<&ProviderSettings> =
         config.providers.values().filter(|provider| used.contains(provider.name.as_str())).collect();
     let mut schemas = BTreeMap::new();
-    let settings = used.iter().map(|used| (providers::settings(config, used), used.is_probed_by_describe()));
+    let settings = used.iter().map(|used| (used.with_environment(), used.is_probed_by_describe()));
     for (provider, probed) in used.iter().zip(probed(settings.collect())) {
         let key = format!("providers.{}.source", provider.name);
         match probed {
@@ -101,7 +102,7 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
 }
 
 /// Whether an error about the provider's program has already been reported.
-fn is_reported(provider: &ProviderConfig, faults: &Faults) -> bool {
+fn is_reported(provider: &ProviderSettings, faults: &Faults) -> bool {
     let entry = format!("providers.{}", provider.name);
     let source = format!("{entry}.source");
     faults.errors().filter_map(|fault| fault.key.as_deref()).any(|key| key == entry || key == source)
@@ -114,13 +115,13 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
         return;
     }
     let by_describe =
-        config.providers.get(HELPER_PROVIDER).is_some_and(ProviderConfig::is_probed_by_describe);
+        config.providers.get(HELPER_PROVIDER).is_some_and(ProviderSettings::is_probed_by_describe);
     match probed(vec![(settings::helper_provider(config), by_describe)]).pop() {
         Some(Ok((schema, warnings))) => {
             for warning in warnings {
                 faults.warning(KEY, format!("warning in its schema: {warning}"), "");
             }
-            for problem in schema_problems(&schema, config.features) {
+            for problem in schema_problems(&schema, *config.cycle.features) {
                 let help = "see docs/helpers.md for the schema of a helper that is a provider";
                 faults.error(KEY, format!("it cannot be used as a provider: {problem}"), help);
             }
@@ -143,7 +144,7 @@ fn explained(error: &CallError) -> String {
 }
 
 /// Gets the schemas of these providers concurrently, from the cache if possible. The flag is
-/// [`ProviderConfig::is_probed_by_describe`]. Empty if there is no runtime for it.
+/// [`ProviderSettings::is_probed_by_describe`]. Empty if there is no runtime for it.
 fn probed(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarnings, CallError>> {
     if providers.is_empty() {
         return Vec::new();
@@ -157,7 +158,7 @@ fn probed(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarn
     probed.join().ok().flatten().unwrap_or_default()
 }
 
-fn provider_config(provider: &ProviderConfig, schema: &Schema, faults: &mut Faults) {
+fn provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Faults) {
     let complaints = schema.config.check(&provider.config.0).err().unwrap_or_default();
     for ValidationError { path, message } in complaints {
         let help = "`quartermaster provider schema` shows the settings of the provider";
@@ -170,7 +171,7 @@ fn provider_config(provider: &ProviderConfig, schema: &Schema, faults: &mut Faul
 
 /// The types of the values that steps can refer to, which depend on the enabled features.
 fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
-    let input = HelperInput::example(config.features).members(&Limits::PROVIDER);
+    let input = HelperInput::example(*config.cycle.features).members(&Limits::PROVIDER);
     let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
     server.extend([("identity", Type::String), ("version", Type::String), ("facts", Type::Any)]);
     let texts = || Type::Map(Box::new(Type::String));

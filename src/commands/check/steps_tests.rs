@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use quartermaster_runtime::config::{Faults, Severity};
+
 use super::super::load_and_examine;
-use crate::config::{Faults, Severity};
 
 const SCHEMA: &str = r#"{"name":"dns","version":"1","protocol":"1",
 "config":{"endpoint":{"type":"string","required":true}},

@@ -24,6 +24,7 @@ use quartermaster_providers::provider::{
 };
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::text::causes;
 use secrecy::ExposeSecret as _;
@@ -33,7 +34,7 @@ use self::outcome::{ReplyContext, ServerInput};
 use self::report::HelperReport;
 use crate::app::settings;
 use crate::commands::check::{Style, render};
-use crate::config::{Config, Faults, HelperProtocol, PACKAGED_FILE, load};
+use crate::config::{Config, HelperProtocol, PACKAGED_FILE, load};
 
 /// Maximum size of the recorded input, in bytes.
 const MAX_INPUT: u64 = 64 * 1024 * 1024;
@@ -136,10 +137,10 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
     match reply {
         Ok(reply) => {
             let site = ReplyContext {
-                features: config.features,
-                upgrades_repository: &config.upgrades_repository,
-                upgrades_optional: config.upgrades_optional,
-                token: config.token.expose_secret(),
+                features: *config.cycle.features,
+                upgrades_repository: &config.cycle.upgrades_repository,
+                upgrades_optional: config.cycle.upgrades_optional,
+                token: config.cycle.token.expose_secret(),
                 // After the helper has run: a certificate is valid from the moment when it was signed.
                 now: quartermaster_runtime::clock::now().seconds(),
             };
@@ -190,7 +191,7 @@ fn input(
         return Ok((bytes, server));
     }
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
-    let sample = sample::input(&identity, config.features, config.token.expose_secret(), now)?;
+    let sample = sample::input(&identity, *config.cycle.features, config.cycle.token.expose_secret(), now)?;
     let bytes = Zeroizing::new(sample.to_json());
     let server = serde_json::from_slice(&bytes)?;
     Ok((bytes, server))
@@ -251,7 +252,7 @@ async fn provision(
 ) -> Result<HelperReply, String> {
     report.answered(None);
     let schema = provider.start().await.map_err(|error| format!("the provider did not start: {error}"))?;
-    let problems = schema_problems(&schema, config.features);
+    let problems = schema_problems(&schema, *config.cycle.features);
     if !problems.is_empty() {
         return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
     }

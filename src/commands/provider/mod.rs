@@ -13,9 +13,7 @@ use std::path::Path;
 
 use clap::Subcommand;
 use quartermaster_kit::provider::{Limits, Members, Value};
-use quartermaster_providers::provider::{
-    CallError, EnvironmentRules, Inherit, ProviderSettings, environment,
-};
+use quartermaster_providers::provider::{CallError, Inherit, ProviderEnv, ProviderSettings};
 use quartermaster_runtime::child::printable;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
@@ -71,8 +69,7 @@ fn block_on(command: impl Future<Output = CommandResult>) -> CommandResult {
 
 /// The environment of a provider started from the command line. Like in a shell, it is our own, but without our credentials.
 fn inherited_environment() -> Vec<(OsString, OsString)> {
-    let rules = EnvironmentRules { inherit: Inherit::All, pass: Vec::new(), set: Vec::new() };
-    environment(std::env::vars_os(), &rules)
+    ProviderEnv { mode: Inherit::All, ..ProviderEnv::default() }.apply(std::env::vars_os())
 }
 
 /// The settings for a provider started from the command line.

@@ -53,9 +53,9 @@ pub async fn cached_schema(
     settings: &ProviderSettings,
     by_describe: bool,
 ) -> Result<SchemaWithWarnings, CallError> {
-    let program = settings.program.clone();
+    let program = settings.program().to_owned();
     let found = tokio::task::spawn_blocking(move || digest(&program).ok()).await.ok().flatten();
-    let pinned = found.filter(|found| settings.trust.sha256 == Some(*found));
+    let pinned = found.filter(|found| settings.sha256 == Some(*found));
     // The two ways to get a schema may return different ones, so cache them separately.
     let way = if by_describe { "describe" } else { "schema" };
     let file = pinned
@@ -63,7 +63,7 @@ pub async fn cached_schema(
         .map(|(sha256, folder)| folder.join(format!("schemas/{sha256}.{way}.json")));
     let cached = file.as_ref().and_then(|file| fs::read(file).ok());
     if let Some(read) = cached.and_then(|cached| Schema::from_probe(&cached).ok()) {
-        return Ok((Arc::new(read.value.with_rules(settings.compat.values)), read.warnings));
+        return Ok((Arc::new(read.value.with_rules(settings.compat.value_rules())), read.warnings));
     }
     let orphans = Orphans::unadopted();
     let probed = if by_describe {
@@ -75,7 +75,7 @@ pub async fn cached_schema(
         // If caching fails, the program is asked again next time.
         let _ = cache(&file, &probed.printed);
     }
-    let schema = Arc::unwrap_or_clone(probed.schema).with_rules(settings.compat.values);
+    let schema = Arc::unwrap_or_clone(probed.schema).with_rules(settings.compat.value_rules());
     Ok((Arc::new(schema), probed.warnings))
 }
 
@@ -157,7 +157,7 @@ pub async fn lock(args: &LockArgs, out: &mut Out) -> CommandResult {
 
 async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String> {
     let settings = settings(program);
-    let sha256 = digest(&settings.program)
+    let sha256 = digest(settings.program())
         .map_err(|error| format!("{} cannot be read: {}", program.display(), causes(&error)))?;
     let probed = probe(&settings, &Orphans::unadopted()).await.map_err(|error| explained(&error))?;
     let seen = LockedProvider {

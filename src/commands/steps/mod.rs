@@ -28,6 +28,7 @@ use quartermaster_providers::steps::{
     Ledger, LedgerRecord, PartialValue, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
 };
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::text::causes;
@@ -43,7 +44,7 @@ use crate::app::trace::{TraceError, TraceFile};
 use crate::commands::check::steps::{PlannedSteps, complain, plan};
 use crate::commands::check::{Style, render};
 use crate::commands::provider::{explained, json_object};
-use crate::config::{Config, Faults, load_steps};
+use crate::config::{Config, load_steps};
 use crate::machine::system_context;
 
 #[derive(Debug, Subcommand)]
@@ -146,7 +147,7 @@ pub(crate) enum StepsError {
     #[error(transparent)]
     Trace(#[from] TraceError),
     #[error(transparent)]
-    Steps(#[from] crate::app::steps::StepError),
+    Steps(#[from] quartermaster_providers::steps::StepError),
     #[error("{0}")]
     Input(String),
     /// The errors in the file were printed.

@@ -58,7 +58,7 @@ impl RunProviders {
     ) -> Self {
         let used = config.providers.values().filter(|provider| names.contains(&provider.name));
         let each = used.map(|provider| {
-            let mut settings = providers::settings(config, provider);
+            let mut settings = provider.with_environment();
             run.clone_into(&mut settings.run);
             let (name, masked) = (provider.name.clone(), secrets.clone());
             let log = Arc::new(move |mut event: ProviderEvent| {

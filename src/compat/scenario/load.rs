@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
 use quartermaster_kit::provider::Value;
+use quartermaster_runtime::config::Severity;
 use zeroize::Zeroizing;
 
 use super::ScenarioArgs;
@@ -14,12 +15,11 @@ use super::document::Scenario;
 use super::faults::LineFaults;
 use super::read::read;
 use super::values::{EvaluatedAttrs, Values, known_members};
-use crate::app::providers;
 use crate::commands::provider::{cached_schema, explained};
 use crate::commands::steps::StepsError;
 use crate::commands::steps::record::RunSecrets;
 use crate::commands::steps::session::Schemas;
-use crate::config::{Config, Severity, load_providers};
+use crate::config::{Config, load_providers};
 
 /// Maximum size of a scenario or a file of variables.
 pub const MAX_BYTES: usize = 16 << 20;
@@ -156,7 +156,7 @@ fn settings(scenario: &Scenario, file: &Path, faults: &mut LineFaults) -> Option
 /// Asks all providers for their schemas. Returns `None` if one of them fails.
 async fn schemas(scenario: &Scenario, config: &Config, faults: &mut LineFaults) -> Option<Schemas> {
     let asked = config.providers.iter().map(|(name, provider)| async move {
-        let settings = providers::settings(config, provider);
+        let settings = provider.with_environment();
         (name, provider, cached_schema(&settings, provider.is_probed_by_describe()).await)
     });
     let mut schemas = BTreeMap::new();

@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::config::fault::{Faults, Severity, TextPosition};
 use quartermaster_runtime::suggest::near;
 
-use super::super::fault::{Faults, SECRET_KEYS, Severity, TextPosition};
 use super::{ChoriaCfg, SETTINGS};
 use crate::account::how_to_read;
+use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
 /// The default path: the first existing file in the home directory, then in the system's folders. If there is none, a path that

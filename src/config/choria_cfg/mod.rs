@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 pub use self::files::{CfgLine, default_path, parse_lines, read};
 use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
 
-use super::fault::SECRET_KEYS;
+use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
 /// The type of a setting.

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use quartermaster_runtime::config::fault::Faults;
 
 use super::*;
-use crate::config::fault::Faults;
 use crate::machine::{HostNames, SystemContext};
 
 struct Nameless;
@@ -41,7 +41,7 @@ fn read_tree(tree: &[(&str, &str)], env: &[(&str, &str)], cwd: &str) -> (ChoriaC
         is_root: false,
         cpus: NonZeroUsize::MIN,
     };
-    let mut faults = Faults::default();
+    let mut faults = crate::config::schema::faults(Path::new(""), Path::new(""));
     let cfg = read(&root.path().join("etc/client.cfg"), &system, &mut faults).unwrap();
     (cfg, faults)
 }
@@ -226,7 +226,7 @@ fn a_missing_main_file_is_an_error() {
         is_root: false,
         cpus: NonZeroUsize::MIN,
     };
-    let mut faults = Faults::default();
+    let mut faults = crate::config::schema::faults(Path::new(""), Path::new(""));
     assert!(read(Path::new("no/such.cfg"), &system, &mut faults).is_none());
     assert_eq!(faults.list()[0].file.as_deref(), Some(Path::new("/no/such.cfg")));
     assert!(!faults.may_start());

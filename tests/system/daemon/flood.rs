@@ -300,8 +300,8 @@ async fn with_room_for_ten_two_hundred_servers_get_done_once_however_often_their
     listener.flush().await.unwrap();
     let inside = site
         .inside(|config| {
-            config.queue = 10;
-            config.in_flight = 20;
+            config.roster.queue = 10;
+            config.roster.in_flight = 20;
         })
         .await;
     let fleet = site.servers("web", 200, |_| ()).await;
@@ -339,8 +339,8 @@ async fn a_server_whose_helper_always_fails_is_tried_ever_more_rarely_and_alone_
     ));
     let inside = site
         .inside(|config| {
-            config.retry.first = Duration::from_millis(500);
-            config.retry.cap = Duration::from_secs(4);
+            config.roster.retry.first = Duration::from_millis(500);
+            config.roster.retry.cap = Duration::from_secs(4);
         })
         .await;
     let bad = site.servers("bad", 1, |_| ()).await;

@@ -43,9 +43,9 @@ fn process_that_provisions() {
     let loaded = load(&files.join("provisioner.yaml"), Some(&files.join("choria.cfg")), &around);
     let mut config = loaded.usable().unwrap().0;
     // Use seconds instead of minutes, to run many rounds in a short time.
-    config.interval = Duration::from_secs(2);
-    config.retry.first = Duration::from_millis(300);
-    config.retry.cap = Duration::from_secs(1);
+    config.roster.interval = Duration::from_secs(2);
+    config.roster.retry.first = Duration::from_millis(300);
+    config.roster.retry.cap = Duration::from_secs(1);
     config.broker.connect_timeout = Duration::from_secs(1);
     config.broker.discovery_timeout = Duration::from_secs(1);
     let pace = NetworkTimeouts {

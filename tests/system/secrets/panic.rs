@@ -28,8 +28,8 @@ fn process_whose_actors_panic() {
     let log = LogConfig { target: LogTarget::Stderr, level: LogLevel::Debug };
     telemetry::init(&log, Some(LogFormat::Json), None).unwrap();
     let mut config = Site::inside_files(&files.join("provisioner.yaml"), &files.join("choria.cfg"));
-    config.interval = Duration::from_secs(3);
-    (config.retry.first, config.retry.cap) = (Duration::from_secs(1), Duration::from_secs(2));
+    config.roster.interval = Duration::from_secs(3);
+    (config.roster.retry.first, config.roster.retry.cap) = (Duration::from_secs(1), Duration::from_secs(2));
     let exit = actix_rt::System::new().block_on(async move {
         let app = App::start(&config, &RunOptions::default()).unwrap();
         let (at, mut numbers) = (app.slots().clone(), app.fleet().subscribe());

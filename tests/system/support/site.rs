@@ -120,9 +120,9 @@ impl Site {
     /// Runs the provisioner inside the test process, on its own threads, with discovery and retries every few seconds.
     pub async fn inside(&self, change: impl FnOnce(&mut Config)) -> Inside {
         let mut config = Self::inside_files(&self.files.config, &self.files.choria_config);
-        config.interval = Duration::from_secs(3);
-        config.retry.first = Duration::from_secs(1);
-        config.retry.cap = Duration::from_secs(2);
+        config.roster.interval = Duration::from_secs(3);
+        config.roster.retry.first = Duration::from_secs(1);
+        config.roster.retry.cap = Duration::from_secs(2);
         change(&mut config);
         Inside::start(config).await
     }

@@ -9,6 +9,7 @@ mod outcomes;
 mod provider_steps;
 mod queue;
 mod restore;
+mod settings;
 mod sightings;
 mod timeouts;
 
@@ -24,10 +25,10 @@ pub use self::outcomes::AfterCycle;
 pub use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
 pub use self::sightings::{Sighting, SightingOutcome};
-pub use self::timeouts::{RetryError, RetryPolicy};
 use crate::fleet::{Counts, HostState};
 use crate::host::Resume;
 use crate::journal::LastCommand;
+pub use settings::{RetryPolicy, RosterSettings};
 
 /// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some
 /// margin.
@@ -46,27 +47,6 @@ const UPDATE_GRACE: Duration = Duration::from_secs(10);
 const UNFINISHED_GRACE: Duration = Duration::from_mins(15);
 /// Maximum duration of one discovery. All replies to it arrive within this time.
 const MAX_DISCOVERY_TIME: Duration = Duration::from_secs(5);
-
-/// The limits and delays of a roster.
-#[derive(Debug, Clone, Copy)]
-pub struct RosterSettings {
-    /// Maximum number of waiting servers.
-    pub queue: usize,
-    /// Maximum number of concurrent cycles, not counting those in `silent`.
-    pub in_flight: usize,
-    /// Maximum number of additional cycles that wait for the first answer of a server.
-    pub silent: usize,
-    /// The discovery interval. A server that has not been seen for two intervals is considered gone.
-    pub interval: Duration,
-    /// Retry delay if another provisioner holds a server's lock. The server keeps the lock for two minutes.
-    pub busy: Duration,
-    /// Delays after failed attempts.
-    pub retry: RetryPolicy,
-    /// A restarted server becomes unconfirmed if it is not seen within this time.
-    pub confirm_within: Duration,
-    /// Whether this instance has a login that reaches running servers.
-    pub sees_restarts: bool,
-}
 
 /// A server whose cycle may start now.
 #[derive(Debug)]

@@ -232,7 +232,7 @@ impl Roster {
 
     /// How long a failed server stays in the roster without being seen.
     pub(super) fn gone_after(&self) -> Duration {
-        self.settings.retry.cap().max(2 * self.settings.interval)
+        self.settings.retry.cap.max(2 * self.settings.interval)
     }
 
     pub(super) fn set_retrying(

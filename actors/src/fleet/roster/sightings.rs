@@ -184,8 +184,8 @@ impl Roster {
                 false
             }
             ServerState::Restarting { .. } => true,
-            ServerState::Retrying { .. } => state_for >= self.settings.retry.first(),
-            ServerState::Failed { .. } => state_for >= self.settings.retry.cap() && !entry.is_in_doubt(),
+            ServerState::Retrying { .. } => state_for >= self.settings.retry.first,
+            ServerState::Failed { .. } => state_for >= self.settings.retry.cap && !entry.is_in_doubt(),
         };
         if !again {
             return None;

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::backoff::Backoff;
 
 use super::queue::Priority;
-use super::{Roster, RosterEvent, SETTLED_FOR, ServerState, UNFINISHED_GRACE};
+use super::{RetryPolicy, Roster, RosterEvent, SETTLED_FOR, ServerState, UNFINISHED_GRACE};
 use crate::journal::LastCommand;
 
 /// Relative jitter, in both directions.
@@ -82,36 +81,7 @@ impl Roster {
     }
 }
 
-/// An invalid retry setting.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RetryError {
-    #[error("the first retry delay must be greater than zero")]
-    ZeroFirst,
-    #[error("the maximum retry delay of {} is shorter than the first one of {}", rounded(*.cap), rounded(*.first))]
-    CapBelowFirst { first: Duration, cap: Duration },
-}
-
-/// When to retry a failed server. The delay starts at `first` and doubles with each failure, up to `cap`. It has a
-/// jitter of ±25 %, so that servers that failed together don't retry at the same time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetryPolicy {
-    first: Duration,
-    cap: Duration,
-    give_up_after: Option<Duration>,
-}
-
 impl RetryPolicy {
-    /// A server that has been failing for `give_up_after` is not retried; `None` means no limit.
-    pub fn new(first: Duration, cap: Duration, give_up_after: Option<Duration>) -> Result<Self, RetryError> {
-        if first.is_zero() {
-            return Err(RetryError::ZeroFirst);
-        }
-        if cap < first {
-            return Err(RetryError::CapBelowFirst { first, cap });
-        }
-        Ok(Self { first, cap, give_up_after })
-    }
-
     /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one. `None`
     /// means that the server is given up. `random` is a random number in 0..1 for the jitter.
     pub fn delay(&self, failures: u32, failing_for: Duration, random: f64) -> Option<Duration> {
@@ -120,15 +90,6 @@ impl RetryPolicy {
         }
         let base = Backoff { first: self.first, cap: self.cap }.delay(failures.saturating_sub(1));
         Some(spread(base, random).min(self.cap))
-    }
-
-    pub const fn first(&self) -> Duration {
-        self.first
-    }
-
-    /// The maximum delay.
-    pub const fn cap(&self) -> Duration {
-        self.cap
     }
 }
 
@@ -149,7 +110,7 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_the_cap() {
-        let policy = RetryPolicy::new(SECOND, 5 * SECOND, None).unwrap();
+        let policy = RetryPolicy { first: SECOND, cap: 5 * SECOND, give_up_after: None };
         let middle: Vec<_> =
             (1..=5).map(|n| policy.delay(n, Duration::ZERO, 0.5).unwrap().as_secs()).collect();
         assert_eq!(middle, [1, 2, 4, 5, 5]);
@@ -157,15 +118,9 @@ mod tests {
 
     #[test]
     fn a_host_that_has_failed_for_long_enough_is_given_up() {
-        let policy = RetryPolicy::new(SECOND, SECOND, Some(9 * SECOND)).unwrap();
+        let policy = RetryPolicy { first: SECOND, cap: SECOND, give_up_after: Some(9 * SECOND) };
         assert!(policy.delay(5, 8 * SECOND, 0.5).is_some());
         assert_eq!(policy.delay(5, 9 * SECOND, 0.5), None);
-    }
-
-    #[test]
-    fn nonsense_is_refused() {
-        assert_eq!(RetryPolicy::new(Duration::ZERO, SECOND, None), Err(RetryError::ZeroFirst));
-        assert!(RetryPolicy::new(2 * SECOND, SECOND, None).is_err());
     }
 
     proptest! {
@@ -174,7 +129,7 @@ mod tests {
             first in 1u64..100_000, extra in 0u64..1_000_000, failures in 0u32..u32::MAX, random in -1.0f64..2.0,
         ) {
             let (first, cap) = (Duration::from_millis(first), Duration::from_millis(first + extra));
-            let delay = RetryPolicy::new(first, cap, None).unwrap().delay(failures, Duration::MAX, random).unwrap();
+            let delay = RetryPolicy { first, cap, give_up_after: None }.delay(failures, Duration::MAX, random).unwrap();
             prop_assert!(delay <= cap);
             prop_assert!(delay >= first.mul_f64(0.749));
         }

@@ -249,10 +249,10 @@ impl Stage {
         let specs = |names: &[&'static str]| names.iter().map(|name| spec(name, continues)).collect();
         let settings = CycleSettings {
             steps: SiteSteps { before: specs(&world.steps[0]), after: specs(&world.steps[1]) },
-            features: world.features,
+            features: crate::host::FeatureKeys(world.features),
             token: SecretString::from("s3cret"),
             reserved_names: world.reserved_names.clone(),
-            upgrades_repository: world.repository.take(),
+            upgrades_repository: world.repository.take().unwrap_or_default(),
             upgrades_optional: world.optional,
             ..CycleSettings::default()
         };

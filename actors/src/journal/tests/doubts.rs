@@ -75,7 +75,7 @@ fn start(folder: &Path, now: Instant) -> (JournalHandle, Roster) {
         silent: 2,
         interval: MINUTE,
         busy: MINUTE,
-        retry: RetryPolicy::new(MINUTE, MINUTE, None).unwrap(),
+        retry: RetryPolicy { first: MINUTE, cap: MINUTE, give_up_after: None },
         confirm_within: MINUTE,
         sees_restarts: false,
     });

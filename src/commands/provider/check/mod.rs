@@ -90,7 +90,7 @@ pub async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
     let mut settings = settings(&args.program);
     let limit = args.timeout.max(Duration::from_secs(1));
     settings.timeouts.schema = limit;
-    if !settings.program.is_file() {
+    if !settings.program().is_file() {
         return Err(format!("{} is not a file", args.program.display()));
     }
     let report = check(settings, config, tries, limit).await;
@@ -124,9 +124,9 @@ fn members(option: &str, given: &str) -> Result<Members, (String, Exit)> {
 
 async fn check(settings: ProviderSettings, config: Members, tries: Tries, limit: Duration) -> CheckReport {
     let mut report =
-        CheckReport { program: settings.program.display().to_string(), ..CheckReport::default() };
+        CheckReport { program: settings.program().display().to_string(), ..CheckReport::default() };
     let orphans = Orphans::unadopted();
-    let launch = command(&settings, &settings.program, &[]);
+    let launch = command(&settings, settings.program(), &[]);
 
     let probed = probe(&settings, &orphans).await;
     let printed = match &probed {

@@ -5,14 +5,15 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_kit::provider::{Members, Number, Value as ProviderValue};
-use quartermaster_runtime::duration::{parse_duration, show_duration};
+use quartermaster_kit::provider::{AnyEncoding, Members, Number, UndoRequest, Value as ProviderValue};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde_json::Value as Json;
 
 use super::fault::{Faults, TextPosition};
 use super::setting::{KeyDefinition, SettingType, join, text, wrong};
 use super::yaml::{YamlNode, YamlValue};
+use crate::duration::{parse_duration, show_duration};
+use crate::telemetry::{LogLevel, LogTarget};
 
 /// Replaces a secret that is set.
 const REDACTED: &str = "[redacted]";
@@ -346,4 +347,55 @@ fn hide_all(node: &YamlNode, faults: &mut Faults) {
         YamlValue::List(items) => items.iter().for_each(|item| hide_all(item, faults)),
         _ => faults.hide(node.place),
     }
+}
+
+impl SettingType for LogTarget {
+    const KIND: &'static str = "text";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let text = text(key, node, faults)?;
+        Some(match text.to_ascii_lowercase().as_str() {
+            "" | "stdout" => Self::Stdout,
+            "stderr" => Self::Stderr,
+            "discard" => Self::Discard,
+            _ => Self::File(text.into()),
+        })
+    }
+
+    fn show(&self) -> Json {
+        match self {
+            Self::Stdout => "stdout".into(),
+            Self::Stderr => "stderr".into(),
+            Self::Discard => "discard".into(),
+            Self::File(path) => path.show(),
+        }
+    }
+}
+
+impl SettingType for LogLevel {
+    const KIND: &'static str = "`debug`, `info`, `warn`, `error` or `fatal`";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let text = text(key, node, faults)?;
+        Some(match text.to_ascii_lowercase().as_str() {
+            "debug" => Self::Debug,
+            "" | "info" => Self::Info,
+            "warn" => Self::Warn,
+            "error" | "fatal" => Self::Error,
+            _ => {
+                let what = format!("unknown level {text:?}; warn is used, as in Choria");
+                faults.warning(key, what, "use debug, info, warn, error or fatal");
+                Self::Warn
+            }
+        })
+    }
+
+    fn show(&self) -> Json {
+        format!("{self:?}").to_lowercase().into()
+    }
+}
+
+crate::choices! {
+    UndoRequest { "auto" => Auto, "always" => Always, "never" => Never }
+    AnyEncoding { "nested" => Nested, "plain" => Plain, "cty" => Cty }
 }

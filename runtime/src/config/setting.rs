@@ -6,10 +6,10 @@
 
 use std::ops::RangeBounds;
 
+use crate::suggest::near;
 use serde_json::Value as Json;
 
 use super::fault::Faults;
-use super::keys::KEYS;
 use super::yaml::{self, YamlNode, YamlValue};
 
 /// The type of a value in the YAML file.
@@ -19,6 +19,11 @@ pub trait SettingType: Sized {
 
     /// Converts a value that isn't null. Returns `None` if the default applies, after reporting what is wrong with the value.
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self>;
+
+    /// Reads the keys of a section from a map that has other keys, too.
+    fn read_keys(_map: &mut Map<'_>) -> Option<Self> {
+        None
+    }
 
     /// The value as in the file, without secrets.
     fn show(&self) -> Json;
@@ -42,15 +47,50 @@ pub struct KeyDefinition {
     pub example: &'static str,
 }
 
+impl KeyDefinition {
+    /// The default in YAML; `None` if there is none or it is empty.
+    pub fn default_text(&self) -> Option<String> {
+        let is_empty = match &self.default {
+            Json::Null => true,
+            Json::String(text) => text.is_empty(),
+            Json::Array(items) => items.is_empty(),
+            Json::Object(members) => members.is_empty(),
+            Json::Bool(_) | Json::Number(_) => false,
+        };
+        (!is_empty).then(|| yaml_text(&self.default))
+    }
+}
+
+fn yaml_text(value: &Json) -> String {
+    match value {
+        Json::String(text) => {
+            let read = yaml::parse(&format!("[{text}]")).ok().and_then(|document| document.root);
+            let is_plain = read.is_some_and(|root| match root.value {
+                YamlValue::List(items) => {
+                    matches!(items.as_slice(), [item] if item.value == YamlValue::Text(text.clone()))
+                }
+                _ => false,
+            });
+            if is_plain { text.clone() } else { format!("'{}'", text.replace('\'', "''")) }
+        }
+        Json::Array(items) => format!("[{}]", items.iter().map(yaml_text).collect::<Vec<_>>().join(", ")),
+        other => other.to_string(),
+    }
+}
+
 /// Adds a key and those inside of its value.
 pub fn add_key<T: SettingType>(
     keys: &mut Vec<KeyDefinition>,
-    path: String,
+    (outer, key): (&str, &str),
     description: &str,
     range: String,
     default: &T,
     example: &'static str,
 ) {
+    if key.is_empty() {
+        return T::keys(outer, keys);
+    }
+    let path = join(outer, key);
     let own = path.clone();
     let description = description.trim().to_owned();
     keys.push(KeyDefinition { path, description, kind: T::KIND, range, default: default.show(), example });
@@ -59,39 +99,44 @@ pub fn add_key<T: SettingType>(
 
 /// Defines a map of the YAML file; see the description of this module. Fields after `and` are not keys of the file.
 ///
+/// A field has the name of its key, unless `as "key"` follows it. With `as ""`, it is a section whose keys are in the same map.
+/// That way, the settings of a part are their own section.
+///
 /// With only a name and keys, it defines the keys of an existing struct, whose `Default` has their defaults.
+#[macro_export]
 macro_rules! section {
     (
         $(#[$about:meta])*
         pub struct $name:ident {
             $(
                 $(#[doc = $doc:literal])+
-                $key:ident: $type:ty = $default:expr $(, in $range:expr)? $(, example $example:literal)?;
+                $key:ident $(as $written:literal)?: $type:ty = $default:expr $(, in $range:expr)? $(, example $example:literal)?;
             )+
         }
         $( and { $( $(#[$note:meta])* $field:ident: $kind:ty = $value:expr; )+ } )?
     ) => {
         $(#[$about])*
-        #[derive(Debug, Clone)]
+        #[derive(Clone)]
         pub struct $name {
             $( $(#[doc = $doc])+ pub $key: $type, )+
             $( $( $(#[$note])* pub $field: $kind, )+ )?
         }
 
         impl Default for $name {
+            #[allow(unused_doc_comments, reason = "a field may have `cfg` beside its comment")]
             fn default() -> Self {
-                Self { $( $key: $default, )+ $( $( $field: $value, )+ )? }
+                Self { $( $key: $default, )+ $( $( $(#[$note])* $field: $value, )+ )? }
             }
         }
 
-        section! { $name: $( $(#[doc = $doc])+ $key $(, in $range)? $(, example $example)?; )+ }
+        $crate::section! { $name: $( $(#[doc = $doc])+ $key $(as $written)? $(, in $range)? $(, example $example)?; )+ }
     };
     (
-        $name:ident: $( $(#[doc = $doc:literal])+ $key:ident $(, in $range:expr)? $(, example $example:literal)?; )+
+        $name:ident: $( $(#[doc = $doc:literal])+ $key:ident $(as $written:literal)? $(, in $range:expr)? $(, example $example:literal)?; )+
     ) => {
         // The block keeps these imports local.
         const _: () = {
-            use $crate::config::setting::{KeyDefinition, Map, SettingType, add_key, join};
+            use $crate::config::setting::{KeyDefinition, Map, SettingType, add_key};
             use $crate::config::{Faults, yaml::YamlNode};
 
             impl SettingType for $name {
@@ -99,24 +144,26 @@ macro_rules! section {
 
                 fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
                     let mut map = Map::open(key, node, faults)?;
+                    let section = Self::read_keys(&mut map);
+                    map.close();
+                    section
+                }
+
+                fn read_keys(map: &mut Map<'_>) -> Option<Self> {
                     let mut section = Self::default();
                     $(
-                        let value = map.read(stringify!($key));
-                        $(
-                            let value = value
-                                .filter(|value| map.is_within(stringify!($key), value, &section.$key, &($range)));
-                        )?
+                        let key = [$($written,)? stringify!($key)][0];
+                        let value = map.read(key);
+                        $( let value = value.filter(|value| map.is_within(key, value, &section.$key, &($range))); )?
                         if let Some(value) = value {
                             section.$key = value;
                         }
                     )+
-                    map.close(&[$( stringify!($key) ),+]);
                     Some(section)
                 }
 
                 fn show(&self) -> serde_json::Value {
-                    let keys = [$( (stringify!($key), self.$key.show()) ),+];
-                    keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+                    $crate::config::setting::show_keys([$( ([$($written,)? stringify!($key)][0], self.$key.show()) ),+])
                 }
 
                 fn keys(path: &str, keys: &mut Vec<KeyDefinition>) {
@@ -124,9 +171,9 @@ macro_rules! section {
                     $(
                         add_key(
                             keys,
-                            join(path, stringify!($key)),
+                            (path, [$($written,)? stringify!($key)][0]),
                             concat!($( $doc ),+),
-                            String::new() $( + &$crate::config::setting::range_text(&unset.$key, &($range)) )?,
+                            [$( $crate::config::setting::range_text(&unset.$key, &($range)), )? String::new()].concat(),
                             &unset.$key,
                             concat!("" $(, $example)?),
                         );
@@ -136,7 +183,18 @@ macro_rules! section {
         };
     };
 }
-pub(super) use section;
+
+/// The keys of a section as one map.
+pub fn show_keys<const N: usize>(keys: [(&str, Json); N]) -> Json {
+    let mut map = serde_json::Map::new();
+    for entry in keys {
+        match entry {
+            ("", Json::Object(inner)) => map.extend(inner),
+            (key, value) => drop(map.insert(key.to_owned(), value)),
+        }
+    }
+    map.into()
+}
 
 /// A type whose values are words.
 pub trait Choice: Copy + PartialEq + 'static {
@@ -149,6 +207,7 @@ pub trait Choice: Copy + PartialEq + 'static {
 }
 
 /// Defines enums with the words of their values, or only the words of existing enums.
+#[macro_export]
 macro_rules! choices {
     ($( $(#[$about:meta])* pub enum $name:ident { $( $(#[$note:meta])* $word:literal => $value:ident ),+ $(,)? } )+) => {
         $(
@@ -157,7 +216,7 @@ macro_rules! choices {
             pub enum $name { $( $(#[$note])* $value ),+ }
         )+
 
-        choices! { $( $name { $($word => $value),+ } )+ }
+        $crate::choices! { $( $name { $($word => $value),+ } )+ }
     };
     ($( $name:ident { $first:literal => $variant:ident $(, $word:literal => $other:ident)* } )+) => {$(
         // The block keeps these imports local.
@@ -184,7 +243,6 @@ macro_rules! choices {
         };
     )+};
 }
-pub(super) use choices;
 
 pub fn read_choice<T: Choice + SettingType>(key: &str, node: YamlNode, faults: &mut Faults) -> Option<T> {
     let text = text(key, node, faults)?;
@@ -223,6 +281,8 @@ pub fn join(path: &str, key: &str) -> String {
 pub struct Map<'f> {
     path: String,
     entries: Vec<(yaml::YamlKey, YamlNode)>,
+    /// The keys that were asked for.
+    known: Vec<&'static str>,
     faults: &'f mut Faults,
 }
 
@@ -230,7 +290,9 @@ impl<'f> Map<'f> {
     /// Returns `None` and adds an error if the value isn't a map.
     pub fn open(path: &str, node: YamlNode, faults: &'f mut Faults) -> Option<Self> {
         match node.value {
-            YamlValue::Map(entries) => Some(Self { path: path.to_owned(), entries, faults }),
+            YamlValue::Map(entries) => {
+                Some(Self { path: path.to_owned(), entries, known: Vec::new(), faults })
+            }
             other => {
                 let what = format!("it must be a map but is {}", other.kind());
                 faults.reject(path, what, "write its keys on the following lines, indented with spaces")
@@ -239,7 +301,11 @@ impl<'f> Map<'f> {
     }
 
     /// Reads the value of `key`. Returns `None` if it is unset, null or invalid.
-    pub fn read<T: SettingType>(&mut self, key: &str) -> Option<T> {
+    pub fn read<T: SettingType>(&mut self, key: &'static str) -> Option<T> {
+        if key.is_empty() {
+            return T::read_keys(self);
+        }
+        self.known.push(key);
         let (path, node) = (join(&self.path, key), self.take(key)?);
         if node.value == YamlValue::Null {
             self.faults.unset(&path);
@@ -307,14 +373,15 @@ impl<'f> Map<'f> {
         is_within
     }
 
-    /// Reports all keys that were not read as unknown. `known` are the keys of this map.
-    pub fn close(self, known: &[&str]) {
+    /// Reports all keys that were not read as unknown.
+    pub fn close(self) {
+        let schema = self.faults.schema();
         for (key, _) in &self.entries {
             let path = join(&self.path, &key.text);
             self.faults.locate(&path, key.place);
-            let help = match nearest(&self.path, known, &key.text) {
+            let help = match nearest(&self.path, &self.known, schema.keys, &key.text) {
                 Some(known) => format!("did you mean `{known}`?"),
-                None => "remove it; `quartermaster check --print-default` lists every key".to_owned(),
+                None => schema.unknown_key_help.to_owned(),
             };
             let what = if self.faults.strict { "unknown key" } else { "unknown key; it is ignored" };
             self.faults.error_if_strict(&path, what, &help);
@@ -324,25 +391,16 @@ impl<'f> Map<'f> {
 
 /// Finds the known key most similar to `written` and returns its path. Keys of the same map are preferred; others are considered
 /// because a key may be in the wrong place.
-fn nearest(path: &str, known: &[&str], written: &str) -> Option<String> {
-    let written = written.to_ascii_lowercase().replace('-', "_");
-    let here = known.iter().map(|key| (join(path, key), true));
+fn nearest(path: &str, known: &[&str], all: &[KeyDefinition], written: &str) -> Option<String> {
     // From other maps, only consider those without names chosen by the site.
-    let elsewhere = KEYS.iter().filter(|key| key.path.matches('.').count() < 2);
-    let mut best: Option<(f64, String)> = None;
-    for (path, is_here) in here.chain(elsewhere.map(|key| (key.path.clone(), false))) {
-        let name = path.rsplit('.').next().unwrap_or(&path);
-        let likeness = strsim::jaro_winkler(&written, name)
-            .max(strsim::jaro_winkler(&written.replace('_', ""), &name.replace('_', "")));
-        let edits = strsim::damerau_levenshtein(&written, name);
-        let dotted = if path == written { 1.0 } else { 0.0 };
-        let score = f64::max(likeness, dotted) + if is_here { 0.02 } else { 0.0 };
-        let is_near = likeness > 0.88 || edits <= 1 || dotted > 0.0;
-        if is_near && best.as_ref().is_none_or(|(known, _)| score > *known) {
-            best = Some((score, path));
-        }
-    }
-    best.map(|(_, path)| path)
+    let elsewhere = all.iter().map(|key| key.path.as_str()).filter(|path| path.matches('.').count() < 2);
+    let name_of = |path: &'_ str| path.rsplit('.').next().unwrap_or_default().to_owned();
+    let with_name = |name: &str| elsewhere.clone().find(|path| *path == name || name_of(path) == name);
+    let names: Vec<String> = elsewhere.clone().map(name_of).collect();
+    let misplaced = with_name(&written.to_ascii_lowercase()).map(str::to_owned);
+    misplaced
+        .or_else(|| near(written, known.iter().copied()).map(|key| join(path, key)))
+        .or_else(|| near(written, names.iter().map(String::as_str)).and_then(with_name).map(str::to_owned))
 }
 
 /// Converts a value that must be text.

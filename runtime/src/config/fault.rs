@@ -2,14 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
+use std::sync::Arc;
 
-use secrecy::SecretString;
 use serde::Serialize;
 
-use super::choria_cfg::{CfgKind, SETTINGS};
-use super::keys::KEYS;
-use super::setting::SettingType as _;
+use super::setting::KeyDefinition;
 
 /// Whether the problem prevents a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -63,11 +60,25 @@ pub struct Fault {
     pub help: Option<String>,
 }
 
+/// What a program's configuration files may contain.
+#[derive(Debug, Default)]
+pub struct ConfigSchema {
+    /// The keys of the YAML file.
+    pub keys: &'static [KeyDefinition],
+    /// The keys of choria.cfg.
+    pub choria_keys: Vec<&'static str>,
+    /// The keys of both files whose values are secrets.
+    pub secret_keys: &'static [&'static str],
+    /// The advice for a key that is like no other.
+    pub unknown_key_help: &'static str,
+}
+
 /// The two configuration files.
 #[derive(Debug, Default, Clone)]
 struct ConfigFiles {
     yaml: PathBuf,
     choria: PathBuf,
+    schema: Arc<ConfigSchema>,
 }
 
 /// All problems found so far, the texts of the files with secrets masked, and the position of every key.
@@ -85,20 +96,28 @@ pub struct Faults {
 
 impl Faults {
     /// Creates an empty list for these two files.
-    pub fn of(yaml: &Path, choria: &Path) -> Self {
+    pub fn of(schema: ConfigSchema, yaml: &Path, choria: &Path) -> Self {
         Self {
-            files: Box::new(ConfigFiles { yaml: yaml.to_owned(), choria: choria.to_owned() }),
+            files: Box::new(ConfigFiles {
+                yaml: yaml.to_owned(),
+                choria: choria.to_owned(),
+                schema: Arc::new(schema),
+            }),
             ..Self::default()
         }
     }
 
+    pub(super) fn schema(&self) -> Arc<ConfigSchema> {
+        Arc::clone(&self.files.schema)
+    }
+
     /// Adds the text of a file, so that reports can quote it. Values of secret keys are masked first.
     pub fn add_text(&mut self, file: &Path, text: &str) {
-        self.texts.insert(file.to_owned(), mask_secrets(text));
+        self.texts.insert(file.to_owned(), mask_secrets(text, self.files.schema.secret_keys));
     }
 
     /// Masks the value of a secret at `place` in the text of `file`.
-    pub(super) fn mask(&mut self, file: &Path, place: TextPosition) {
+    pub fn mask(&mut self, file: &Path, place: TextPosition) {
         let Some(text) = self.texts.get_mut(file) else { return };
         let range = place.offset..place.offset.saturating_add(place.length).min(text.len());
         let Some(secret) = text.get(range.clone()) else { return };
@@ -107,7 +126,7 @@ impl Faults {
     }
 
     /// Masks the value of a secret in the text of the YAML file.
-    pub(super) fn hide(&mut self, place: TextPosition) {
+    pub fn hide(&mut self, place: TextPosition) {
         let file = self.files.yaml.clone();
         self.mask(&file, place);
     }
@@ -156,7 +175,7 @@ impl Faults {
     }
 
     /// Adds a problem with a file.
-    pub(super) fn about_file(
+    pub fn about_file(
         &mut self,
         severity: Severity,
         file: &Path,
@@ -172,7 +191,7 @@ impl Faults {
     pub fn about(&mut self, severity: Severity, key: &str, what: impl Into<String>, help: &str) {
         let (file, place) = self.place(key).map(|(file, place)| (file.to_owned(), place)).unzip();
         let file = file.or_else(|| {
-            let in_choria = SETTINGS.iter().any(|(name, ..)| *name == key);
+            let in_choria = self.files.schema.choria_keys.contains(&key);
             Some(if in_choria { self.files.choria.clone() } else { self.files.yaml.clone() })
         });
         let file = file.filter(|file| !file.as_os_str().is_empty());
@@ -186,7 +205,7 @@ impl Faults {
     }
 
     /// Adds an error for a value that can't be used, and returns `None` in its place.
-    pub(super) fn reject<T>(&mut self, key: &str, what: impl Into<String>, help: &str) -> Option<T> {
+    pub fn reject<T>(&mut self, key: &str, what: impl Into<String>, help: &str) -> Option<T> {
         self.error(key, what, help);
         None
     }
@@ -203,7 +222,7 @@ impl Faults {
     }
 
     /// Adds a warning, or an error with `strict: true`.
-    pub(super) fn error_if_strict(&mut self, key: &str, what: impl Into<String>, help: &str) {
+    pub fn error_if_strict(&mut self, key: &str, what: impl Into<String>, help: &str) {
         let severity = if self.strict { Severity::Error } else { Severity::Warning };
         self.about(severity, key, what, help);
     }
@@ -233,17 +252,10 @@ impl Faults {
     }
 }
 
-/// The keys of both files whose values are secrets.
-pub static SECRET_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
-    let yaml = KEYS.iter().filter(|key| key.kind == SecretString::KIND).map(|key| key.path.as_str());
-    let choria = SETTINGS.iter().filter(|(_, kind, ..)| *kind == CfgKind::Secret).map(|(name, ..)| *name);
-    yaml.chain(choria).collect()
-});
-
 /// Replaces everything that follows a secret key on its line by the same number of asterisks, so that positions stay valid. Lines
 /// indented below the key, such as a block scalar, are masked as well. It only looks at the text, so it also works for invalid
 /// files.
-fn mask_secrets(text: &str) -> String {
+fn mask_secrets(text: &str, keys: &[&str]) -> String {
     let mut masked = String::with_capacity(text.len());
     let mut block: Option<usize> = None;
     for line in text.split_inclusive('\n') {
@@ -253,7 +265,7 @@ fn mask_secrets(text: &str) -> String {
             continue;
         }
         block = None;
-        if let Some(at) = secret_value(line) {
+        if let Some(at) = secret_value(line, keys) {
             let (shown, hidden) = line.split_at_checked(at).unwrap_or((line, ""));
             masked.push_str(shown);
             push_masked(&mut masked, hidden);
@@ -274,10 +286,10 @@ fn push_masked(out: &mut String, text: &str) {
 }
 
 /// Finds the value of a secret key in `line`: it follows the `:` or `=` after the key as a whole word.
-fn secret_value(line: &str) -> Option<usize> {
+fn secret_value(line: &str, keys: &[&str]) -> Option<usize> {
     let lower = line.to_ascii_lowercase();
     let mut first: Option<usize> = None;
-    for key in SECRET_KEYS.iter().copied() {
+    for key in keys.iter().copied() {
         // Keys of the YAML file are written below the name of their section.
         let key = if key.starts_with("plugin.") { key } else { key.rsplit('.').next().unwrap_or(key) };
         for (at, _) in lower.match_indices(key) {
@@ -292,29 +304,4 @@ fn secret_value(line: &str) -> Option<usize> {
         }
     }
     first
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn masks(text: &str, expected: &str) {
-        assert_eq!(mask_secrets(text), expected);
-        assert_eq!(mask_secrets(text).len(), text.len(), "places must not move");
-    }
-
-    #[test]
-    fn secrets_are_masked_and_places_stay() {
-        masks("token: s3cret\nsite: x\n", "token:*******\nsite: x\n");
-        masks("  \"Token\" : é\n", "  \"Token\" :***\n");
-        masks("{site: a, token: b, interval: 60}", "{site: a, token:*****************");
-        masks("token: |\n  one\n  two\nsite: x", "token:**\n*****\n*****\nsite: x");
-        masks("plugin.nats.pass = x\n", "plugin.nats.pass =**\n");
-    }
-
-    #[test]
-    fn keys_that_only_look_secret_stay_readable() {
-        masks("jwt_signing_token: /etc/signer.jwt\n", "jwt_signing_token: /etc/signer.jwt\n");
-        masks("# the token of the site\n", "# the token of the site\n");
-    }
 }

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quartermaster_kit::provider::{Members, UndoRequest, Value, is_name};
+use quartermaster_kit::provider::{Members, UndoRequest, ValidationError, Value, is_name};
+use quartermaster_runtime::config::fault::Faults;
+use quartermaster_runtime::{choices, section};
 
-use super::fault::Faults;
-use super::providers::ProviderConfig;
-use super::setting::{choices, section};
+use crate::provider::ProviderSettings;
+use crate::steps::{StepRetry, StepSpec, StepTemplate};
 
 /// Maximum number of steps in total.
 const MAX_STEPS: usize = 64;
 
 section! {
     /// The steps of a cycle, checked as far as possible without the providers' schemas.
+    #[derive(Debug)]
     pub struct StepsConfig {
         /// Steps before the server is configured, in this order.
         before: Vec<StepConfig> = Vec::new();
@@ -23,6 +25,7 @@ section! {
 }
 
 section! {
+    #[derive(Debug)]
     pub struct StepConfig {
         /// A unique name. Later steps refer to its outputs as `steps.<name>`. Required.
         name: String = String::new(), example "record";
@@ -55,9 +58,6 @@ choices! {
     /// What happens if a step fails.
     pub enum OnFailure { "fail" => Fail, "ignore" => Ignore }
 }
-choices! {
-    UndoRequest { "auto" => Auto, "always" => Always, "never" => Never }
-}
 
 impl StepsConfig {
     pub fn all(&self) -> impl Iterator<Item = &StepConfig> {
@@ -69,7 +69,7 @@ impl StepsConfig {
     }
 
     /// Checks all steps. Those without a name, provider or action are removed.
-    pub(super) fn complete(&mut self, providers: &BTreeMap<String, ProviderConfig>, faults: &mut Faults) {
+    pub fn complete(&mut self, providers: &BTreeMap<String, ProviderSettings>, faults: &mut Faults) {
         let mut names: Vec<String> = Vec::new();
         for (list, steps) in [("before", &mut self.before), ("after", &mut self.after)] {
             for (index, step) in steps.iter_mut().enumerate() {
@@ -90,7 +90,7 @@ impl StepsConfig {
 
 impl StepConfig {
     /// `names` are those of the steps before it.
-    fn check(&self, names: &[String], providers: &BTreeMap<String, ProviderConfig>, faults: &mut Faults) {
+    fn check(&self, names: &[String], providers: &BTreeMap<String, ProviderSettings>, faults: &mut Faults) {
         let Self { path, name, provider, action, .. } = self;
         for (key, value) in [("name", name), ("provider", provider), ("action", action)] {
             if value.is_empty() {
@@ -118,6 +118,35 @@ impl StepConfig {
     }
 }
 
-#[cfg(test)]
-#[path = "steps_tests.rs"]
-mod tests;
+/// An invalid value in a step.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid setting `{key}`: {what}")]
+pub struct StepError {
+    key: String,
+    what: String,
+}
+
+impl StepConfig {
+    /// Parses its templates.
+    pub fn spec(&self) -> Result<StepSpec, StepError> {
+        let wrong = |part: &str, complaints: Vec<ValidationError>| StepError {
+            key: format!("{}.{part}", self.path),
+            what: complaints.first().map(ToString::to_string).unwrap_or_default(),
+        };
+        let attrs = StepTemplate::read(&self.attrs.clone().into()).map_err(|found| wrong("attrs", found))?;
+        let when =
+            self.when.as_ref().map(StepTemplate::read).transpose().map_err(|found| wrong("when", found))?;
+        Ok(StepSpec {
+            name: self.name.clone(),
+            provider: self.provider.clone(),
+            action: self.action.clone(),
+            attrs,
+            when,
+            timeout: Some(self.timeout).filter(|limit| !limit.is_zero()),
+            undo: self.undo,
+            tries: self.tries,
+            retry: StepRetry::DEFAULT,
+            ignore_failure: self.on_failure == OnFailure::Ignore,
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! The settings of the roster.
+
+use std::time::Duration;
+
+use quartermaster_runtime::section;
+
+section! {
+    #[derive(Debug, Copy)]
+    pub struct RosterSettings {
+        /// Time between two discoveries. Servers that announce themselves are provisioned at once.
+        interval: Duration = Duration::from_mins(1), in Duration::from_mins(1)..;
+        /// (+) Servers that are provisioned at once. 0: 32 for each worker.
+        in_flight: usize = 0, in 0..=10_000_000;
+        /// (+) Maximum number of waiting servers. A later discovery finds the others again.
+        queue: usize = 50_000, in 0..=10_000_000;
+        /// (+) When a server that failed is tried again. The wait grows with each failure.
+        retry: RetryPolicy = RetryPolicy::default();
+    }
+    and {
+        /// Maximum number of additional cycles that wait for the first answer of a server.
+        silent: usize = 4096;
+        /// Retry delay if another provisioner holds a server's lock. The server keeps the lock for two minutes.
+        busy: Duration = Duration::from_mins(2);
+        /// A restarted server becomes unconfirmed if it is not seen within this time.
+        confirm_within: Duration = Duration::from_mins(2);
+        /// Whether this instance has a login that reaches running servers.
+        sees_restarts: bool = false;
+    }
+}
+
+section! {
+    /// When to retry a failed server. The delay doubles with each failure. It has a jitter of ±25 %, so that servers that failed
+    /// together don't retry at the same time.
+    #[derive(Copy)]
+    #[derive(Debug)]
+    pub struct RetryPolicy {
+        /// The wait after the first failure.
+        first: Duration = Duration::from_mins(1), in Duration::from_millis(1)..;
+        /// The longest wait.
+        cap: Duration = Duration::from_mins(15);
+        /// Stop retrying a server that has been failing for this long.
+        give_up_after: Option<Duration> = None;
+    }
+}

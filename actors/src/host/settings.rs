@@ -1,0 +1,79 @@
+//! The settings of all cycles.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use quartermaster_proto::choria::csr::CsrPolicy;
+use quartermaster_proto::helper::Features;
+use quartermaster_providers::steps::StepSpec;
+use quartermaster_runtime::section;
+use secrecy::SecretString;
+
+use crate::link::ReservedNames;
+
+section! {
+    #[derive(Debug)]
+    pub struct CycleSettings {
+        /// The provisioning token that servers carry in their provisioning.jwt.
+        token: SecretString = SecretString::default();
+        /// The steps that are done for a server.
+        features: FeatureKeys = FeatureKeys::default();
+        /// Base address of the releases to which servers are upgraded.
+        upgrades_repository: String = String::new(), example "https://releases.example.net/choria";
+        /// If an upgrade fails, log a warning and configure the server anyway.
+        upgrades_optional: bool = false;
+    }
+    and {
+        /// Rules for certificate requests.
+        csr: CsrPolicy = CsrPolicy::default();
+        /// Names for which no server may get a certificate.
+        reserved_names: ReservedNames = ReservedNames::default();
+        steps: SiteSteps = SiteSteps::default();
+    }
+}
+
+impl CycleSettings {
+    /// The address from which servers download updates, if there is one.
+    pub fn repository(&self) -> Option<&str> {
+        Some(self.upgrades_repository.as_str()).filter(|address| !address.is_empty())
+    }
+}
+
+/// The provider steps of a cycle, in order.
+#[derive(Debug, Clone, Default)]
+pub struct SiteSteps {
+    /// Steps before `configure`.
+    pub before: Arc<[StepSpec]>,
+    /// Steps between `configure` and the restart.
+    pub after: Arc<[StepSpec]>,
+}
+
+/// The section `features`. [`Features`] belongs to the helper's protocol, which knows nothing of configuration files.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct FeatureKeys(pub Features);
+
+impl Deref for FeatureKeys {
+    type Target = Features;
+
+    fn deref(&self) -> &Features {
+        &self.0
+    }
+}
+
+impl DerefMut for FeatureKeys {
+    fn deref_mut(&mut self) -> &mut Features {
+        &mut self.0
+    }
+}
+
+section! {
+    FeatureKeys:
+    /// x509 networks: fetch a certificate signing request. Not together with `ed25519`.
+    pki;
+    /// Fetch and verify the server's provisioning.jwt. Needs `jwt_verify_cert`.
+    jwt;
+    /// Issuer networks: fetch a public key and issue a server JWT. Turns on `jwt` and needs `jwt_signing_key`.
+    ed25519;
+    /// Upgrade servers before they are configured, if the helper asks for it.
+    upgrades;
+}

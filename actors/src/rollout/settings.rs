@@ -1,0 +1,80 @@
+//! The sections `staging` and `renewal`.
+
+use std::time::Duration;
+
+use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
+use quartermaster_runtime::config::{Faults, SettingType};
+use quartermaster_runtime::section;
+use serde_json::Value as Json;
+
+section! {
+    #[derive(Debug, Copy)]
+    pub struct StagingSettings {
+        /// Limit the number of unconfirmed servers, and pause if too many don't come up.
+        enabled: bool = true;
+        /// The limit after a change of helper or configuration. It doubles whenever that many servers have been confirmed.
+        canary: usize = 5, in 1..=1_000_000;
+        /// The highest limit.
+        max_unconfirmed: usize = 2000, in 1..=1_000_000;
+        /// Time that a server has to come up after its restart, or to return when it is called back.
+        confirm_within: Duration = Duration::from_mins(2), in Duration::from_secs(1)..=Duration::from_hours(1);
+        /// Pause if more than this share of the last 50 servers, and at least two, did not come up.
+        pause_at: Percent = Percent(10);
+        /// Share limit, pause and expiry dates with other instances through JetStream. Always on in a cluster with `fleet`.
+        shared: bool = false;
+    }
+}
+
+section! {
+    #[derive(Debug, Copy)]
+    pub struct RenewalSettings {
+        /// Call servers back into provisioning mode before their credentials expire. Needs `fleet` and `features.jwt`.
+        enabled: bool = false;
+        /// Each server is renewed at its own moment within this part of its credential's life.
+        between: PercentRange = PercentRange([Percent(50), Percent(80)]);
+        /// Servers that are called back in a minute, including those of `quartermaster reprovision`.
+        rate: u32 = 60, in 1..=6000;
+    }
+}
+
+/// From 0 to 100.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Percent(pub u8);
+
+/// A start and an end, from 1 % to 99 %.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PercentRange(pub [Percent; 2]);
+
+impl SettingType for Percent {
+    const KIND: &'static str = "percentage";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let number = match &node.value {
+            YamlValue::Text(text) => text.strip_suffix('%').and_then(|number| number.trim().parse().ok()),
+            _ => None,
+        };
+        let help = "use a whole number from 0% to 100%, with the percent sign";
+        let percent = number.filter(|number| *number <= 100).map(Self);
+        percent.or_else(|| faults.reject(key, "it is not a percentage", help))
+    }
+
+    fn show(&self) -> Json {
+        format!("{}%", self.0).into()
+    }
+}
+
+impl SettingType for PercentRange {
+    const KIND: &'static str = "list";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let range = <[Percent; 2]>::try_from(Vec::read(key, node, faults)?).ok();
+        let range =
+            range.filter(|[first, last]| Percent(0) < *first && first <= last && *last < Percent(100));
+        let help = "write its start and end, such as [50%, 80%]";
+        range.map(Self).or_else(|| faults.reject(key, "it is not a range between 1% and 99%", help))
+    }
+
+    fn show(&self) -> Json {
+        self.0.to_vec().show()
+    }
+}

@@ -1,0 +1,55 @@
+//! What the two files may contain, for messages about them.
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+use quartermaster_runtime::config::{ConfigSchema, Faults, SettingType as _};
+use secrecy::SecretString;
+
+use super::choria_cfg::{CfgKind, SETTINGS};
+use super::keys::KEYS;
+
+/// The keys of both files whose values are secrets.
+pub static SECRET_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let yaml = KEYS.iter().filter(|key| key.kind == SecretString::KIND).map(|key| key.path.as_str());
+    let choria = SETTINGS.iter().filter(|(_, kind, ..)| *kind == CfgKind::Secret).map(|(name, ..)| *name);
+    yaml.chain(choria).collect()
+});
+
+/// An empty list of problems with these two files.
+pub(super) fn faults(yaml: &Path, choria: &Path) -> Faults {
+    let schema = ConfigSchema {
+        keys: &KEYS,
+        choria_keys: SETTINGS.iter().map(|(name, ..)| *name).collect(),
+        secret_keys: &SECRET_KEYS,
+        unknown_key_help: "remove it; `quartermaster check --print-default` lists every key",
+    };
+    Faults::of(schema, yaml, choria)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn masks(text: &str, expected: &str) {
+        let (file, mut faults) = (Path::new("p.yaml"), faults(Path::new(""), Path::new("")));
+        faults.add_text(file, text);
+        assert_eq!(faults.text(file), Some(expected));
+        assert_eq!(expected.len(), text.len(), "places must not move");
+    }
+
+    #[test]
+    fn secrets_are_masked_and_places_stay() {
+        masks("token: s3cret\nsite: x\n", "token:*******\nsite: x\n");
+        masks("  \"Token\" : é\n", "  \"Token\" :***\n");
+        masks("{site: a, token: b, interval: 60}", "{site: a, token:*****************");
+        masks("token: |\n  one\n  two\nsite: x", "token:**\n*****\n*****\nsite: x");
+        masks("plugin.nats.pass = x\n", "plugin.nats.pass =**\n");
+    }
+
+    #[test]
+    fn keys_that_only_look_secret_stay_readable() {
+        masks("jwt_signing_token: /etc/signer.jwt\n", "jwt_signing_token: /etc/signer.jwt\n");
+        masks("# the token of the site\n", "# the token of the site\n");
+    }
+}
