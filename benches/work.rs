@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
-use quartermaster_actors::host::CycleOutcome;
+use quartermaster_actors::model::CycleOutcome;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::child::{Launch, Orphans, RunLimits, execute};
 

@@ -4,7 +4,6 @@ pub mod account;
 pub mod app;
 pub mod cli;
 pub mod commands;
-pub mod compat;
 pub mod config;
 pub mod machine;
 pub mod operate;

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    if let Some(exit) = quartermaster::compat::commands::run_moved() {
+    if let Some(exit) = quartermaster::cli::moved::run_moved() {
         return exit.into();
     }
     quartermaster_runtime::cli::start::<quartermaster::cli::Command>()

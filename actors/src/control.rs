@@ -11,23 +11,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::model::PausedBy;
 
 /// How long to wait until a pause is on disk.
 const STORE_LIMIT: Duration = Duration::from_secs(5);
-
-/// Who paused this instance, when and why.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PausedBy {
-    /// The operator, by the name they gave.
-    pub who: String,
-    /// The reason they gave.
-    pub why: String,
-    /// Start of the pause, Unix time in seconds.
-    pub since: i64,
-    /// True if staged provisioning paused the instance, not an operator.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub automatic: bool,
-}
 
 /// Whether this instance may work. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]

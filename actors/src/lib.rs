@@ -15,6 +15,8 @@
 
 mod stored;
 
+pub mod model;
+
 pub mod control;
 pub mod journal;
 pub mod metrics;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::control::{ControlHandle, PausedBy, RunState};
+use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::metrics::{EventLog, Recorder};
+use quartermaster_actors::model::PausedBy;
 use tokio::sync::watch;
 
 fn control() -> (ControlHandle, JournalHandle, EventLog) {

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use actix::{Actor, Context, Handler};
 use quartermaster_actors::control::RunState;
-use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, SeenHost, SeenSink};
+use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, SeenHost, SeenPort};
 use quartermaster_actors::fleet::{
-    CANNOT_CONFIRM, Counts, FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, ForceHosts,
-    ForgetOutcome, HostQuery, HostState, RetriedHosts, RetryPolicy, RosterSettings, SharedRoster,
+    CANNOT_CONFIRM, FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, ForceHosts, ForgetOutcome,
+    HostQuery, RetriedHosts, RetryPolicy, RosterSettings, SharedRoster,
 };
-use quartermaster_actors::host::{HelperFailure, RetryRule};
-use quartermaster_actors::journal::AttemptResult;
+use quartermaster_actors::host::HelperFailure;
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::{AttemptResult, Counts, HostState, RetryRule};
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::supervise::{ChildExited, ChildId, Ending, ExitNotice, Force, Slot, Stop};
@@ -103,7 +103,7 @@ impl Site {
 
     fn discover_every(&mut self, interval: Duration) {
         let fleet = self.fleet.clone();
-        let seen: SeenSink = Arc::new(move |seen| fleet.noticed(seen));
+        let seen = Arc::new(fleet);
         let settings = DiscoverySettings {
             interval,
             component: "provision_mode_server".into(),

@@ -5,11 +5,12 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_actors::control::{PausedBy, RunState};
+use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{
     FailedRun, HelperError, HelperHandle, HelperParts, HelperRun, Orphans, PanicInRun, RunHelper,
 };
 use quartermaster_actors::metrics::{EventLog, Recorder};
+use quartermaster_actors::model::PausedBy;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, release_blocked_threads,

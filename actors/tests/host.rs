@@ -9,7 +9,7 @@ use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::{
-    Boxed, CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart, Features,
+    CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart, Features,
     HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
 use quartermaster_actors::link::{AgentCall, LinkError};
@@ -19,6 +19,7 @@ use quartermaster_actors::vault::SealedKey;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::supervise::{ChildExited, ChildId, Ending, ExitCause, ExitNotice, Force};
 use secrecy::SecretString;
 use serde_json::{Value, json};

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::control::PausedBy;
 use quartermaster_actors::journal::{
     CycleStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, Unfinished,
 };
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::PausedBy;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, release_blocked_threads,

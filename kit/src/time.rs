@@ -7,16 +7,20 @@ pub fn whole_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Formats a duration for people, rounded: `340 ms`, `2.4 s`, `22 s`, `5 min`, `2 h`, `30 d`.
+/// Formats a duration for people, rounded: `340 ms`, `2.4 s`, `22 s`, `5 min`, `2 h 5 min`, `30 d`.
 pub fn rounded(duration: Duration) -> String {
     let ms = whole_ms(duration);
     let seconds = ms.saturating_add(500) / 1000;
+    let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
+        0 => format!("{big} {big_unit}"),
+        small => format!("{big} {big_unit} {small} {small_unit}"),
+    };
     match ms {
-        0..1000 => format!("{ms} ms"),
+        1..1000 => format!("{ms} ms"),
         1000..10_000 if ms % 1000 >= 100 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-        _ if seconds > 72 * 3600 => format!("{} d", seconds / 86_400),
-        _ if seconds.is_multiple_of(3600) => format!("{} h", seconds / 3600),
-        _ if seconds.is_multiple_of(60) || seconds > 600 => format!("{} min", seconds / 60),
+        _ if seconds > 72 * 3600 => two(seconds / 86_400, "d", seconds / 3600 % 24, "h"),
+        _ if seconds >= 3600 => two(seconds / 3600, "h", seconds / 60 % 60, "min"),
+        _ if seconds > 600 || (seconds > 0 && seconds.is_multiple_of(60)) => format!("{} min", seconds / 60),
         _ => format!("{seconds} s"),
     }
 }
@@ -60,9 +64,13 @@ mod tests {
 
     #[test]
     fn durations_are_rounded_for_people() {
-        let shown = [0, 340, 1000, 2450, 22_001, 90_000, 300_000, 3_601_500, 86_400_000]
-            .map(|ms| rounded(Duration::from_millis(ms)));
-        assert_eq!(shown, ["0 ms", "340 ms", "1 s", "2.4 s", "22 s", "90 s", "5 min", "60 min", "24 h"]);
+        let shown =
+            [0, 340, 1000, 2450, 22_001, 90_000, 300_000, 3_601_500, 7_500_000, 86_400_000, 273_600_000]
+                .map(|ms| rounded(Duration::from_millis(ms)));
+        assert_eq!(
+            shown,
+            ["0 s", "340 ms", "1 s", "2.4 s", "22 s", "90 s", "5 min", "1 h", "2 h 5 min", "24 h", "3 d 4 h"]
+        );
     }
 
     #[test]

@@ -10,6 +10,7 @@ pub mod emulate;
 #[cfg(feature = "mesh")]
 pub mod mesh;
 mod stage;
+mod terminal;
 
 use std::io;
 use std::path::PathBuf;

@@ -3,27 +3,24 @@
 /// Only this many characters of a name are compared.
 const LONGEST: usize = 256;
 
-/// Returns the known name closest to `name`, if it is close enough: case is ignored, and two edits are allowed (one if the name
-/// has at most four characters).
+/// Names that are further apart than a few edits must be this alike (Jaro-Winkler), as an abbreviation is.
+const ALIKE: f64 = 0.88;
+
+/// Returns the known name closest to `name`, if it is close enough. Case is ignored. Two edits are allowed (one if the name has
+/// at most four characters); without such a name, one that is much alike will do.
 pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let lower = |name: &str| name.to_lowercase().chars().take(LONGEST).collect::<String>();
-    let name_lower = lower(name);
-    let most = if name_lower.chars().count() <= 4 { 1 } else { 2 };
-    known
-        .into_iter()
-        .filter(|known| *known != name)
-        .map(|known| (strsim::osa_distance(&name_lower, &lower(known)), known))
-        .filter(|(edits, _)| *edits <= most)
-        .min()
-        .map(|(_, known)| known)
-}
-
-/// Returns the known name that is most like `name`, if it is alike at all. Unlike [`near`] it also finds abbreviations, so use it
-/// only among a few names that differ clearly.
-pub fn alike<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let name: String = name.chars().take(LONGEST).collect();
-    let scored = known.into_iter().map(|known| (strsim::jaro_winkler(known, &name), known));
-    scored.filter(|(likeness, _)| *likeness > 0.8).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, known)| known)
+    let wanted = lower(name);
+    let most = if wanted.chars().count() <= 4 { 1 } else { 2 };
+    let score = |known: &'a str| {
+        let other = lower(known);
+        let (edits, likeness) =
+            (strsim::osa_distance(&wanted, &other), strsim::jaro_winkler(&wanted, &other));
+        let is_near = edits <= most || (likeness > ALIKE && wanted.len() > 3);
+        is_near.then_some((edits.min(most + 1), likeness, known))
+    };
+    let scored = known.into_iter().filter(|known| *known != name).filter_map(score);
+    scored.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(.., known)| known)
 }
 
 /// Returns a suffix for error messages that suggests the name, or an empty string.
@@ -36,13 +33,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_is_taken_and_nothing_that_is_far() {
+    fn nearest_name_is_suggested() {
         let known = ["pw", "password", "passwords", "Port"];
         for (name, found) in [
             ("PW", Some("pw")),
             ("Prot", Some("Port")),
             ("pasword", Some("password")),
             ("port", Some("Port")),
+            ("passwd", Some("password")),
+            ("passwords_file", Some("passwords")),
             ("x", None),
             ("user", None),
             ("pw", None),

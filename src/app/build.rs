@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::control::{ControlHandle, LeadingUntil, PausedBy, RunState};
-use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenSink};
+use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState};
+use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenPort};
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::CycleContext;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
-use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkEvent, LinkHandle, LinkParts, SinkFull};
+use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, LinkParts, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
+use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
@@ -107,14 +108,18 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let mut fleet_login = Vec::new();
     let links =
         rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
-    let (members, identity, keeper) = (cluster.clone(), config.identity.clone(), fleet.clone());
-    let connections = [link.clone(), claims_link.clone()];
+    let instance = rollout::Instance {
+        identity: config.identity.clone(),
+        vault: vault.clone(),
+        digest: rollout::RevisionDigest::new(config),
+        cluster: cluster.clone(),
+        connections: [link.clone(), claims_link.clone()],
+    };
     let rollout = Rollout::new(RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
         token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
-        signer_expires: rollout::signer_expiry(vault.clone()),
-        digest: rollout::digest(config),
+        instance: Arc::new(instance),
         shared: config
             .staging
             .shared
@@ -122,9 +127,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         servers: config.fleet.is_some().then(|| {
             Arc::new(FleetLogin { links, vault: vault.clone(), token: config.cycle.token.clone() }) as _
         }),
-        renews: Box::new(move || members.is_first(&identity)),
-        is_connected: Box::new(move || connections.iter().all(LinkHandle::is_connected)),
-        fleet: Arc::new(move |seen| keeper.noticed(seen)),
+        fleet: Arc::new(fleet.clone()),
         control: control.clone(),
         journal: journal.clone(),
         recorder: recorder.clone(),
@@ -155,7 +158,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         ChildSpec::new(fleet_slot.clone(), RestartPolicy::standard().at_once(), move |notice| {
             FleetKeeper::new(fleet_settings.clone(), notice)
         });
-    let seen = cluster.seen_sink(&fleet);
+    let seen = cluster.seen_port(&fleet);
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder);
     let slots = ActorSlots {
         metrics: metrics.slot().clone(),
@@ -233,7 +236,7 @@ fn discoverer(
     config: &Config,
     slot: Slot<Discoverer>,
     link: &LinkHandle,
-    seen: SeenSink,
+    seen: Arc<dyn SeenPort>,
     control: &ControlHandle,
     recorder: &Recorder,
 ) -> ChildSpec<Discoverer> {

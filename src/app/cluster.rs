@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quartermaster_actors::claim::{ClaimHandle, ClaimSettings};
 use quartermaster_actors::control::{ControlHandle, LeadingUntil};
-use quartermaster_actors::discovery::SeenSink;
+use quartermaster_actors::discovery::SeenPort;
 use quartermaster_actors::election::{ElectionHandle, ElectorSettings};
 use quartermaster_actors::fleet::FleetHandle;
 use quartermaster_actors::host::ClaimPort;
@@ -45,11 +45,7 @@ pub fn claims(
     if config.cluster.mode != ClusterMode::Shared {
         return None;
     }
-    let (noticed, numbers, at_once) = (fleet.clone(), fleet.clone(), config.roster.in_flight);
-    let room = move || {
-        let counts = numbers.snapshot().counts;
-        at_once.saturating_sub(counts.waiting + counts.provisioning - counts.silent)
-    };
+    let at_once = config.roster.in_flight;
     Some(ClaimHandle::new(ClaimSettings {
         identity: config.identity.clone(),
         bucket: BucketSpec {
@@ -60,8 +56,8 @@ pub fn claims(
         },
         link: link.clone(),
         run_state: control.subscribe(),
-        fleet: Arc::new(move |seen| noticed.noticed(seen)),
-        room: Arc::new(room),
+        fleet: fleet.clone(),
+        in_flight: at_once,
         help: at_once.div_ceil(TAKEOVER_DIVISOR),
         most: config.roster.queue,
         interval: config.roster.interval,
@@ -97,11 +93,10 @@ impl ClusterActors {
     }
 
     /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on those to provision.
-    pub fn seen_sink(&self, fleet: &FleetHandle) -> SeenSink {
-        let fleet = fleet.clone();
+    pub fn seen_port(&self, fleet: &FleetHandle) -> Arc<dyn SeenPort> {
         match self.claims.clone() {
-            Some(claims) => Arc::new(move |seen| claims.notice(seen)),
-            None => Arc::new(move |seen| fleet.noticed(seen)),
+            Some(claims) => Arc::new(claims),
+            None => Arc::new(fleet.clone()),
         }
     }
 

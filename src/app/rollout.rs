@@ -6,12 +6,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use futures::future::BoxFuture;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle, LinkParts};
-use quartermaster_actors::rollout::{SharedStore, SignerExpiry};
+use quartermaster_actors::rollout::{InstancePort, SharedStore};
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
 
+use super::cluster::ClusterActors;
 use super::{service, settings};
 use crate::config::{Config, HelperCommand};
 
@@ -45,11 +47,31 @@ pub(super) fn fleet_links(
     fleet.collectives.iter().map(link).collect()
 }
 
-pub(super) fn signer_expiry(vault: VaultHandle) -> Box<SignerExpiry> {
-    Box::new(move || {
-        let vault = vault.clone();
-        Box::pin(async move { vault.signer_expires().await.map_err(|error| chain(&error)) })
-    })
+pub(super) struct Instance {
+    pub identity: String,
+    pub vault: VaultHandle,
+    pub digest: RevisionDigest,
+    pub cluster: ClusterActors,
+    /// Those that a cycle needs.
+    pub connections: [LinkHandle; 2],
+}
+
+impl InstancePort for Instance {
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
+        Box::pin(async { self.vault.signer_expires().await.map_err(|error| chain(&error)) })
+    }
+
+    fn digest(&self) -> String {
+        self.digest.current()
+    }
+
+    fn renews(&self) -> bool {
+        self.cluster.is_first(&self.identity)
+    }
+
+    fn is_connected(&self) -> bool {
+        self.connections.iter().all(LinkHandle::is_connected)
+    }
 }
 
 pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
@@ -74,22 +96,42 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
     }
 }
 
-/// Returns a function for the digest of the configuration and the helper's file, which is read again when it changes.
-pub(super) fn digest(config: &Config) -> Box<dyn Fn() -> String + Send + Sync> {
-    let mut settings = config.redacted();
-    if let Some(settings) = settings.as_object_mut() {
-        // These differ between the instances of a cluster and have no effect on servers.
-        for key in
-            ["identity", "files", "choria_config", "state_dir", "listen", "monitor_port", "logfile", "web"]
-        {
-            settings.remove(key);
+/// Inode, size and time of the last change of a file.
+type FileStamp = Option<(u64, u64, i64, i64)>;
+
+/// The digest of the configuration and the helper's file, which is read again when it changes.
+pub(super) struct RevisionDigest {
+    base: Context,
+    file: PathBuf,
+    last: Mutex<Option<(FileStamp, String)>>,
+}
+
+impl RevisionDigest {
+    pub fn new(config: &Config) -> Self {
+        let mut settings = config.redacted();
+        if let Some(settings) = settings.as_object_mut() {
+            // These differ between the instances of a cluster and have no effect on servers.
+            for key in [
+                "identity",
+                "files",
+                "choria_config",
+                "state_dir",
+                "listen",
+                "monitor_port",
+                "logfile",
+                "web",
+            ] {
+                settings.remove(key);
+            }
         }
+        let mut base = Context::new(&SHA256);
+        base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
+        Self { base, file: helper_file(&config.helper), last: Mutex::new(None) }
     }
-    let mut base = Context::new(&SHA256);
-    base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
-    let (file, last) = (helper_file(&config.helper), Mutex::new(None));
-    Box::new(move || {
-        let meta = std::fs::metadata(&file).ok();
+
+    fn current(&self) -> String {
+        let Self { base, file, last } = self;
+        let meta = std::fs::metadata(file).ok();
         let stamp = meta.as_ref().map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()));
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         last.take_if(|(seen, _)| *seen != stamp);
@@ -101,14 +143,13 @@ pub(super) fn digest(config: &Config) -> Box<dyn Fn() -> String + Send + Sync> {
                 }
                 // A helper that only another user may read is recognized by its metadata.
                 _ => {
-                    digest
-                        .update(&std::fs::read(&file).unwrap_or_else(|_| format!("{stamp:?}").into_bytes()));
+                    digest.update(&std::fs::read(file).unwrap_or_else(|_| format!("{stamp:?}").into_bytes()));
                 }
             }
             (stamp, hex::encode(digest.finish()).chars().take(8).collect::<String>())
         });
         digest.clone()
-    })
+    }
 }
 
 fn helper_file(helper: &HelperCommand) -> PathBuf {
@@ -138,11 +179,15 @@ mod tests {
             HelperCommand { program: "python3".to_owned(), arguments: vec![script.clone(), log.clone()] };
         let config = Config { helper, ..Config::default() };
         std::fs::write(&script, "old").unwrap();
-        let current = digest(&config);
+        let digest = RevisionDigest::new(&config);
+        let current = || digest.current();
         let first = current();
         std::fs::write(log, "a line").unwrap();
-        assert_eq!(first, digest(&Config { identity: "prov2".to_owned(), ..config.clone() })());
-        assert_ne!(first, digest(&Config { choria_insecure: true, ..config })());
+        assert_eq!(
+            first,
+            RevisionDigest::new(&Config { identity: "prov2".to_owned(), ..config.clone() }).current()
+        );
+        assert_ne!(first, RevisionDigest::new(&Config { choria_insecure: true, ..config }).current());
         std::fs::write(script, "corrected").unwrap();
         assert_ne!(first, current());
     }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quartermaster_actors::discovery::StartDiscovery;
-use quartermaster_actors::link::{LinkEvent, LinkHandle, LinkObserver, LinkParts};
+use quartermaster_actors::link::{LinkHandle, LinkObserver, LinkParts};
+use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 use quartermaster_runtime::clock::rfc3339;
@@ -100,7 +101,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         instance: config.identity.clone(),
         site: config.site.clone(),
         cluster_mode: config.cluster.mode.word(),
-        config: crate::compat::config_view::redacted(config),
+        config: crate::config::compat::redacted(config),
         control: parts.control.clone(),
         fleet: parts.fleet.clone(),
         journal: parts.journal.clone(),

@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+pub mod moved;
+
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -58,7 +60,7 @@ pub enum Command {
     },
     /// Run HCL scenarios
     #[command(flatten)]
-    Scenario(Box<crate::compat::scenario::ScenarioCommand>),
+    Scenario(Box<crate::commands::steps::scenario::ScenarioCommand>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -106,7 +108,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
             Self::Watch(args) => control::watch(args, &machine::system_context(), &mut out),
             Self::Provider { command } => provider::run(command, &mut out),
             Self::Steps { command } => steps::run(command, &mut out),
-            Self::Scenario(command) => crate::compat::scenario::run(command),
+            Self::Scenario(command) => crate::commands::steps::scenario::run(command),
         }
     }
 

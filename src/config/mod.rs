@@ -5,6 +5,7 @@
 //! its values. [`load`] does all of this.
 
 pub mod choria_cfg;
+pub mod compat;
 pub mod keys;
 mod network;
 #[cfg(test)]

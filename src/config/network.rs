@@ -7,7 +7,7 @@ use quartermaster_actors::link::{ServerAddress, Servers};
 use quartermaster_actors::vault::{ClientTls, PROVISIONER_USER, Security};
 use quartermaster_proto::choria::{Generation, Identity};
 use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::suggest::alike;
+use quartermaster_runtime::suggest::near;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::choria_cfg::ChoriaCfg;
@@ -165,7 +165,7 @@ impl NetworkCheck<'_, '_> {
                 (Security::Insecure, identity.to_owned())
             }
             other => {
-                let near = alike(other, ["file", "choria", "puppet"]);
+                let near = near(other, ["file", "choria", "puppet"]);
                 let help = near
                     .map_or("use `file` or `choria`".to_owned(), |near| format!("did you mean `{near}`?"));
                 self.faults.error(KEY, format!("unknown provider {other:?}"), &help);

@@ -2,6 +2,7 @@
 //! the HTTP API and the web page are generated from it. Every change requires a name and a reason, and is logged and audited here.
 
 mod change;
+pub mod compat;
 mod report;
 mod schema;
 #[cfg(test)]

@@ -3,9 +3,9 @@
 use quartermaster_actors::claim::ClaimSnapshot;
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::election::{ElectionSnapshot, ElectionState};
-use quartermaster_actors::fleet::{Counts, FleetSnapshot};
+use quartermaster_actors::fleet::FleetSnapshot;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
-use quartermaster_actors::rollout::RolloutView;
+use quartermaster_actors::model::{Counts, RolloutView};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::supervise::{ChildSnapshot, ExitCause};
 use quartermaster_runtime::telemetry::plain_text;

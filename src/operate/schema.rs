@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::compat::states::hidden_values;
+use crate::operate::compat::states::hidden_values;
 
 /// Prefixes of references: in the schemas that utoipa generates for OpenAPI, and in JSON Schema.
 const COMPONENTS: &str = "#/components/schemas/";

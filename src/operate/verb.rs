@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::service::EndpointKind;
-use quartermaster_runtime::suggest::alike;
+use quartermaster_runtime::suggest::near;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -16,7 +16,7 @@ use utoipa::ToSchema;
 use super::change::{ChangeEffect, ChangeReport, Reason};
 use super::schema::{RequestField, TypeSchema, kind};
 use super::{OperateError, Operator, Via};
-use crate::compat;
+use crate::operate::compat;
 
 /// Maximum size of a request in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -216,7 +216,7 @@ impl Verb {
 
     fn unknown(&self, name: &str) -> Result<(), OperateError> {
         let names = self.fields.iter().map(|field| field.name.as_str());
-        let what = match alike(name, names.clone()) {
+        let what = match near(name, names.clone()) {
             Some(known) => format!("unknown field: did you mean `{known}`?"),
             None if self.fields.is_empty() => "unknown field: this request has no fields".to_owned(),
             None => format!("unknown field; known: {}", names.collect::<Vec<_>>().join(", ")),

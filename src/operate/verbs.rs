@@ -16,7 +16,7 @@ use super::change::{ChangeEffect, Reason};
 use super::report::run_state_view;
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{OperateError, Operator, StatusReport};
-use crate::compat::states::HostsRequest;
+use crate::operate::compat::states::HostsRequest;
 
 /// Timeout for the fleet's part of a status; the fleet keeper may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);

@@ -13,7 +13,8 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::Stream;
 use quartermaster_actors::control::RunStateReceiver;
-use quartermaster_actors::fleet::{FleetOverview, HostQuery, HostState, RetriedHosts};
+use quartermaster_actors::fleet::{FleetOverview, HostQuery, RetriedHosts};
+use quartermaster_actors::model::HostState;
 use quartermaster_runtime::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
@@ -24,7 +25,7 @@ use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
 use super::{WebSite, lock, pages};
-use crate::compat;
+use crate::operate::compat;
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
@@ -211,7 +212,7 @@ impl LiveView {
             Self::Fleet(range) => {
                 Ok(vec![("chart", pages::chart(*range, &lock(&site.live.rates).of(*range)))])
             }
-            Self::Summary => Ok(vec![compat::events::numbers(&site.page_data().await)]),
+            Self::Summary => Ok(vec![super::compat::numbers(&site.page_data().await)]),
             Self::Hosts(query) => {
                 site.state.ask("hosts", query).await.map(|found| pages::list(query, &found))
             }

@@ -4,6 +4,7 @@
 mod access;
 mod api;
 mod browse;
+mod compat;
 pub(crate) mod html;
 mod live;
 pub(crate) mod pages;

@@ -38,7 +38,7 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         )
         .service(form("/logout").route(web::to(browse::logout)))
         .service(form("/change").route(web::to(browse::change)))
-        .service(web::resource(crate::compat::events::PATH).route(web::get().to(live::summary)))
+        .service(web::resource(crate::web::compat::PATH).route(web::get().to(live::summary)))
         .service(web::resource("/events/").route(web::get().to(live::fleet)))
         .service(web::resource("/events/hosts").route(web::get().to(live::hosts)))
         .service(web::resource("/events/hosts/{name}").route(web::get().to(live::host)))

@@ -5,12 +5,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quartermaster::compat::json::extend_response;
-use quartermaster_actors::fleet::{HostState, RetryPolicy, Roster, RosterSettings, ServerState};
+use quartermaster::operate::compat::json::extend_response;
+use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, ServerState};
 use quartermaster_actors::host::Resume;
-use quartermaster_actors::journal::{
-    AttemptResult, Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError,
-};
+use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError};
+use quartermaster_actors::model::{AttemptResult, HostState};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_testkit::samples;

@@ -16,7 +16,7 @@ use super::lease::{
     ClaimRecord, ClaimWritten, Lease, Overwrite, RecordState, Subject, member_key, subject_of,
 };
 use super::{ClaimSettings, ClaimShared, ClaimSnapshot};
-use crate::discovery::SeenHost;
+use crate::discovery::{SeenHost, SeenPort as _};
 use crate::link::{BucketFault, BucketFound, KvSeen, watch_rebuilding};
 
 /// Maximum number of waiting messages about ended claims. If one doesn't fit, its claim expires.
@@ -133,7 +133,7 @@ impl ClaimWorker {
                     let done = self.shared.assignments().update(&host, &record, entry.revision, now);
                     if done {
                         // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
-                        let _ = fleet(SeenHost::Elsewhere(host));
+                        let _ = fleet.noticed(SeenHost::Elsewhere(host));
                     }
                 }
                 Some(Subject::Member(name)) if name != *identity => {
@@ -196,14 +196,15 @@ impl ClaimWorker {
 
     /// Passes remembered hosts to the fleet if the instance they were assigned to doesn't take them.
     async fn take_over_hosts(&self) {
-        let ClaimSettings { room, help, fleet, .. } = &self.shared.settings;
+        let ClaimSettings { in_flight, help, fleet, .. } = &self.shared.settings;
         loop {
             sleep(ROUND).await;
             if self.shared.may_work() {
-                let room = room();
+                let counts = fleet.snapshot().counts;
+                let room = in_flight.saturating_sub(counts.waiting + counts.provisioning - counts.silent);
                 let hosts = self.shared.assignments().take_over(room, *help, Instant::now());
                 for host in hosts {
-                    if fleet(SeenHost::Answered(host.clone())).is_err() {
+                    if fleet.noticed(SeenHost::Answered(host.clone())).is_err() {
                         self.shared.assignments().keep(&host, Instant::now());
                     }
                 }

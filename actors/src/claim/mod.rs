@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quartermaster_proto::choria::identity::Identity;
+use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, SendRefused, Slot};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -23,8 +24,9 @@ use self::assignments::{Assignments, ClaimAssignment, Claimable};
 use self::keeper::{ClaimEnded, LeaveCluster};
 use self::lease::{ClaimWritten, Lease, RecordState};
 use crate::control::RunStateReceiver;
-use crate::discovery::{SeenHost, SeenSink};
-use crate::host::{Boxed, ClaimEnd, ClaimPort, ClaimedHost};
+use crate::discovery::{SeenHost, SeenPort};
+use crate::fleet::FleetHandle;
+use crate::host::{ClaimEnd, ClaimPort, ClaimedHost};
 use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
 
@@ -42,9 +44,9 @@ pub struct ClaimSettings {
     /// Whether the instance may work on hosts.
     pub run_state: RunStateReceiver,
     /// Receives the hosts that this instance should provision.
-    pub fleet: SeenSink,
-    /// Returns how many more hosts the fleet can take.
-    pub room: Arc<dyn Fn() -> usize + Send + Sync>,
+    pub fleet: FleetHandle,
+    /// How many hosts the fleet provisions at once.
+    pub in_flight: usize,
     /// How many hosts per second to take from instances that haven't started with them.
     pub help: usize,
     /// Maximum number of remembered hosts of other instances.
@@ -101,29 +103,6 @@ impl ClaimHandle {
         self.shared.published.borrow().clone()
     }
 
-    /// Handles a discovered host: passes it to the fleet if it is assigned to this instance, otherwise remembers it.
-    pub fn notice(&self, seen: SeenHost) -> Result<(), SendRefused> {
-        let now = Instant::now();
-        let assignment = match &seen {
-            SeenHost::Answered(host) | SeenHost::Started(host, ..) => {
-                let may = self.shared.may_work();
-                let mut assignments = self.shared.assignments();
-                if may { assignments.assign(host, now) } else { assignments.keep(host, now) }
-            }
-            SeenHost::Serves(host) => {
-                self.shared.assignments().drop_kept(host);
-                ClaimAssignment::Ours
-            }
-            SeenHost::Elsewhere(_) | SeenHost::CalledBack(_) => ClaimAssignment::Ours,
-        };
-        match assignment {
-            ClaimAssignment::Ours => return (self.shared.settings.fleet)(seen),
-            ClaimAssignment::Full => self.shared.settings.recorder.sighting_dropped("queue"),
-            ClaimAssignment::Theirs | ClaimAssignment::Done => {}
-        }
-        Ok(())
-    }
-
     /// Announces in the bucket that this instance is leaving, so that the others take its hosts at once.
     pub async fn leave(&self, limit: Duration) -> bool {
         self.shared.slot.ask(LeaveCluster, limit).await.is_ok()
@@ -165,6 +144,31 @@ impl ClaimHandle {
         self.shared.settings.recorder.claim_contended(host.as_str());
         self.shared.assignments().keep(host, Instant::now());
         None
+    }
+}
+
+impl SeenPort for ClaimHandle {
+    /// Handles a discovered host: passes it to the fleet if it is assigned to this instance, otherwise remembers it.
+    fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
+        let now = Instant::now();
+        let assignment = match &seen {
+            SeenHost::Answered(host) | SeenHost::Started(host, ..) => {
+                let may = self.shared.may_work();
+                let mut assignments = self.shared.assignments();
+                if may { assignments.assign(host, now) } else { assignments.keep(host, now) }
+            }
+            SeenHost::Serves(host) => {
+                self.shared.assignments().drop_kept(host);
+                ClaimAssignment::Ours
+            }
+            SeenHost::Elsewhere(_) | SeenHost::CalledBack(_) => ClaimAssignment::Ours,
+        };
+        match assignment {
+            ClaimAssignment::Ours => return self.shared.settings.fleet.noticed(seen),
+            ClaimAssignment::Full => self.shared.settings.recorder.sighting_dropped("queue"),
+            ClaimAssignment::Theirs | ClaimAssignment::Done => {}
+        }
+        Ok(())
     }
 }
 

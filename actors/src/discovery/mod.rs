@@ -14,13 +14,13 @@ use bytes::Bytes;
 use quartermaster_proto::choria::event;
 use quartermaster_proto::choria::event::{EventError, EventKind};
 use quartermaster_proto::choria::identity::{Identity, IdentityError};
+use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::supervise::{ExitNotice, SendRefused};
 use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
 use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
 use crate::control::RunStateReceiver;
-use crate::host::Boxed;
 use crate::link::LinkHandle;
 use crate::metrics::Recorder;
 
@@ -43,8 +43,11 @@ pub enum SeenHost {
     CalledBack(Identity),
 }
 
-/// Receives discovered hosts. Fails if the fleet's mailbox is full.
-pub type SeenSink = Arc<dyn Fn(SeenHost) -> Result<(), SendRefused> + Send + Sync>;
+/// Receives what is seen of servers: the fleet, or in a cluster that shares the work, first the claims.
+pub trait SeenPort: Send + Sync {
+    /// Fails if the fleet's mailbox is full.
+    fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused>;
+}
 
 /// Sends discovery broadcasts.
 pub trait DiscoveryPort: Send + Sync {
@@ -85,7 +88,7 @@ pub struct DiscoverySettings {
     pub component: String,
     pub link: Arc<dyn DiscoveryPort>,
     /// Receives the discovered hosts.
-    pub seen: SeenSink,
+    pub seen: Arc<dyn SeenPort>,
     /// Whether the instance may work.
     pub run_state: RunStateReceiver,
     /// Receives events for the log and the metrics.
@@ -128,7 +131,7 @@ impl Discoverer {
         let began = Instant::now();
         let (seen, recorder) = (Arc::clone(&self.settings.seen), self.settings.recorder.clone());
         let each = Arc::new(move |identity| {
-            if seen(SeenHost::Answered(identity)).is_err() {
+            if seen.noticed(SeenHost::Answered(identity)).is_err() {
                 recorder.sighting_dropped("discovery");
             }
         });
@@ -207,7 +210,7 @@ impl Handler<EventArrived> for Discoverer {
         if matches!(seen, SeenHost::Started(..)) && self.plan.note_start() {
             self.set_timer(ctx);
         }
-        if (self.settings.seen)(seen).is_err() {
+        if self.settings.seen.noticed(seen).is_err() {
             self.settings.recorder.sighting_dropped("events");
         }
     }

@@ -15,10 +15,9 @@ use tokio::time::{sleep, timeout};
 
 use super::roster::AbandonedSteps;
 use super::{Admission, AfterCycle, FleetKeeper, RosterEntry, RunningCycle, now};
-use crate::host::{
-    CycleError, CycleEvent, CycleOutcome, CycleProgress, CycleReport, CycleStart, HostProvisioner,
-};
+use crate::host::{CycleEvent, CycleProgress, CycleReport, CycleStart, HostProvisioner};
 use crate::journal::{AttemptRecord, Clocks, CycleStarted};
+use crate::model::{CycleError, CycleOutcome};
 
 /// An actor or thread that has missed this many pings is considered blocked.
 const MISSED_PINGS: u32 = 3;
@@ -55,7 +54,7 @@ impl FleetKeeper {
             context,
             decision,
             resume,
-            commit: Arc::clone(&self.commit),
+            commit: Arc::new(self.settings.roster.clone()),
             progress: progress.clone(),
             steps,
             owner: address.recipient(),

@@ -12,7 +12,7 @@ use super::{
     FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView, RetriedHosts,
     now,
 };
-use crate::discovery::SeenHost;
+use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
 
 /// Timeout for a query to the keeper.
@@ -30,11 +30,6 @@ pub struct FleetHandle {
 impl FleetHandle {
     pub const fn new(slot: Slot<FleetKeeper>, snapshot: watch::Receiver<FleetSnapshot>) -> Self {
         Self { slot, snapshot }
-    }
-
-    /// Reports a sighting of a server. Fails if the keeper's mailbox is full or the keeper is down.
-    pub fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
-        self.send(move |keeper, ctx| keeper.notice(seen, ctx))
     }
 
     /// Ends all cycles at their next safe point.
@@ -115,6 +110,12 @@ impl FleetHandle {
     /// Removes a server and its history, unless its cycle is between `configure` and the restart.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| keeper.forget(&identity, ctx)).await
+    }
+}
+
+impl SeenPort for FleetHandle {
+    fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused> {
+        self.send(move |keeper, ctx| keeper.notice(seen, ctx))
     }
 }
 

@@ -23,8 +23,8 @@ pub use roster::{
     ServerState, Sighting, SightingOutcome,
 };
 pub use view::{
-    CANNOT_CONFIRM, Counts, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery,
-    HostState, HostView, MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
+    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
+    MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
 };
 
 use std::collections::HashMap;
@@ -39,10 +39,9 @@ use tokio::sync::watch;
 
 use self::cycles::HostThread;
 use crate::discovery::SeenHost;
-use crate::host::{
-    CommitPort, CycleContext, CycleError, CycleOutcome, CycleProgress, HostProvisioner, StopCycle,
-};
+use crate::host::{CommitPort, CycleContext, CycleProgress, HostProvisioner, Resume, StopCycle};
 use crate::journal::{Clocks, RestoredState};
+use crate::model::{Counts, CycleError, CycleOutcome, HostState};
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
 const MAILBOX: usize = 65_536;
@@ -112,6 +111,13 @@ impl SharedRoster {
     }
 }
 
+/// Cycles ask the roster directly, not its keeper: a keeper that has been replaced must not allow a host to be configured.
+impl CommitPort for SharedRoster {
+    fn commit(&self, cycle: u64, resume: Option<Resume>) -> bool {
+        self.lock().commit(cycle, resume)
+    }
+}
+
 struct RunningCycle {
     addr: Addr<HostProvisioner>,
     thread: u64,
@@ -128,7 +134,6 @@ pub struct FleetKeeper {
     threads: Vec<HostThread>,
     next_thread: usize,
     threads_started: u64,
-    commit: CommitPort,
     timer: Option<(Instant, SpawnHandle)>,
     was_leading: bool,
     /// Whether the journal has room for the entries of new cycles.
@@ -139,7 +144,6 @@ pub struct FleetKeeper {
 impl FleetKeeper {
     pub fn new(settings: FleetSettings, notice: ExitNotice) -> Self {
         let was_leading = settings.cycles.run_state.borrow().leading;
-        let roster = settings.roster.clone();
         let room = settings.cycles.journal.room();
         Self {
             settings,
@@ -148,9 +152,6 @@ impl FleetKeeper {
             threads: Vec::new(),
             next_thread: 0,
             threads_started: 0,
-            // Ask the roster directly, not this keeper: a keeper that has been replaced must not allow a host to be
-            // configured.
-            commit: Arc::new(move |cycle, resume| roster.lock().commit(cycle, resume)),
             timer: None,
             was_leading,
             room,

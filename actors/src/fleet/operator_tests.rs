@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 
 use super::tests::{MINUTE, configure, failed, id, settings};
-use super::{AfterCycle, ForgetOutcome, HostQuery, HostState, RetryPolicy, Roster, RosterSettings, Sighting};
-use crate::host::{CallFailure, CycleError, CycleOutcome, Step};
+use super::{AfterCycle, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting};
+use crate::model::{CallFailure, CycleError, CycleOutcome, HostState, Step};
 
 /// A roster in which these servers wait, and its start time.
 fn waiting(hosts: &[&str]) -> (Roster, Instant) {

@@ -10,14 +10,13 @@ use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
 use super::tests::{MINUTE, configure, settings};
-use super::{
-    AfterCycle, ForgetOutcome, HostState, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome,
-};
-use crate::host::{CallFailure, CycleError, CycleOutcome, Resume, Step};
+use super::{AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome};
+use crate::host::Resume;
 use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
     ServerHistory,
 };
+use crate::model::{CallFailure, CycleError, CycleOutcome, HostState, Step};
 
 const RESTART_MS: i64 = 1_000_000;
 

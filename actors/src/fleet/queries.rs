@@ -10,11 +10,11 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome, HostPage,
-    HostQuery, HostState, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry, ServerState,
-    SlowestStep, now,
+    HostQuery, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry, ServerState, SlowestStep, now,
 };
 use crate::host::StopCycle;
 use crate::journal::{AttemptFailure, AttemptRecord, Clocks, LastCommand};
+use crate::model::HostState;
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {

@@ -7,11 +7,12 @@ use zeroize::Zeroizing;
 
 use super::tests::{MINUTE, configure, settings};
 use super::{Admission, AfterCycle, Roster, RosterEvent, Sighting, SightingOutcome};
-use crate::host::{CallFailure, CycleError, CycleOutcome, Resume, Step};
+use crate::host::Resume;
 use crate::journal::{
     AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
     ServerHistory, Unfinished,
 };
+use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
 
 const RESTART: i64 = 1000;
 

@@ -9,7 +9,8 @@ use zeroize::Zeroizing;
 use super::{
     AfterCycle, HostQuery, RetryPolicy, Roster, RosterEvent, RosterSettings, Sighting, SightingOutcome,
 };
-use crate::host::{CallFailure, CycleError, CycleOutcome, Material, Resume, RetryRule, Step};
+use crate::host::{Material, Resume};
+use crate::model::{CallFailure, CycleError, CycleOutcome, RetryRule, Step};
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
 

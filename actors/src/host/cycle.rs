@@ -10,6 +10,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::{Ledger, StepLog};
+use quartermaster_runtime::backoff::Backoff;
 use quartermaster_runtime::text::chain;
 use rand::RngExt as _;
 use tokio::task::AbortHandle;
@@ -18,13 +19,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::outcome::{CallFailure, CycleError, CycleOutcome};
 use super::ports::{ClaimEnd, ClaimedHost};
 use super::progress::CycleProgress;
-use super::provision::{ServerData, Step};
+use super::provision::ServerData;
 use super::{CommitPort, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
+use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step};
 
 /// How long to wait for the first answer before the roster gives the server's slot to another one.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
@@ -44,7 +45,7 @@ pub(super) struct Cycle {
     /// The cycle's number in the roster.
     pub(super) number: u64,
     pub(super) context: CycleContext,
-    pub(super) commit: CommitPort,
+    pub(super) commit: Arc<dyn CommitPort>,
     pub(super) progress: CycleProgress,
     /// The log of the provider steps for this server.
     pub(super) steps: StepLog,
@@ -69,31 +70,6 @@ pub(super) struct Cycle {
     pub(super) reply_lost: bool,
     /// Reports the server as silent unless it answers soon. `None` once it has answered.
     contact_timer: Option<AbortHandle>,
-}
-
-/// A remote action of the server.
-#[derive(Debug, Clone, Copy)]
-pub struct RemoteAction {
-    pub(super) step: Step,
-    pub agent: &'static str,
-    pub name: &'static str,
-    /// Number of attempts. The link applies the agent's timeout to each of them.
-    pub(super) tries: u32,
-    pub(super) changes_server: bool,
-    /// The server may have left provisioning mode, so a missing reply is not a failure.
-    pub(super) may_be_gone: bool,
-}
-
-impl RemoteAction {
-    /// An action that does not change the server.
-    pub(super) const fn reading(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
-        Self { step, agent, name, tries, changes_server: false, may_be_gone: false }
-    }
-
-    /// An action that changes the server.
-    pub(super) const fn changing(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
-        Self { step, agent, name, tries, changes_server: true, may_be_gone: false }
-    }
 }
 
 /// A failed attempt of a call.
@@ -369,7 +345,7 @@ impl Cycle {
         };
         self.context.journal.intend(&self.identity, self.number, intent, material).await;
         // Check everything else after the write, because the disk may be slow.
-        let is_ours = (self.commit)(self.number, unfinished.cloned());
+        let is_ours = self.commit.commit(self.number, unfinished.cloned());
         // A configured server is restarted even if the roster has replaced this cycle.
         if step == Step::Configure && !is_ours {
             return Err(CycleStop::Replaced);
@@ -381,7 +357,7 @@ impl Cycle {
     pub(super) fn note_configured(&self) {
         self.context.journal.change(|journal| journal.confirm(self.number, Step::Configure.name()));
         // The roster ignores this if it has replaced the cycle.
-        let _ = (self.commit)(self.number, Some(Resume::Restart { sent: false }));
+        let _ = self.commit.commit(self.number, Some(Resume::Restart { sent: false }));
     }
 
     /// Sends one request and decodes the reply.
@@ -450,8 +426,8 @@ const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
     }
 }
 
-/// The delay after failed attempt `number`: 0.75 s, 1 s, 1.5 s and so on up to 5 s, with a jitter of ±50 %.
+/// The delay after failed attempt `number`, with a jitter of ±50 %.
 fn backoff(number: u32) -> Duration {
-    let base = (500 * u64::from(number)).clamp(750, 5000);
-    Duration::from_millis(base).mul_f64(rand::rng().random_range(0.5..1.5))
+    const BACKOFF: Backoff = Backoff { first: Duration::from_millis(500), cap: Duration::from_secs(2) };
+    BACKOFF.delay(number.saturating_sub(1)).mul_f64(rand::rng().random_range(0.5..1.5))
 }

@@ -7,7 +7,7 @@ use quartermaster_proto::choria::agents::{ConfigureInput, RestartInput, UpdateIn
 use quartermaster_proto::choria::version;
 use quartermaster_proto::helper::HelperReply;
 
-use super::outcome::CycleError;
+use crate::model::CycleError;
 
 /// Restart splay in seconds. With this value, the server always waits exactly two seconds.
 const RESTART_SPLAY: u32 = 1;

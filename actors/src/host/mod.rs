@@ -1,11 +1,9 @@
 //! One server's provisioning cycle, and the actor that runs it, which the fleet can stop, monitor and replace.
 //!
-//! `provision.rs` contains the steps and their sequence, `cycle.rs` the code that all steps share, and `outcome.rs` the ways
-//! a cycle can end.
+//! `provision.rs` contains the steps and their sequence, and `cycle.rs` the code that all steps share.
 
 mod cycle;
 mod decision;
-mod outcome;
 mod ports;
 mod progress;
 mod provider_steps;
@@ -17,12 +15,10 @@ mod tests;
 pub use decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
-pub use outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
 pub use ports::{
-    Boxed, ClaimEnd, ClaimPort, ClaimedHost, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
+    ClaimEnd, ClaimPort, ClaimedHost, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
 };
 pub use progress::{CycleProgress, StepProgress};
-pub use provision::{CALLS, Step};
 pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 
 use std::fmt;
@@ -41,6 +37,7 @@ use self::cycle::Cycle;
 use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::model::{CALLS, CallFailure, CycleError, CycleOutcome, RetryRule, Step};
 use crate::rollout::Rollout;
 
 pub use quartermaster_proto::helper::Features;
@@ -65,9 +62,19 @@ pub struct CycleContext {
     pub wall_ms: fn() -> i64,
 }
 
-/// Records in the roster where the next cycle continues if this one is interrupted from now on; `None` means that it
-/// starts over. Returns false if the roster has replaced this cycle, so that another one may be running.
-pub type CommitPort = Arc<dyn Fn(u64, Option<Resume>) -> bool + Send + Sync>;
+/// The roster, as a cycle sees it.
+pub trait CommitPort: Send + Sync {
+    /// Records where the next cycle continues if this one is interrupted from now on; `None` means that it starts over. Returns
+    /// false if the roster has replaced this cycle, so that another one may be running.
+    fn commit(&self, cycle: u64, resume: Option<Resume>) -> bool;
+}
+
+#[cfg(feature = "testing")]
+impl<F: Fn(u64, Option<Resume>) -> bool + Send + Sync> CommitPort for F {
+    fn commit(&self, cycle: u64, resume: Option<Resume>) -> bool {
+        self(cycle, resume)
+    }
+}
 
 /// A cycle to run.
 pub struct CycleStart {
@@ -80,7 +87,7 @@ pub struct CycleStart {
     /// What an interrupted earlier cycle left to finish.
     pub resume: Option<Resume>,
     /// Called before the server is changed.
-    pub commit: CommitPort,
+    pub commit: Arc<dyn CommitPort>,
     /// Where the cycle publishes its progress.
     pub progress: CycleProgress,
     /// The log of the provider steps for this server.

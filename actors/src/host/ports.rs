@@ -9,15 +9,14 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::provider::CallOutcome;
+use quartermaster_providers::steps::Boxed;
+use quartermaster_runtime::text::chain;
 use secrecy::SecretString;
 
-use super::outcome::RetryRule;
 use crate::helper::{FailedRun, HelperError, HelperHandle, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
-pub use quartermaster_providers::steps::Boxed;
-use quartermaster_runtime::text::chain;
-
+use crate::model::RetryRule;
 use crate::vault::{SealedKey, VaultHandle};
 
 pub trait LinkPort: Send + Sync {

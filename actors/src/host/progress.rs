@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
-use super::provision::Step;
-use crate::journal::{AttemptRecord, AttemptResult, Clocks, HelperRecord, StepRecord};
+use crate::journal::{AttemptRecord, Clocks, HelperRecord, StepRecord};
+use crate::model::{AttemptResult, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;

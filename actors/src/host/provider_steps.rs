@@ -15,8 +15,7 @@ use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
 use super::cycle::{Cycle, CycleStop};
-use super::outcome::{CycleError, CycleOutcome};
-use super::provision::Step;
+use crate::model::{CycleError, CycleOutcome, Step};
 
 /// Number of attempts for each undo call per cycle.
 const UNDO_TRIES: u32 = 3;

@@ -19,50 +19,18 @@ use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::cycle::{Cycle, CycleStop, RemoteAction};
+use super::cycle::{Cycle, CycleStop};
 use super::decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
-use super::outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
 use super::ports::{HelperAnswer, HelperFailure};
 use super::{Material, Resume};
+use crate::model::{
+    CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
+    RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
+};
 use crate::rollout::{PlannedChange, ServerCredential};
 use crate::vault::SealedKey;
-
-named_enum! {
-    /// The steps of a cycle, in order. Their names are used in logs, metrics and as the cause of a failure.
-    pub enum Step {
-        /// Fetch the provisioning token and a new ECDH public key, and verify the token.
-        Jwt = "jwt",
-        /// Make the server create a key pair and sign a nonce with it.
-        Gen25519 = "gen25519",
-        /// Fetch the server's facts and version.
-        Inventory = "inventory",
-        /// Fetch and check a certificate request.
-        Gencsr = "gencsr",
-        /// Ask the site's helper for a decision.
-        Helper = "helper",
-        /// Shut the server down at the helper's request.
-        Shutdown = "shutdown",
-        ServerToken = "server_token",
-        /// Encrypt the private key that the helper returned.
-        SealKey = "seal_key",
-        /// Wait until enough earlier servers are confirmed.
-        Staging = "staging",
-        /// Update the server's software.
-        Update = "update",
-        /// Run the provider steps before `configure`.
-        Before = "steps_before",
-        /// Send the configuration to the server.
-        Configure = "configure",
-        /// Run the provider steps after `configure`.
-        After = "steps_after",
-        /// Restart the server, which then leaves provisioning mode.
-        Restart = "restart",
-        /// Undo the provider steps after a failure.
-        Undo = "undo",
-    }
-}
 
 /// Maximum length of the helper's message, in characters.
 const MAX_MESSAGE: usize = 300;
@@ -70,18 +38,6 @@ const MAX_MESSAGE: usize = 300;
 const MAX_REVISION: usize = 64;
 /// A shorter wait for a slot is not shown as a step.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
-
-const PROVISION: &str = "choria_provision";
-const JWT: RemoteAction = RemoteAction::reading(Step::Jwt, PROVISION, "jwt", 3);
-const GEN25519: RemoteAction = RemoteAction::reading(Step::Gen25519, PROVISION, "gen25519", 5);
-const INVENTORY: RemoteAction = RemoteAction::reading(Step::Inventory, "rpcutil", "inventory", 5);
-const GENCSR: RemoteAction = RemoteAction::reading(Step::Gencsr, PROVISION, "gencsr", 1);
-const SHUTDOWN: RemoteAction = RemoteAction::changing(Step::Shutdown, PROVISION, "shutdown", 3);
-const UPDATE: RemoteAction = RemoteAction::changing(Step::Update, PROVISION, "release_update", 3);
-const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configure, PROVISION, "configure", 5);
-const RESTART: RemoteAction = RemoteAction::changing(Step::Restart, PROVISION, "restart", 3);
-/// All remote actions of a cycle, for metrics that exist from the start.
-pub const CALLS: [RemoteAction; 8] = [CONFIGURE, GEN25519, GENCSR, JWT, UPDATE, RESTART, SHUTDOWN, INVENTORY];
 
 /// What the server has sent in this cycle.
 #[derive(Default)]

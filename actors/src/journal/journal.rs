@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::attempts::{AttemptHistory, AttemptRecord, AttemptResult, HistoryLimits};
+use super::attempts::{AttemptHistory, AttemptRecord, HistoryLimits};
 use super::entry::{CycleStarted, Intent, SavedServer, Unfinished};
-use crate::control::PausedBy;
+use crate::model::{AttemptResult, PausedBy};
 
 /// Once this step is about to start, the host may be configured.
 const CONFIGURE: &str = "configure";

@@ -19,7 +19,7 @@ mod store;
 mod tests;
 mod unreadable;
 
-pub use attempts::{AttemptHistory, AttemptRecord, AttemptResult, HelperRecord, HistoryLimits, StepRecord};
+pub use attempts::{AttemptHistory, AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use entry::{
     AttemptFailure, Clocks, CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory,
     Unfinished,
@@ -47,7 +47,7 @@ use self::keeper::WritesDue;
 use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
-use crate::control::PausedBy;
+use crate::model::{AttemptResult, PausedBy};
 
 /// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;

@@ -13,9 +13,10 @@ use tokio::time::Instant;
 
 use super::broker::{Attempt, ConnectFault, CredentialsFuture, PublishFault, RawMessage, Session, printable};
 use super::instance::{Connected, LinkInstance};
-use super::messages::{LinkEvent, LinkState};
+use super::messages::LinkState;
 use super::servers::{ServerAddress, candidates};
 use super::settings::{EventSubscription, Inbox, MAX_EVENT_BYTES};
+use crate::model::LinkEvent;
 
 /// Timeout for loading credentials and for subscribing.
 const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::broker::printable;
 use super::instance::LinkInstance;
-use super::{Discovered, IdentitySink, LinkError, LinkEvent, LinkSettings};
+use super::{Discovered, IdentitySink, LinkError, LinkSettings};
+use crate::model::LinkEvent;
 
 /// Maximum number of replies to one broadcast, as a protection against floods. No real fleet is this large.
 const MAX_REPLIES: usize = 500_000;

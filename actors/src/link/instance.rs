@@ -20,10 +20,11 @@ use zeroize::Zeroizing;
 use super::broker::{RawMessage, Session, printable};
 use super::connecting::RepeatedMessages;
 use super::discovery::DiscoveryRun;
-use super::messages::{AgentCall, AgentReply, LinkError, LinkEvent, LinkSnapshot, LinkState};
+use super::messages::{AgentCall, AgentReply, LinkError, LinkSnapshot, LinkState};
 use super::pending::{Expected, PendingRequests, ReplyVerdict};
 use super::settings::LinkSettings;
 use super::{LinkHandle, LinkParts, LinkShared};
+use crate::model::LinkEvent;
 
 /// Last subject token of the messages that the link sends to itself, to check that the broker still delivers.
 const ECHO: &str = "echo";

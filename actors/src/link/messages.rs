@@ -11,6 +11,7 @@ use tracing::Span;
 use zeroize::Zeroizing;
 
 use super::PublishFault;
+use crate::model::LinkEvent;
 
 /// Tells a cycle about problems with its requests: two different replies to the same request, and replies that arrived
 /// after the request timed out.
@@ -171,30 +172,6 @@ impl From<PublishFault> for LinkError {
     fn from(fault: PublishFault) -> Self {
         Self::NotConnected { detail: fault.to_string() }
     }
-}
-
-/// An event of the connection, for the log and the metrics.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LinkEvent {
-    /// The link has connected, or there is a new reason why it isn't connected.
-    ConnectionChanged {
-        /// Whether it is connected and logged in.
-        connected: bool,
-        /// The broker, or why there is no connection.
-        detail: String,
-    },
-    /// An invalid reply has arrived.
-    ReplyRejected {
-        /// The sender that the reply claims.
-        host: String,
-        reason: String,
-    },
-    /// Two different replies to the same request have arrived.
-    ReplyConflict { host: String, agent: &'static str, action: &'static str },
-    /// A lifecycle event was too large.
-    EventRejected { error: String },
-    /// An event or a discovered host was dropped because this queue was full.
-    SightingDropped { stage: &'static str },
 }
 
 /// Receives the events of a link. Must not block.

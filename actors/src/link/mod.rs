@@ -28,8 +28,8 @@ pub use bucket::{BucketFault, BucketFound, BucketSpec, CasFault, CasKey};
 pub use connecting::retry_wait;
 pub use governor::{GovernorSpec, GovernorUsage};
 pub use messages::{
-    AgentCall, AgentReply, ConflictFlag, Discovered, IdentitySink, LinkError, LinkEvent, LinkObserver,
-    LinkSnapshot, LinkState,
+    AgentCall, AgentReply, ConflictFlag, Discovered, IdentitySink, LinkError, LinkObserver, LinkSnapshot,
+    LinkState,
 };
 pub use nats::NatsBroker;
 pub use servers::{
@@ -37,8 +37,8 @@ pub use servers::{
     SystemResolver, candidates,
 };
 pub use settings::{
-    AgentDeadlines, Clock, ConnectHints, EventSink, EventSubscription, Hint, Inbox, LinkSettings,
-    MAX_EVENT_BYTES, SinkFull,
+    AgentDeadlines, ConnectHints, EventSink, EventSubscription, Hint, Inbox, LinkSettings, MAX_EVENT_BYTES,
+    SinkFull,
 };
 pub use subscriptions::{ClientWatch, KvSeen, ReceivedMessage, listen, watch_rebuilding};
 
@@ -54,11 +54,13 @@ use actix::{
 };
 use bytes::Bytes;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::instance::LinkInstance;
+use crate::model::LinkEvent;
 
 /// Added to the operation's own deadline when waiting for the actor.
 const MARGIN: Duration = Duration::from_secs(15);

@@ -9,9 +9,6 @@ use quartermaster_proto::choria::Generation;
 
 use super::servers::{ReservedNames, Servers};
 
-/// Returns the wall-clock time. Only the program's startup code uses the system clock.
-pub type Clock = Arc<dyn Fn() -> WallClock + Send + Sync>;
-
 /// Maximum size of an event. Larger ones are rejected.
 pub const MAX_EVENT_BYTES: usize = 64 * 1024;
 

@@ -9,7 +9,7 @@ use prometheus::proto::{Metric, MetricFamily, MetricType, Summary};
 use prometheus::{Histogram, IntCounter, Opts};
 
 use super::{MetricFactory, Recorder, log_event, name, text};
-use crate::host::CALLS;
+use crate::model::CALLS;
 
 /// The series of one remote action, or of the helper.
 #[derive(Debug)]

@@ -6,7 +6,7 @@ use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use quartermaster_runtime::supervise::ExitCause;
 
 use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, text};
-use crate::link::LinkEvent;
+use crate::model::LinkEvent;
 
 /// Values of the label `actor`: the modules with actors, and the separate connection and vault of the control service.
 /// Providers share one value, and any other actor is counted as the last one.

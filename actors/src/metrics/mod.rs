@@ -32,9 +32,7 @@ use self::instance::InstanceMetrics;
 use self::providers::ProviderMetrics;
 use self::rollout::RolloutMetrics;
 use self::servers::ServerMetrics;
-use crate::control::RunState;
-use crate::fleet::Counts;
-use crate::rollout::RolloutView;
+use crate::model::{Counts, RolloutView};
 
 /// Maximum length of a server's name in the log, in characters. Valid names are shorter.
 const MAX_NAME: usize = 255;
@@ -175,7 +173,7 @@ impl Metrics {
         // Creates the series of all states.
         servers.count(Counts::default());
         let rollout = RolloutMetrics::new(&make)?;
-        rollout.count(&RolloutView::default(), &RunState::working(), 0);
+        rollout.count(&RolloutView::default(), None, 0);
         Ok(Self {
             servers,
             rollout,

@@ -3,8 +3,7 @@
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::control::RunState;
-use crate::rollout::{EXPIRY_DAYS, RenewalResult, RolloutView};
+use crate::model::{EXPIRY_DAYS, PausedBy, RenewalResult, RolloutView};
 
 metric_group! {
     RolloutMetrics {
@@ -31,15 +30,14 @@ metric_group! {
 }
 
 impl RolloutMetrics {
-    pub(super) fn count(&self, view: &RolloutView, run_state: &RunState, now: i64) {
+    pub(super) fn count(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
         let credentials = &view.credentials;
         set(&self.unconfirmed, view.unconfirmed);
         set(&self.limit, view.limit.unwrap_or(0));
         set(&self.overdue, credentials.overdue);
         set(&self.stranded, credentials.stranded);
-        let is_automatic = run_state.is_paused_automatically();
-        for (cause, is_paused) in
-            [("staging", is_automatic), ("operator", run_state.paused.is_some() && !is_automatic)]
+        let is_automatic = pause.is_some_and(|pause| pause.automatic);
+        for (cause, is_paused) in [("staging", is_automatic), ("operator", pause.is_some() && !is_automatic)]
         {
             self.paused.with_label_values(&[cause]).set(is_paused.into());
         }
@@ -56,8 +54,8 @@ impl RolloutMetrics {
 
 impl Recorder {
     /// `now` is Unix time in seconds.
-    pub fn rollout_counted(&self, view: &RolloutView, run_state: &RunState, now: i64) {
-        self.metrics.rollout.count(view, run_state, now);
+    pub fn rollout_counted(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
+        self.metrics.rollout.count(view, pause, now);
     }
 
     pub fn paused_automatically(&self, reason: &str) {

@@ -5,8 +5,7 @@ use std::time::Duration;
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, set, text};
-use crate::fleet::{Counts, HostState};
-use crate::host::CycleOutcome;
+use crate::model::{Counts, CycleOutcome, HostState};
 
 metric_group! {
     ServerMetrics {

@@ -11,12 +11,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::credentials::ServerCredential;
-use super::renew::RenewalResult;
 use super::servers::PingResult;
 use super::stages::ServerResult;
 use super::{PENDING, Rollout, RolloutState};
 use crate::discovery::SeenHost;
-use crate::host::{CycleError, CycleOutcome};
+use crate::model::{CycleError, CycleOutcome, RenewalResult};
 
 /// How often to look for servers that need a ping.
 const TICK: Duration = Duration::from_millis(100);
@@ -305,7 +304,7 @@ impl Rollout {
                     self.save_credential(state, host, &credential);
                     self.finish(state, host, None);
                 }
-                if (self.settings.fleet)(SeenHost::Serves(host.clone())).is_err() {
+                if self.settings.fleet.noticed(SeenHost::Serves(host.clone())).is_err() {
                     self.settings.recorder.sighting_dropped("events");
                 }
             }

@@ -18,8 +18,7 @@ mod stages;
 mod tests;
 
 pub use credentials::ServerCredential;
-pub use renew::{LeftOut, RenewalResult, ReprovisionPlan};
-pub use report::{CredentialView, CredentialsView, EXPIRY_DAYS, RolloutView};
+pub use renew::{LeftOut, ReprovisionPlan};
 pub use servers::{FleetLogin, RunningServers};
 pub use settings::{Percent, PercentRange, RenewalSettings, StagingSettings};
 pub use shared::SharedStore;
@@ -31,6 +30,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::Notify;
 
@@ -39,10 +39,10 @@ use self::credentials::FleetCredentials;
 use self::slots::SlotRequest;
 use self::stages::{ServerResult, Stages};
 use crate::control::ControlHandle;
-use crate::discovery::SeenSink;
+use crate::discovery::SeenPort;
 use crate::journal::JournalHandle;
-use crate::link::Clock;
 use crate::metrics::Recorder;
+use crate::model::{CredentialView, CredentialsView, EXPIRY_DAYS, RenewalResult, RolloutView};
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
 const STAGES: &str = "staging";
@@ -50,27 +50,62 @@ const CREDENTIAL: &str = "credential.";
 const PENDING: &str = "pending.";
 const REQUESTED: &str = "requested.";
 
-pub type SignerExpiry = dyn Fn() -> BoxFuture<'static, Result<Option<i64>, String>> + Send + Sync;
+/// What the rollout needs to know about this instance.
+pub trait InstancePort: Send + Sync {
+    /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
+    /// The current digest of helper and configuration.
+    fn digest(&self) -> String;
+    /// Whether this instance calls servers back. Only one of those that share the work does.
+    fn renews(&self) -> bool;
+    /// Whether a server that returns now could be provisioned.
+    fn is_connected(&self) -> bool;
+}
+
+#[cfg(any(test, feature = "testing"))]
+struct SingleInstance;
+
+#[cfg(any(test, feature = "testing"))]
+impl InstancePort for SingleInstance {
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn digest(&self) -> String {
+        "4f2a".to_owned()
+    }
+
+    fn renews(&self) -> bool {
+        true
+    }
+
+    fn is_connected(&self) -> bool {
+        true
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl SeenPort for SingleInstance {
+    fn noticed(
+        &self,
+        _: crate::discovery::SeenHost,
+    ) -> Result<(), quartermaster_runtime::supervise::SendRefused> {
+        Ok(())
+    }
+}
 
 pub struct RolloutSettings {
     pub staging: StagingSettings,
     pub renewal: RenewalSettings,
     /// `server_jwt_validity`; `None` if no tokens are issued.
     pub token_validity: Option<Duration>,
-    /// Returns the expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
-    pub signer_expires: Box<SignerExpiry>,
-    /// Returns the current digest of helper and configuration.
-    pub digest: Box<dyn Fn() -> String + Send + Sync>,
+    pub instance: Arc<dyn InstancePort>,
     /// `None` without the login `fleet`.
     pub servers: Option<Arc<dyn RunningServers>>,
     /// `None` if this instance counts on its own.
     pub shared: Option<SharedStore>,
-    /// Whether this instance calls servers back. Only one of those that share the work does.
-    pub renews: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Whether a server that returns now could be provisioned.
-    pub is_connected: Box<dyn Fn() -> bool + Send + Sync>,
     /// Tells the fleet about confirmed servers and those that were called back.
-    pub fleet: SeenSink,
+    pub fleet: Arc<dyn SeenPort>,
     pub control: ControlHandle,
     pub journal: JournalHandle,
     pub recorder: Recorder,
@@ -85,13 +120,10 @@ impl RolloutSettings {
             staging: StagingSettings::default(),
             renewal: RenewalSettings::default(),
             token_validity: None,
-            signer_expires: Box::new(|| Box::pin(async { Ok(None) })),
-            digest: Box::new(|| "4f2a".to_owned()),
+            instance: Arc::new(SingleInstance),
             servers: None,
             shared: None,
-            renews: Box::new(|| true),
-            is_connected: Box::new(|| true),
-            fleet: Arc::new(|_| Ok(())),
+            fleet: Arc::new(SingleInstance),
             control,
             journal,
             recorder,
@@ -213,7 +245,7 @@ impl Rollout {
 
     /// The current digest of helper and configuration.
     pub fn digest(&self) -> String {
-        (self.settings.digest)()
+        self.settings.instance.digest()
     }
 
     /// Stores a server's credential, unless a newer one is known.

@@ -16,6 +16,7 @@ use super::credentials::{RenewalObstacle, ServerCredential};
 use super::servers::{PingResult, RunningServers};
 use super::{REQUESTED, Rollout, RolloutState, seconds};
 use crate::discovery::SeenHost;
+use crate::model::RenewalResult;
 
 /// A server waits up to 11 s after the call. If `canary` servers take longer than this, no more are called back, so a
 /// broken helper takes few servers out of service.
@@ -26,15 +27,6 @@ const DISCOVER_RETRY: Duration = Duration::from_secs(10);
 /// How long requests wait for this instance to become responsible again. They must not surprise anybody months later.
 const KEEP_REQUESTS: Duration = Duration::from_mins(10);
 const EXAMPLES: usize = 5;
-
-named_enum! {
-    pub enum RenewalResult {
-        Renewed = "renewed",
-        Refused = "refused",
-        Unreachable = "unreachable",
-        Lost = "lost",
-    }
-}
 
 /// Hosts that `reprovision` calls back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -182,7 +174,7 @@ impl Rollout {
     }
 
     pub(super) async fn read_signer(&self) -> Result<(), String> {
-        let expires = (self.settings.signer_expires)().await?;
+        let expires = self.settings.instance.signer_expires().await?;
         self.lock().credentials.signer_expires = expires;
         Ok(())
     }
@@ -235,7 +227,7 @@ impl Rollout {
     }
 
     fn is_responsible(&self) -> bool {
-        self.settings.control.state().leading && (self.settings.renews)()
+        self.settings.control.state().leading && self.settings.instance.renews()
     }
 
     fn may_call(&self) -> bool {
@@ -243,7 +235,7 @@ impl Rollout {
         slow < self.settings.staging.canary
             && self.settings.control.state().admits()
             && self.is_responsible()
-            && (self.settings.is_connected)()
+            && self.settings.instance.is_connected()
     }
 
     fn idle_time(&self) -> Duration {
@@ -330,7 +322,7 @@ impl Rollout {
         self.settings.recorder.calling_back(host.as_str());
         match servers.reprovision(&host, collective).await {
             // If the fleet misses this, it only shows the server as serving until it returns.
-            Ok(()) => drop((self.settings.fleet)(SeenHost::CalledBack(host))),
+            Ok(()) => drop(self.settings.fleet.noticed(SeenHost::CalledBack(host))),
             Err(reason) => {
                 let state = &mut *self.lock();
                 self.undo_call(state, &host);

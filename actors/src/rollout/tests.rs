@@ -14,10 +14,10 @@ use super::credentials::{DAY, FleetCredentials, RenewalObstacle};
 use super::servers::PingResult;
 use super::{seconds, *};
 use crate::control::{ControlHandle, RunState};
-use crate::host::{CallFailure, CycleError, CycleOutcome, Step};
 use crate::journal::{HistoryLimits, JournalHandle};
 use crate::link::LinkError;
 use crate::metrics::Recorder;
+use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
 
 const YEAR: i64 = 365 * DAY;
 const START: i64 = 1_800_000_000;

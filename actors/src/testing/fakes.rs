@@ -10,17 +10,18 @@ use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::decode_reply;
+use quartermaster_providers::steps::Boxed;
 use secrecy::SecretString;
 
 use crate::control::RunStateReceiver;
 use crate::discovery::DiscoveryPort;
 use crate::host::{
-    Boxed, CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, RetryRule,
-    VaultPort,
+    CycleContext, CycleSettings, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
 };
 use crate::journal::{HelperRecord, JournalHandle};
 use crate::link::{AgentCall, LinkError};
 use crate::metrics::Recorder;
+use crate::model::RetryRule;
 use crate::vault::SealedKey;
 
 /// How long a call to an unreachable host takes: the timeouts of the Choria Provisioner, 20 s and 2 s.

@@ -3,8 +3,9 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use quartermaster_kit::time::WallClock;
+use quartermaster_kit::time::{WallClock, rounded};
 use quartermaster_proto::choria::certificate;
 use quartermaster_proto::choria::chain::TokenIssuer;
 use quartermaster_proto::choria::sign::SigningKey;
@@ -283,12 +284,6 @@ impl VaultFaults {
     }
 }
 
-/// Formats a duration in the largest unit that fits.
 fn duration_text(seconds: i64) -> String {
-    match seconds {
-        ..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", seconds / 60),
-        7200..172_800 => format!("{} h", seconds / 3600),
-        _ => format!("{} d", seconds / 86_400),
-    }
+    rounded(Duration::from_secs(seconds.unsigned_abs()))
 }

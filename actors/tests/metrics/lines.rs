@@ -4,9 +4,8 @@ use std::io::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_actors::host::{CycleError, CycleOutcome};
-use quartermaster_actors::link::LinkEvent;
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::{CycleError, CycleOutcome, LinkEvent};
 use quartermaster_runtime::supervise::ExitCause;
 
 use super::SOON;

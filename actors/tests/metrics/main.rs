@@ -8,10 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::fleet::Counts;
-use quartermaster_actors::host::{CycleError, CycleOutcome, Step};
-use quartermaster_actors::link::LinkEvent;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
+use quartermaster_actors::model::{Counts, CycleError, CycleOutcome, LinkEvent, Step};
 use quartermaster_runtime::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
 
 /// The operators' documentation.

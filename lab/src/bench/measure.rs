@@ -15,7 +15,7 @@ use crate::emulate::{
     FleetStats, FleetTimes, NetworkFiles, PrepareSettings, PreparedNetworks, ProgressLine, prepare,
 };
 use crate::stage::{
-    ChildProcess, ProgressView, ProvisioningProgress, Samples, StageError, Usage, quiet_port, start_broker,
+    ChildProcess, ProgressView, ProvisioningProgress, Samples, StageError, Usage, free_port, start_broker,
 };
 
 /// Time to stop. The provisioner finishes its current work first.
@@ -131,7 +131,7 @@ impl BenchRun<'_> {
 
     /// Writes the network's files and starts its broker.
     pub(crate) async fn stage(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
-        let (port, monitor) = (quiet_port()?, quiet_port()?);
+        let (port, monitor) = (free_port()?, free_port()?);
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{port}"),
             workers: Some(self.setting.workers),

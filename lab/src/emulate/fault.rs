@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum as _;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::suggest::{hint, near};
 use rand::RngExt as _;
 
 use super::network::seeded;
@@ -267,8 +268,7 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     let who = parse_who(entry, who)?;
     let Some(action) = action else { return Ok(FaultEntry { fault, action: None, who }) };
     let Some(action) = ACTIONS.iter().copied().find(|known| *known == action) else {
-        let nearest = nearest(action, ACTIONS.iter().map(ToString::to_string));
-        return Err(format!("unknown action `{action}` in fault `{entry}`; did you mean `{nearest}`?"));
+        return Err(format!("unknown action `{action}` in fault `{entry}`{}", hint(near(action, ACTIONS))));
     };
     let only = match &fault {
         Some(ServerFault::Malformed(malformation)) => malformation.action().filter(|only| *only != action),
@@ -299,18 +299,14 @@ fn parse_who(entry: &str, text: &str) -> Result<Who, String> {
 fn parse_malformation(name: &str) -> Result<Malformation, String> {
     Malformation::from_str(name, false).map_err(|_| {
         let malformations = Malformation::value_variants().iter().map(|kind| kind.name());
-        let nearest = nearest(name, FAULTS.iter().map(|kind| kind.name.to_owned()).chain(malformations));
-        format!("unknown fault `{name}`; did you mean `{nearest}`?")
+        let known: Vec<_> = FAULTS.iter().map(|kind| kind.name.to_owned()).chain(malformations).collect();
+        format!("unknown fault `{name}`{}", hint(near(name, known.iter().map(String::as_str))))
     })
 }
 
 fn bad_argument(fault: &str, argument: Option<&str>, expected: &str) -> String {
     let argument = argument.unwrap_or_default();
     format!("`{argument}` is not a valid argument for fault `{fault}`: expected {expected}")
-}
-
-fn nearest(name: &str, known: impl Iterator<Item = String>) -> String {
-    known.min_by_key(|known| strsim::levenshtein(known, name)).unwrap_or_default()
 }
 
 fn parse_duration(text: &str) -> Option<Duration> {

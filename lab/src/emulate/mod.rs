@@ -40,7 +40,7 @@ use quartermaster_runtime::exit::Exit;
 use serde::{Deserialize, Serialize};
 
 use self::connection::restart_without_roots;
-use crate::stage::{complain, interrupted};
+use crate::terminal::{complain, interrupted};
 
 /// Without `--timeout`.
 const FOREVER: Duration = Duration::from_hours(24 * 366);

@@ -22,7 +22,7 @@ use super::Programs;
 use super::cli::MeshCli;
 use crate::program;
 pub use crate::stage::StageError;
-use crate::stage::quiet_port;
+use crate::stage::free_port;
 
 /// Number of threads for the machines.
 const THREADS: usize = 4;
@@ -160,7 +160,7 @@ impl FleetMesh {
     pub async fn start(nats: &Path, dir: &Path, init: &[&str]) -> Result<Self, StageError> {
         let program = program("quartermaster-mesh").map_err(StageError::Program)?;
         let cli = MeshCli::quiet(program, dir);
-        let (port, monitor) = (quiet_port()?, quiet_port()?);
+        let (port, monitor) = (free_port()?, free_port()?);
         cli.mesh(&[&["init", "--broker", &format!("127.0.0.1:{port}")], init].concat()).await?;
         let mut mesh = Self {
             dir: dir.to_owned(),

@@ -18,7 +18,7 @@ use quartermaster_mesh::operator::Site;
 use quartermaster_mesh::wire::accounts::Account;
 use tokio::process::Command;
 
-use crate::stage::{ChildProcess, StageError, Usage, quiet_port, start_broker};
+use crate::stage::{ChildProcess, StageError, Usage, free_port, start_broker};
 
 /// Time limit for stopping a program.
 const GRACE: Duration = Duration::from_secs(10);
@@ -79,7 +79,7 @@ struct Programs(Vec<ChildProcess>);
 impl Programs {
     /// Starts the broker with the accounts in `dir/mesh` and additional settings. Returns its port.
     async fn broker(&mut self, nats: &Path, dir: &Path, more: &str) -> Result<u16, StageError> {
-        let port = quiet_port()?;
+        let port = free_port()?;
         let config = format!(
             "listen: \"127.0.0.1:{port}\"\njetstream {{ store_dir: \"{}\" }}\n{more}include \"mesh/broker.conf\"\n",
             dir.join("broker").display()

@@ -2,7 +2,7 @@
 
 mod process;
 
-pub(crate) use process::{ChildProcess, NatsServerArg, Usage, quiet_port, start_broker};
+pub(crate) use process::{ChildProcess, NatsServerArg, Usage, free_port, start_broker};
 
 use std::error::Error;
 use std::io;
@@ -20,6 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::emulate::PrepareError;
+use crate::terminal::{complain, interrupted};
 
 #[cfg(feature = "mesh")]
 use quartermaster_mesh::client::service::NodeError;
@@ -68,33 +69,12 @@ impl StageError {
     }
 }
 
-/// Writes the error with its causes to stderr.
-pub(crate) fn complain(error: &dyn Error) -> Exit {
-    // A closed stderr must not turn an error into a panic.
-    let _ = writeln!(io::stderr(), "error: {}", causes(error));
-    Exit::Failure
-}
-
 /// Runs a command and prints its error.
 pub(crate) fn block_on(command: impl Future<Output = Result<Exit, StageError>>) -> Exit {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome =
         runtime.map_err(StageError::setup("the runtime")).and_then(|runtime| runtime.block_on(command));
     outcome.unwrap_or_else(|error| complain(&error))
-}
-
-/// Completes when the process is asked to end.
-pub(crate) fn interrupted() -> io::Result<impl Future<Output = ()>> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut hangup = signal(SignalKind::hangup())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    })
 }
 
 /// Drops `work` when the process is asked to end, and returns `None`. The caller stops the processes it started in any case.

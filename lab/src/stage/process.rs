@@ -225,15 +225,9 @@ pub(crate) async fn start_broker(
     Ok(broker)
 }
 
-/// A free port below the range for outgoing connections, so that none of these takes it before its program starts.
-pub(crate) fn quiet_port() -> Result<u16, StageError> {
-    for _ in 0..200 {
-        let port = rand::random_range(12_000..30_000);
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    Err(StageError::Setup { what: "a free port", source: std::io::ErrorKind::AddrInUse.into() })
+pub(crate) fn free_port() -> Result<u16, StageError> {
+    quartermaster_runtime::port::free_port()
+        .map_err(|source| StageError::Setup { what: "a free port", source })
 }
 
 #[cfg(test)]

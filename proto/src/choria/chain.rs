@@ -18,7 +18,6 @@ use crate::choria::sign::{SignError, SigningKey, bytes_from_hex, ed25519_verifie
 use crate::choria::token::{
     ClientClaims, DEFAULT_OU, PURPOSE_SERVER, ServerClaims, ServerPermissions, StandardClaims, VerifyKey,
 };
-use crate::helper::ServerClaimsOrder;
 
 /// Prefix of `iss` in the token of a chain issuer, which the organisation's issuer signed.
 pub const ISSUER_PREFIX: &str = "I-";
@@ -407,4 +406,18 @@ fn expiry(wanted: Option<i64>, default_validity: i64, iat: i64) -> (i64, Option<
         return (exp, None);
     }
     (default, Some(IssueWarning { exp, validity, used: default_validity }))
+}
+
+/// The claims that a helper wants for the host's server token. Missing ones get defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServerClaimsOrder {
+    /// Expiry, in Unix seconds.
+    pub exp: Option<i64>,
+    /// Empty if the helper didn't set any.
+    pub collectives: Vec<String>,
+    pub ou: Option<String>,
+    /// `Some` writes the permissions into the token even if all are false.
+    pub permissions: Option<ServerPermissions>,
+    /// Additional subjects that the server may publish to.
+    pub pub_subjects: Vec<String>,
 }

@@ -4,4 +4,4 @@ mod input;
 mod reply;
 
 pub use input::{ATTRS, Features, HelperInput, PROVISION, schema_problems};
-pub use reply::{HelperReply, HelperReplyError, ServerClaimsOrder, decode_reply, reply_of_outputs};
+pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};

@@ -13,6 +13,7 @@ use serde_json::Deserializer;
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
+use crate::choria::chain::ServerClaimsOrder;
 use crate::choria::token::ServerPermissions;
 
 /// The length is limited where the output is read from the helper.
@@ -167,20 +168,6 @@ fn syntax(error: &serde_json::Error) -> String {
 fn offset_of(text: &str, line: usize, column: usize) -> usize {
     let before: usize = text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum();
     (before + column).saturating_sub(1).min(text.len())
-}
-
-/// The claims that a helper wants for the host's server token. Missing ones get defaults.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ServerClaimsOrder {
-    /// Expiry, in Unix seconds.
-    pub exp: Option<i64>,
-    /// Empty if the helper didn't set any.
-    pub collectives: Vec<String>,
-    pub ou: Option<String>,
-    /// `Some` writes the permissions into the token even if all are false.
-    pub permissions: Option<ServerPermissions>,
-    /// Additional subjects that the server may publish to.
-    pub pub_subjects: Vec<String>,
 }
 
 impl ServerClaimsOrder {

@@ -6,8 +6,8 @@ use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::{
     ChainError, ChainIssuer, ISSUER_TEXT, IssueError, IssueWarning, IssuedServerToken, NOT_BEFORE_SLACK,
-    ServerTokenOrder, TokenIssuer, issue_server_token, issuer_signature, organisation_claim, sign_claims,
-    verify_chain,
+    ServerClaimsOrder, ServerTokenOrder, TokenIssuer, issue_server_token, issuer_signature,
+    organisation_claim, sign_claims, verify_chain,
 };
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::sign::SigningKey;
@@ -15,7 +15,6 @@ use quartermaster_proto::choria::token::{
     ClientClaims, ServerClaims, ServerPermissions, StandardClaims, TokenError, VerifyKey, parse_client,
     parse_server, verify_server,
 };
-use quartermaster_proto::helper::ServerClaimsOrder;
 use secrecy::ExposeSecret as _;
 use svix_ksuid::KsuidLike as _;
 

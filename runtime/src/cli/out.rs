@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, Width, presets};
 use rustix::fs::fstat;
 
+pub use crate::telemetry::say;
 use crate::telemetry::{is_journal, with_priorities};
 
 /// Writes to standard output until its reader closes it. Later output is discarded; the command continues and its exit code is
@@ -39,15 +40,6 @@ impl Out {
     pub const fn is_closed(&self) -> bool {
         self.closed
     }
-}
-
-/// Writes to standard error and ignores failures. If standard error goes to the systemd journal, the text is logged as an error.
-pub fn say(text: &str) {
-    let _ = if is_journal(io::stderr()) {
-        io::stderr().write_all(with_priorities(text).as_bytes())
-    } else {
-        io::stderr().write_all(text.as_bytes())
-    };
 }
 
 /// True if both refer to the same file.

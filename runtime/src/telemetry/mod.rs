@@ -21,8 +21,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 pub use self::layer::{LogLayer, json_text, plain_text};
 pub use self::settings::{LogConfig, LogLevel, LogTarget};
-pub use self::sink::{LogFile, Sink, is_journal, with_priorities};
-use crate::cli::out::say;
+pub use self::sink::{LogFile, Sink, is_journal, say, with_priorities};
 use crate::notify;
 
 /// How a line looks.

@@ -150,6 +150,15 @@ pub fn with_priorities(text: &str) -> String {
         .collect()
 }
 
+/// Writes to standard error and ignores failures. If standard error goes to the systemd journal, the text is logged as an error.
+pub fn say(text: &str) {
+    let _ = if is_journal(io::stderr()) {
+        io::stderr().write_all(with_priorities(text).as_bytes())
+    } else {
+        io::stderr().write_all(text.as_bytes())
+    };
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs::File;

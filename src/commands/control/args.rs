@@ -11,13 +11,14 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args as _, Command, FromArgMatc
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::duration::parse_duration;
+use quartermaster_runtime::suggest::near;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use super::ask::Instances;
 use super::route;
-use crate::compat::states::hidden_values;
 use crate::machine;
+use crate::operate::compat::states::hidden_values;
 use crate::operate::{FieldKind, RequestField, RequestFields, VERBS, Verb, find_verb};
 
 /// Options of all these commands.
@@ -214,8 +215,7 @@ pub(super) async fn similar_host(name: &str, instances: &Instances<'_>) -> Optio
     let replies = instances.ask("hosts", with_text(prefix)).await.ok()?;
     let pages = replies.bodies().filter_map(|body| body.get("hosts")?.as_array());
     let names = pages.flatten().filter_map(|host| host.get("identity")?.as_str());
-    let near = names.max_by(|a, b| strsim::jaro_winkler(a, name).total_cmp(&strsim::jaro_winkler(b, name)));
-    near.map(|near| plain_text(near, false))
+    near(name, names).map(|near| plain_text(near, false))
 }
 
 /// A request for hosts whose name contains this text.

@@ -59,7 +59,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
     if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
     }
-    if let Some(notice) = crate::compat::states::notice(&fields) {
+    if let Some(notice) = crate::operate::compat::states::notice(&fields) {
         say(&notice);
     }
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);

@@ -1,11 +1,14 @@
 //! Formats replies as text or JSON.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostState, HostView};
+use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostView};
 use quartermaster_actors::journal::AttemptRecord;
-use quartermaster_actors::rollout::{CredentialView, ReprovisionPlan, RolloutView};
+use quartermaster_actors::model::{CredentialView, HostState, RolloutView};
+use quartermaster_actors::rollout::ReprovisionPlan;
+use quartermaster_kit::time::rounded;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::exit::Exit;
@@ -14,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::ask::{InstanceReplies, InstanceReply};
-use crate::compat::json::with_exit;
+use crate::operate::compat::json::with_exit;
 use crate::operate::{ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, retry_summary};
 
 /// All replies as one JSON object, for scripts.
@@ -365,14 +368,6 @@ fn plan(plan: &ReprovisionPlan) -> String {
     text
 }
 
-/// Formats milliseconds like `350ms`, `4.2s`, `7m12s`, `3h04m` or `2d05h`.
-pub fn span(ms: u64) -> String {
-    let seconds = ms / 1000;
-    match seconds {
-        0 => format!("{ms}ms"),
-        1..60 => format!("{seconds}.{}s", ms % 1000 / 100),
-        60..3600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
-        3600..86400 => format!("{}h{:02}m", seconds / 3600, seconds / 60 % 60),
-        _ => format!("{}d{:02}h", seconds / 86400, seconds / 3600 % 24),
-    }
+fn span(ms: u64) -> String {
+    rounded(Duration::from_millis(ms))
 }

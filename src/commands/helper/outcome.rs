@@ -8,7 +8,7 @@ use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_runtime::suggest::{alike, hint};
+use quartermaster_runtime::suggest::{hint, near};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -180,7 +180,7 @@ pub fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
     let unknown = members.keys().filter(|key| !KEYS.contains(&key.as_str()));
     unknown
-        .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(alike(key, KEYS))))
+        .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(near(key, KEYS))))
         .collect()
 }
 

@@ -13,7 +13,7 @@ use super::record::{OpenedRecord, RecordedProvider, RunHeader, RunRecord, RunSec
 use super::session::{RunProviders, Schemas, StepsSession};
 use super::{Interrupts, StepsError, UndoArgs, key, load, print};
 use crate::app::trace::TraceFile;
-use crate::compat::scenario::{self, VariableArgs};
+use crate::commands::steps::scenario::{self, VariableArgs};
 use crate::config::Config;
 
 /// The status of an undo that had nothing to do.

@@ -1,7 +1,8 @@
 //! The list of hosts (`/hosts`), one host with its history (`/hosts/NAME`), and the failures of hosts by cause.
 
-use quartermaster_actors::fleet::{FailureGroup, FailureView, HostQuery, HostState, HostView};
+use quartermaster_actors::fleet::{FailureGroup, FailureView, HostQuery, HostView};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord};
+use quartermaster_actors::model::HostState;
 
 use super::chart::share_of_bar;
 use super::overview::{Part, facts, host_link, state_label};

@@ -1,7 +1,7 @@
 //! `/`: the overview of the fleet, and the live parts that all viewers share. The same functions render the first view and all updates.
 
-use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, HostState, RetriedHosts};
-use quartermaster_actors::rollout::RolloutView;
+use quartermaster_actors::fleet::{CANNOT_CONFIRM, FleetOverview, RetriedHosts};
+use quartermaster_actors::model::{HostState, RolloutView};
 use quartermaster_kit::time::WallClock;
 
 use super::chart::{bar, ranges, share_of_bar};

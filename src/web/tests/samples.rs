@@ -1,9 +1,10 @@
 //! Sample hosts, some with hostile text.
 
 use quartermaster_actors::fleet::{
-    Counts, FailureGroup, FailureView, FleetOverview, HostState, HostView, OldestWaiting, SlowestStep,
+    FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, SlowestStep,
 };
-use quartermaster_actors::journal::{AttemptRecord, AttemptResult, HelperRecord, StepRecord};
+use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
+use quartermaster_actors::model::{AttemptResult, Counts, HostState};
 use quartermaster_proto::choria::Identity;
 
 pub const FIRST_NAME: &str = "a_host-1.example.net";

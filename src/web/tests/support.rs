@@ -6,13 +6,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quartermaster_actors::control::{ControlHandle, PausedBy, RunState};
-use quartermaster_actors::fleet::{
-    Counts, FleetHandle, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts,
-};
+use quartermaster_actors::control::{ControlHandle, RunState};
+use quartermaster_actors::fleet::{FleetHandle, FleetSnapshot, HostPage, HostQuery, HostView, RetriedHosts};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
+use quartermaster_actors::model::{Counts, PausedBy};
 use quartermaster_actors::service::EndpointKind;
 use quartermaster_runtime::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
 use secrecy::SecretString;

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quartermaster_actors::journal::{AttemptRecord, AttemptResult, HistoryLimits, JournalHandle, StepRecord};
+use quartermaster_actors::journal::{AttemptRecord, HistoryLimits, JournalHandle, StepRecord};
+use quartermaster_actors::model::AttemptResult;
 use quartermaster_lab::emulate::{ServerRecord, ServerReport};
 use quartermaster_proto::choria::Identity;
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use quartermaster_actors::link::fake::reply_to;
-use quartermaster_actors::link::{ConflictFlag, LinkError, LinkEvent};
+use quartermaster_actors::link::{ConflictFlag, LinkError};
+use quartermaster_actors::model::LinkEvent;
 use zeroize::Zeroizing;
 
 use crate::support::link::{Host, Link, TestCredentials, at, call, next, settle};

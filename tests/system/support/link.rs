@@ -7,9 +7,10 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use quartermaster_actors::link::fake::{FakeResolver, reply_to};
 use quartermaster_actors::link::{
-    AgentCall, BrokerCredentials, BrokerCredentialsError, ConflictFlag, LinkEvent, LinkHandle, LinkParts,
-    LinkSettings, Login, NatsBroker, ServerAddress, Servers,
+    AgentCall, BrokerCredentials, BrokerCredentialsError, ConflictFlag, LinkHandle, LinkParts, LinkSettings,
+    Login, NatsBroker, ServerAddress, Servers,
 };
+use quartermaster_actors::model::LinkEvent;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::{Generation, Identity};

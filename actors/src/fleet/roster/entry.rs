@@ -8,9 +8,9 @@ use quartermaster_providers::steps::StepLog;
 
 use super::Sighting;
 use super::queue::QueuePosition;
-use crate::fleet::HostState;
-use crate::host::{CycleError, Resume};
-use crate::journal::{AttemptFailure, AttemptResult, LastCommand, ServerHistory};
+use crate::host::Resume;
+use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
+use crate::model::{AttemptResult, CycleError, HostState};
 
 /// Whether the server in a cycle has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -25,9 +25,9 @@ pub use self::outcomes::AfterCycle;
 pub use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
 pub use self::sightings::{Sighting, SightingOutcome};
-use crate::fleet::{Counts, HostState};
 use crate::host::Resume;
 use crate::journal::LastCommand;
+use crate::model::{Counts, HostState};
 pub use settings::{RetryPolicy, RosterSettings};
 
 /// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some

@@ -9,8 +9,9 @@ use quartermaster_proto::helper::HelperReply;
 use super::queue::Priority;
 use super::timeouts::spread;
 use super::{ContactPhase, RESTART_GRACE, Roster, ServerState};
-use crate::host::{CycleError, CycleOutcome, Resume, RetryRule};
+use crate::host::Resume;
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
+use crate::model::{CycleError, CycleOutcome, RetryRule};
 
 /// What the end of a cycle means for its server.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,9 +8,9 @@ use quartermaster_providers::steps::{Ledger, StepLog, UnresolvedStep};
 
 use super::queue::Priority;
 use super::{Roster, RosterEntry, ServerState};
-use crate::fleet::Counts;
-use crate::host::{CycleOutcome, Resume};
+use crate::host::Resume;
 use crate::journal::{LastCommand, SavedState, UNREADABLE_CAUSE};
+use crate::model::{Counts, CycleOutcome};
 
 /// Provider steps that won't be undone.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,8 +6,9 @@ use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
 use super::{RESTART_GRACE, Roster, RosterEntry, ServerState, UPDATE_GRACE};
-use crate::host::{Material, Resume, Step};
+use crate::host::{Material, Resume};
 use crate::journal::{Clocks, LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
+use crate::model::Step;
 
 /// Minimum delay before a restored server is retried, so that discovery can first check whether it still exists.
 const MIN_RESTORED_DELAY: Duration = Duration::from_secs(10);

@@ -13,8 +13,8 @@ use super::{
     COMES_BACK_WITHIN, MAX_SETTLED, RESTART_GRACE, Roster, RosterEntry, RosterEvent, SETTLED_FOR,
     ServerState, UNFINISHED_GRACE, UPDATE_GRACE,
 };
-use crate::host::CycleError;
 use crate::journal::{AttemptFailure, LastCommand};
+use crate::model::CycleError;
 
 /// How a server was seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::world::{Says, World, all, cause, error, pki, plain, world};
 use crate::helper::HelperError;
-use crate::host::{CALLS, CycleOutcome, Features, HelperFailure, Step};
+use crate::host::{Features, HelperFailure};
+use crate::model::{CALLS, CycleOutcome, Step};
 
 #[test]
 fn every_call_has_its_label_in_the_metrics() {

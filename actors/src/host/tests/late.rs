@@ -1,7 +1,7 @@
 //! Tests with requests that reach the server long after they timed out.
 
 use super::world::{Says, all, cause, world};
-use crate::host::{CycleOutcome, Step};
+use crate::model::{CycleOutcome, Step};
 
 #[test]
 fn a_key_that_a_late_request_replaced_is_made_again_with_all_that_was_made_of_it() {

@@ -1,7 +1,8 @@
 //! Tests when provider steps run, which values they see, and when they are undone.
 
 use super::world::{Fails, Says, World, all, cause, error, plain, world};
-use crate::host::{CycleOutcome, Features, Material, Resume, Step};
+use crate::host::{Features, Material, Resume};
+use crate::model::{CycleOutcome, Step};
 
 fn with_steps() -> World {
     world(Features { steps: true, ..plain() })

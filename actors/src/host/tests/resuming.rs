@@ -1,7 +1,8 @@
 //! Tests of a cycle that continues an interrupted one.
 
 use super::world::{Says, Story, World, all, cause, error, world};
-use crate::host::{CycleOutcome, Resume, Step};
+use crate::host::Resume;
+use crate::model::{CycleOutcome, Step};
 
 const CONFIGURE: &str = "choria_provision#configure";
 const RESTART: &str = "choria_provision#restart";

@@ -16,7 +16,7 @@ use quartermaster_proto::choria::token::{ProvisioningClaims, parse_provisioning}
 use quartermaster_proto::helper::{HelperReply, decode_reply};
 use quartermaster_providers::provider::{CallError, CallOutcome};
 use quartermaster_providers::steps::{
-    Ledger, LedgerRecord, StepCall, StepLog, StepPort, StepSpec, StepTemplate,
+    Boxed, Ledger, LedgerRecord, StepCall, StepLog, StepPort, StepSpec, StepTemplate,
 };
 use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitNotice};
 use secrecy::SecretString;
@@ -27,13 +27,14 @@ use tokio::time::Instant;
 
 use crate::control::{LeadingUntil, RunState};
 use crate::host::{
-    Boxed, CALLS, ClaimPort, ClaimedHost, CycleContext, CycleEnd, CycleEvent, CycleOutcome, CycleProgress,
-    CycleReport, CycleSettings, CycleStart, Features, HelperAnswer, HelperFailure, HelperPort,
-    HostProvisioner, LinkPort, Resume, SiteSteps, Step, VaultPort,
+    ClaimPort, ClaimedHost, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport, CycleSettings,
+    CycleStart, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner, LinkPort, Resume,
+    SiteSteps, VaultPort,
 };
 use crate::journal::JournalHandle;
 use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
+use crate::model::{CALLS, CycleOutcome, Step};
 use crate::vault::SealedKey;
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";

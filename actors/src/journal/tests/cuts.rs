@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use quartermaster_proto::choria::identity::Identity;
 
-use crate::control::PausedBy;
-use crate::journal::attempts::{AttemptRecord, AttemptResult, HistoryLimits, StepRecord};
+use crate::journal::attempts::{AttemptRecord, HistoryLimits, StepRecord};
 use crate::journal::entry::{
     CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory, Unfinished,
 };
 use crate::journal::journal::{Journal, RowChange};
+use crate::model::{AttemptResult, PausedBy};
 
 const NOW: i64 = 1_000_000;
 

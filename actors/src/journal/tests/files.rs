@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quartermaster_proto::choria::identity::Identity;
 use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
-use crate::control::PausedBy;
-use crate::journal::attempts::{AttemptRecord, AttemptResult, HistoryLimits};
+use crate::journal::attempts::{AttemptRecord, HistoryLimits};
 use crate::journal::entry::{CycleStarted, SavedServer, SavedState, ServerHistory, Unfinished};
 use crate::journal::folder::{FILE, StateFolder};
 use crate::journal::journal::{Journal, RowChange};
 use crate::journal::secrets::Seal;
 use crate::journal::store::{JournalFile, StoreError};
 use crate::journal::{JournalHandle, StateDirError};
+use crate::model::{AttemptResult, PausedBy};
 
 const NOW: i64 = 1_700_000_000_000;
 

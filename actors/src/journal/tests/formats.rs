@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use crate::journal::folder::{FILE, StateFolder};
 use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
-    AttemptResult, HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError,
-    Unfinished, examine,
+    HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError, Unfinished, examine,
 };
+use crate::model::AttemptResult;
 
 const NOW: i64 = 1000;
 

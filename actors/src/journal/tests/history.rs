@@ -2,7 +2,8 @@
 
 use quartermaster_proto::choria::identity::Identity;
 
-use crate::journal::attempts::{AttemptHistory, AttemptRecord, AttemptResult, HistoryLimits};
+use crate::journal::attempts::{AttemptHistory, AttemptRecord, HistoryLimits};
+use crate::model::AttemptResult;
 
 fn id(name: &str) -> Identity {
     Identity::parse(name).unwrap()

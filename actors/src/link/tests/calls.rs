@@ -5,7 +5,8 @@ use zeroize::Zeroizing;
 
 use super::support::{HOST, Rig, call_to, jwt_call};
 use crate::link::fake::reply_to;
-use crate::link::{ConflictFlag, LinkError, LinkEvent, RawMessage};
+use crate::link::{ConflictFlag, LinkError, RawMessage};
+use crate::model::LinkEvent;
 
 #[actix::test]
 async fn a_call_is_sent_to_the_host_and_returns_its_reply() {

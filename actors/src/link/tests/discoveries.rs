@@ -6,7 +6,8 @@ use tokio::time::Instant;
 
 use super::support::Rig;
 use crate::link::fake::reply_to;
-use crate::link::{EventSubscription, LinkEvent, MAX_EVENT_BYTES, RawMessage, SinkFull};
+use crate::link::{EventSubscription, MAX_EVENT_BYTES, RawMessage, SinkFull};
+use crate::model::LinkEvent;
 
 #[actix::test]
 async fn each_host_is_reported_once_and_the_discovery_ends_after_the_last_reply() {

@@ -9,9 +9,9 @@ use zeroize::Zeroizing;
 
 use crate::link::fake::{FakeBroker, FakeCredentials, FakeResolver};
 use crate::link::{
-    AgentCall, BrokerLink, ConflictFlag, LinkEvent, LinkHandle, LinkParts, LinkSettings, ServerAddress,
-    Servers,
+    AgentCall, BrokerLink, ConflictFlag, LinkHandle, LinkParts, LinkSettings, ServerAddress, Servers,
 };
+use crate::model::LinkEvent;
 
 pub const HOST: &str = "n1.example.net";
 

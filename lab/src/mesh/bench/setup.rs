@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use crate::mesh::{LocalMesh, Programs, write_vault_key};
 use crate::program;
-use crate::stage::{ChildProcess, StageError, quiet_port};
+use crate::stage::{ChildProcess, StageError, free_port};
 
 pub(super) const NODE: &str = "bench";
 
@@ -63,7 +63,7 @@ impl BenchMesh {
             keys.add(&account)?;
         }
         keys.write_broker()?;
-        let monitor = quiet_port()?;
+        let monitor = free_port()?;
         let mut programs = Programs::default();
         let port = programs.broker(nats, dir, &format!("http: \"127.0.0.1:{monitor}\"\n")).await?;
         let program = program("quartermaster-mesh").map_err(StageError::Program)?;

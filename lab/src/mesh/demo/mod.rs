@@ -28,7 +28,7 @@ use super::cli::{MeshCli, ProgressLog};
 use crate::mesh::{LocalMesh, Programs};
 use crate::program;
 use crate::stage::{
-    ChildProcess, NatsServerArg, StageError, block_on, quiet_port, until_interrupted, work_dir,
+    ChildProcess, NatsServerArg, StageError, block_on, free_port, until_interrupted, work_dir,
 };
 
 /// Number of log lines to show per program if the demo fails.
@@ -91,7 +91,7 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
         program = share(dir, &program).map_err(StageError::setup("a copy of quartermaster-mesh"))?;
     }
     let cli = MeshCli { program: program.clone(), dir: dir.to_owned(), is_quiet: false, log };
-    let port = quiet_port()?;
+    let port = free_port()?;
     cli.mesh(&["init", "--broker", &format!("127.0.0.1:{port}")]).await?;
     log.say("$ nats-server --config mesh/nats.conf &");
     programs.own_broker(nats, dir, port, &[]).await?;

@@ -3,8 +3,7 @@
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::supervise::ExitCause;
 
-use super::provision::Step;
-use crate::journal::AttemptResult;
+use crate::model::{AttemptResult, Step};
 
 /// Maximum length of an error message, in characters.
 const MAX_ERROR: usize = 500;

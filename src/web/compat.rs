@@ -1,7 +1,7 @@
 //! The route `/events` of the first release. It sends the same parts of the overview page as `/events/`, and the part `numbers`,
 //! which today's page doesn't have.
 
-use quartermaster_actors::fleet::Counts;
+use quartermaster_actors::model::Counts;
 
 use crate::web::html::{Html, count, grouped, short_span, span};
 use crate::web::pages::{PageData, Part, host_link};

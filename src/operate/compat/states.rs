@@ -1,9 +1,10 @@
 //! The states that servers had in the first release. They are still accepted as filters, and counted.
 
-use quartermaster_actors::fleet::HostState::{
+use quartermaster_actors::fleet::HostQuery;
+use quartermaster_actors::model::HostState;
+use quartermaster_actors::model::HostState::{
     Deferred, Failed, Provisioning, Restarting, Retrying, Serving, Unconfirmed,
 };
-use quartermaster_actors::fleet::{HostQuery, HostState};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::openapi::{RefOr, Schema};

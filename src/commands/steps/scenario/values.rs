@@ -8,7 +8,7 @@ use quartermaster_kit::provider::{
 };
 use quartermaster_providers::provider::absolute_paths;
 use quartermaster_providers::steps::{PartialValue, Scope};
-use quartermaster_runtime::suggest::alike;
+use quartermaster_runtime::suggest::near;
 
 use super::document::Attributes;
 use super::expression::{Expression, name_of};
@@ -121,7 +121,7 @@ impl Values {
             }
         };
         let known = self.scope.roots.keys().filter_map(|known| known.strip_prefix(root)?.strip_prefix('.'));
-        match alike(rest, known) {
+        match near(rest, known) {
             Some(nearest) => format!("there is no {kind} `{rest}`; did you mean `{nearest}`?"),
             None => format!("there is no {kind} `{rest}`: add its block"),
         }

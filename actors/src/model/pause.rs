@@ -1,0 +1,17 @@
+//! A pause of provisioning.
+
+use serde::{Deserialize, Serialize};
+
+/// Who paused this instance, when and why.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PausedBy {
+    /// The operator, by the name they gave.
+    pub who: String,
+    /// The reason they gave.
+    pub why: String,
+    /// Start of the pause, Unix time in seconds.
+    pub since: i64,
+    /// True if staged provisioning paused the instance, not an operator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub automatic: bool,
+}

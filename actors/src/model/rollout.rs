@@ -1,0 +1,70 @@
+//! What operators see of staging and of the servers' credentials.
+
+use quartermaster_kit::named_enum;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The periods of [`CredentialsView::expiring`].
+pub const EXPIRY_DAYS: [i64; 3] = [1, 7, 30];
+
+/// State of staged provisioning and of the hosts' credentials.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RolloutView {
+    /// Digest of helper and configuration, followed by the helper's own `revision` if it returns one.
+    pub revision: String,
+    /// Number of hosts that may be unconfirmed at once. Null if staging is disabled.
+    pub limit: Option<usize>,
+    /// Number of hosts that count against the limit, on all instances that share it.
+    pub unconfirmed: usize,
+    /// During an automatic pause, the latest hosts that are not serving. Empty otherwise.
+    pub not_serving: Vec<String>,
+    /// Number of hosts that are still to be called back at an operator's request.
+    pub requested: usize,
+    /// Expiry of the hosts' tokens and certificates.
+    pub credentials: CredentialsView,
+}
+
+/// Expiry of the hosts' tokens and certificates. Dates are Unix time in seconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CredentialsView {
+    /// Number of hosts with a known expiry date.
+    pub known: usize,
+    /// The earliest expiry in the future. Null if there is none.
+    pub next_expiry: Option<i64>,
+    /// Number of hosts that are past the end of `renewal.between` and not stranded.
+    pub overdue: usize,
+    /// Number of hosts whose credentials have expired, or that are not serving since they were configured or called back.
+    pub stranded: usize,
+    /// Number of hosts that expire within 1, 7 and 30 days.
+    pub expiring: Vec<usize>,
+    /// Number of hosts that expire in each of the next 53 weeks.
+    pub by_week: Vec<usize>,
+    /// Expiry of `jwt_signing_token`. Null if there is none.
+    pub signer_expires: Option<i64>,
+    /// Expiry of the CA that the helper returned last. Null if there is none.
+    pub ca_expires: Option<i64>,
+}
+
+/// The token or certificate of a host. Dates are Unix time in seconds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CredentialView {
+    /// When the host got it.
+    pub issued: i64,
+    /// When it expires or has expired.
+    pub expires: i64,
+    /// When its renewal is due. Null if renewal is disabled.
+    pub renews: Option<i64>,
+    /// True if it has expired, or the host is not serving since it was configured or called back.
+    pub stranded: bool,
+    /// Why it is not renewed. Null if no problem is known.
+    pub problem: Option<String>,
+}
+
+named_enum! {
+    pub enum RenewalResult {
+        Renewed = "renewed",
+        Refused = "refused",
+        Unreachable = "unreachable",
+        Lost = "lost",
+    }
+}

@@ -1,0 +1,75 @@
+//! The states of servers, as operators see them.
+
+use quartermaster_kit::named_enum;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+named_enum! {
+    /// State of a host. The names are the same in the API, on the command line, in metrics and on the web page.
+    #[derive(Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum HostState {
+        /// Waiting in the queue.
+        Waiting = "waiting",
+        /// Being provisioned.
+        Provisioning = "provisioning",
+        /// Told to restart or to update itself, and not seen since.
+        Restarting = "restarting",
+        /// Running outside provisioning mode.
+        Serving = "serving",
+        /// Not seen in time after it was told to restart or to update itself.
+        Unconfirmed = "unconfirmed",
+        /// Failed, and waiting for the next attempt.
+        Retrying = "retrying",
+        /// Deferred or shut down at the helper's request.
+        Deferred = "deferred",
+        /// Failed, and not retried until an operator requests it or the host sends a new startup event.
+        Failed = "failed",
+    }
+}
+
+/// Number of hosts by state.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Counts {
+    /// Hosts waiting in the queue.
+    pub waiting: usize,
+    /// Hosts being provisioned.
+    pub provisioning: usize,
+    /// Hosts included in `provisioning` that have not answered yet and are overdue.
+    pub silent: usize,
+    /// Hosts that were told to restart or to update themselves, and have not been seen since.
+    pub restarting: usize,
+    /// Hosts running outside provisioning mode.
+    pub serving: usize,
+    /// Hosts that were not seen in time after they were told to restart or to update themselves.
+    pub unconfirmed: usize,
+    /// Hosts that failed and are waiting for the next attempt.
+    pub retrying: usize,
+    /// Hosts that were deferred or shut down at the helper's request.
+    pub deferred: usize,
+    /// Hosts that failed and are not retried until an operator requests it or they send a new startup event.
+    pub failed: usize,
+    /// Hosts whose provider steps still have to be undone after a failed or deferred attempt.
+    pub pending_undo: usize,
+    /// Hosts included in `pending_undo` that need an operator's decision.
+    pub undecided: usize,
+}
+
+impl Counts {
+    pub const fn of(mut self, state: HostState) -> usize {
+        *self.of_mut(state)
+    }
+
+    pub(crate) const fn of_mut(&mut self, state: HostState) -> &mut usize {
+        match state {
+            HostState::Waiting => &mut self.waiting,
+            HostState::Provisioning => &mut self.provisioning,
+            HostState::Restarting => &mut self.restarting,
+            HostState::Serving => &mut self.serving,
+            HostState::Unconfirmed => &mut self.unconfirmed,
+            HostState::Retrying => &mut self.retrying,
+            HostState::Deferred => &mut self.deferred,
+            HostState::Failed => &mut self.failed,
+        }
+    }
+}
