@@ -70,11 +70,7 @@ impl Bench {
     }
 
     async fn until(&self, reached: impl Fn(&Self) -> bool) {
-        let end = tokio::time::Instant::now() + SOON;
-        while !reached(self) {
-            assert!(tokio::time::Instant::now() < end, "not reached");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        quartermaster_testkit::wait::eventually("the state is reached", || reached(self)).await;
     }
 
     async fn stop(self) {

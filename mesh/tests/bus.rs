@@ -21,7 +21,7 @@ use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
 use quartermaster_runtime::clock::now;
 use tokio::sync::mpsc;
 
-use crate::support::{Broker, vault_site::machine_key};
+use crate::support::{MeshBroker, vault_site::machine_key};
 
 /// Time limit for expected messages.
 const LIMIT: Duration = Duration::from_mins(1);
@@ -67,7 +67,7 @@ async fn delete(client: &Client, bucket: &str, key: &str) {
 struct Watcher(mpsc::Receiver<StreamEvent>);
 
 impl Watcher {
-    async fn start(broker: &Broker, account: &Account, target: StreamFilter) -> Self {
+    async fn start(broker: &MeshBroker, account: &Account, target: StreamFilter) -> Self {
         let (sender, receiver) = mpsc::channel(16);
         let bus = broker.connect(account).await;
         tokio::spawn(watch(bus, target, sender));
@@ -100,7 +100,7 @@ impl Watcher {
 #[tokio::test]
 async fn a_client_watches_its_own_keys_of_any_bucket_and_hears_what_changes() {
     let accounts = [node("web1"), node("web2"), Account::Config, Account::Controller];
-    let broker = Broker::start(&accounts);
+    let broker = MeshBroker::start(&accounts);
     let controller = broker.connect(&Account::Controller).await;
     let config = broker.connect(&Account::Config).await;
     let mut own = Watcher::start(&broker, &node("web1"), StreamFilter::bucket(key::CONFIG, "web1.>")).await;
@@ -129,7 +129,7 @@ async fn a_client_watches_its_own_keys_of_any_bucket_and_hears_what_changes() {
 
 #[tokio::test]
 async fn t16_an_archive_in_the_object_store_is_read_within_the_rights_of_a_client() {
-    let broker = Broker::start(&[node("web1"), Account::Controller]);
+    let broker = MeshBroker::start(&[node("web1"), Account::Controller]);
     let controller = broker.connect(&Account::Controller).await;
     let client = broker.connect(&node("web1")).await;
     let fetcher = Fetcher::new(Some(client));
@@ -194,7 +194,7 @@ fn shown(answer: &VaultReply) -> String {
 
 #[tokio::test]
 async fn t18_a_secret_is_asked_for_in_the_own_name_and_only_its_box_crosses_the_bus() {
-    let broker = Broker::start(&[node("web1"), Account::Vault, Account::Controller]);
+    let broker = MeshBroker::start(&[node("web1"), Account::Vault, Account::Controller]);
     let vault = broker.connect(&Account::Vault).await;
     let mut asked = vault.client().subscribe("mesh-vault.get.>").await.unwrap();
     vault.client().flush().await.unwrap();

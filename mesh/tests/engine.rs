@@ -21,7 +21,7 @@ use rustix::{
     process::Signal,
 };
 
-use crate::support::engine::{Engine, config, until};
+use crate::support::engine::{Engine, config, eventually_blocking};
 
 const OWNED: &str = r#""owner-at-runtime":"owned""#;
 
@@ -49,17 +49,17 @@ fn a_late_declaration_is_waited_for_and_what_it_drops_is_removed_also_after_a_re
     let status = |engine: &Engine, is_meant: &dyn Fn(&EngineStatus) -> bool| {
         EngineStatus::read(&engine.at("state")).is_ok_and(|status| is_meant(&status))
     };
-    until("the status lists the files", || {
+    eventually_blocking("the status lists the files", || {
         status(&engine, &|status| status.modules.get("forge").is_some_and(|forge| forge.files == files))
     });
     engine.declare("forge", &engine.file("b", OWNED));
-    until("the dropped file and its folder are removed", || !engine.at("root/deep").exists());
+    eventually_blocking("the dropped file and its folder are removed", || !engine.at("root/deep").exists());
     assert!(engine.at("root/b").exists());
     engine.end(Signal::KILL);
     fs::remove_file(engine.at("declared/forge.json")).unwrap();
     engine.start();
-    until("the last file is removed", || !engine.at("root/b").exists());
-    until("the status lists the removal", || {
+    eventually_blocking("the last file is removed", || !engine.at("root/b").exists());
+    eventually_blocking("the status lists the removal", || {
         status(&engine, &|status| status.removed.iter().any(|(path, ..)| *path == files[0]))
     });
 }

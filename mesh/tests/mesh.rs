@@ -20,7 +20,7 @@ use quartermaster_mesh::wire::records::Need;
 use quartermaster_mesh::wire::report::{Outcome, Report};
 use quartermaster_mesh::wire::{Kind, key};
 
-use crate::support::Broker;
+use crate::support::MeshBroker;
 
 const NOW: WallClock = WallClock::from_seconds(1_795_975_200);
 
@@ -29,14 +29,14 @@ fn client() -> Account {
 }
 
 struct Mesh {
-    broker: Broker,
+    broker: MeshBroker,
     controller: Bus,
     signer: SigningNkey,
 }
 
 impl Mesh {
     async fn start() -> Self {
-        let broker = Broker::start(&[Account::Controller, Account::Config, client()]);
+        let broker = MeshBroker::start(&[Account::Controller, Account::Config, client()]);
         let controller = broker.connect(&Account::Controller).await;
         Self { broker, controller, signer: SigningNkey::from_seed([7; 32]) }
     }

@@ -15,7 +15,7 @@ use quartermaster_testkit::require;
 use rustix::process::Signal;
 
 use crate::support::child;
-use crate::support::engine::{Engine, until};
+use crate::support::engine::{Engine, eventually_blocking};
 
 /// Set in the process that runs next to its own systemd: the directory of the units.
 const UNITS: &str = "QM_TEST_UNITS";
@@ -40,14 +40,14 @@ fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_eng
     engine.start();
     let stream = engine.send("forge", plan, vec![engine.filled("a", b"new")]);
     let told = || fs::read_to_string(&log).unwrap_or_default().lines().count();
-    until("the program is told", || told() == 1);
+    eventually_blocking("the program is told", || told() == 1);
     // The file has been written, but its program hasn't confirmed the notification.
     assert_eq!(fs::read(engine.path("a")).unwrap(), b"new");
     engine.end(Signal::KILL);
     drop(stream);
     fs::write(&go, "").unwrap();
     engine.start();
-    until("the program is told by the next life", || told() == 2);
+    eventually_blocking("the program is told by the next life", || told() == 2);
     // It isn't notified again, because nothing has changed since.
     let written = engine.write("forge", plan, vec![engine.filled("a", b"new")]);
     assert_eq!(written.files[0].action, Some(Action::Unchanged));

@@ -11,6 +11,7 @@ pub mod exit;
 pub mod http;
 mod init;
 pub mod notify;
+pub mod page;
 pub mod port;
 pub mod shell;
 pub mod signals;

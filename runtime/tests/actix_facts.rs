@@ -132,14 +132,7 @@ fn entries(diary: &Diary) -> Vec<&'static str> {
 
 /// Waits until this is the last entry in the diary.
 async fn until(diary: &Diary, last: &str) {
-    let reached = async {
-        while entries(diary).last() != Some(&last) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), reached)
-        .await
-        .unwrap_or_else(|_| panic!("{:?}", entries(diary)));
+    quartermaster_testkit::wait::eventually(last, || entries(diary).last() == Some(&last)).await;
 }
 
 #[actix::test]

@@ -1,6 +1,8 @@
+use std::time::Duration;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use regex::Regex;
 use quartermaster_runtime::config::fault::Severity;
 use quartermaster_runtime::config::{Faults, yaml};
 

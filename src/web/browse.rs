@@ -3,14 +3,15 @@
 use actix_web::http::StatusCode;
 use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
+use maud::Markup;
 use quartermaster_actors::fleet::RetriedHosts;
+use quartermaster_runtime::page::in_url;
 use quartermaster_runtime::text;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::WebSite;
 use super::access::{Denied, Visitor};
-use super::html::{Html, in_url};
 use super::live::{FleetParameters, HostsParameters, LiveView};
 use super::pages::{self, PageKind, Shell, parts};
 use super::routes::{html, uncached};
@@ -225,7 +226,7 @@ struct Visit<'a> {
 
 impl Visit<'_> {
     /// A page with the status of the fleet in its header.
-    async fn page(&self, status: StatusCode, place: PageKind, title: &str, content: &Html) -> HttpResponse {
+    async fn page(&self, status: StatusCode, place: PageKind, title: &str, content: &Markup) -> HttpResponse {
         let Self { site, visitor } = self;
         let data = site.page_data().await;
         let shell = Shell { place, title, data: Some(&data), visitor, has_login: site.access.has_login() };
@@ -244,7 +245,7 @@ impl Visit<'_> {
 }
 
 /// A page that shows nothing about the fleet or the visitor.
-fn public_page(status: StatusCode, title: &str, content: &Html) -> HttpResponse {
+fn public_page(status: StatusCode, title: &str, content: &Markup) -> HttpResponse {
     let visitor = &Visitor::default();
     let shell = Shell { place: PageKind::Other, title, data: None, visitor, has_login: false };
     html(status, shell.page(&[], content))

@@ -12,6 +12,8 @@ use actix_web::http::header::RETRY_AFTER;
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::Stream;
+use maud::Markup;
+use maud::html;
 use quartermaster_actors::control::RunStateReceiver;
 use quartermaster_actors::fleet::{FleetOverview, HostQuery, RetriedHosts};
 use quartermaster_actors::model::HostState;
@@ -20,7 +22,6 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::html::Html;
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
@@ -111,7 +112,7 @@ impl WebSite {
         let data = self.page_data().await;
         let render = |admin| {
             let parts = parts(&data, admin).into_iter().chain([("title", title(&data))]);
-            parts.map(|(id, html)| (id, html.as_str().into())).collect()
+            parts.map(|(id, html)| (id, html.0.into())).collect()
         };
         self.live.frames.send_replace(LiveFrame { reader: render(false), admin: render(true) });
     }
@@ -224,7 +225,7 @@ impl LiveView {
         match found {
             Ok(parts) => parts,
             Err(error) if error.status() == 404 => {
-                vec![("now", Html::of("<p class=\"calm\">This server is no longer known.</p>\n", &[]))]
+                vec![("now", html! { p.calm { "This server is no longer known." } })]
             }
             Err(error) => {
                 tracing::debug!(component = "web", "could not update a live page: {error}");
@@ -336,7 +337,7 @@ impl Watcher {
             if self.admin { frame.admin.clone() } else { frame.reader.clone() }
         };
         let shared = shared.into_iter().filter(|(id, _)| self.view.has(id));
-        let own = self.view.parts(&self.site).await.into_iter().map(|(id, html)| (id, html.as_str().into()));
+        let own = self.view.parts(&self.site).await.into_iter().map(|(id, html)| (id, html.0.into()));
         Some(message(shared.chain(own), &mut self.sent))
     }
 }

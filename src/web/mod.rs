@@ -5,7 +5,6 @@ mod access;
 mod api;
 mod browse;
 mod compat;
-pub(crate) mod html;
 mod live;
 pub(crate) mod pages;
 mod rate;

@@ -5,11 +5,11 @@ use std::future::{Ready, ready};
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, HeaderValue, WWW_AUTHENTICATE};
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
+use maud::Markup;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::access::Denied;
-use super::html::Html;
 use super::{WebSite, api, browse, live};
 use crate::operate::OperateError;
 
@@ -131,7 +131,7 @@ pub(super) fn json(status: StatusCode, view: &impl Serialize) -> HttpResponse {
     uncached(status).json(view)
 }
 
-pub(super) fn html(status: StatusCode, page: Html) -> HttpResponse {
+pub(super) fn html(status: StatusCode, page: Markup) -> HttpResponse {
     uncached(status).content_type("text/html; charset=utf-8").body(page.into_string())
 }
 

@@ -1,16 +1,21 @@
 //! What the tests of all packages share. No program depends on it.
 #![expect(
     clippy::unwrap_used,
+    clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
     clippy::missing_panics_doc,
     reason = "a test fails by panicking"
 )]
 
+pub mod authority;
+pub mod broker;
 pub mod canaries;
 pub mod fuzzing;
+pub mod kv_lab;
 pub mod require;
 pub mod samples;
+pub mod wait;
 
 use std::path::Path;
 

@@ -9,7 +9,7 @@ use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
-use super::support::{PATIENCE, wait_for};
+use super::support::{PATIENCE, eventually_blocking_within};
 
 /// Runs a command with the instance's two configuration files.
 fn verb(network: &Network, arguments: &[&str]) -> Output {
@@ -29,7 +29,7 @@ fn said(output: &Output) -> Value {
 
 /// Repeats the command until the instance answers.
 pub fn answered(network: &Network, arguments: &[&str]) -> Value {
-    wait_for(&format!("an answer to {arguments:?}"), PATIENCE, || {
+    eventually_blocking_within(PATIENCE, &format!("an answer to {arguments:?}"), || {
         let output = verb(network, arguments);
         output.status.success().then(|| said(&output)["answers"][0].clone())
     })
@@ -54,7 +54,7 @@ fn an_operator_pauses_resumes_and_drains_in_an_issuer_network() {
 
     answered(&network, &["resume", "--who", "ann", "--why", "the move is over"]);
     network.tap().startup(name, "server", 1);
-    let host = wait_for("the attempt in the history", PATIENCE, || {
+    let host = eventually_blocking_within(PATIENCE, "the attempt in the history", || {
         let host = answered(&network, &["host", name]);
         (host["history"][0]["ending"] == "provisioned").then_some(host)
     });

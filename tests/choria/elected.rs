@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::networks::issuer_settings;
+use super::support::eventually_blocking_within;
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::process::Process;
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
-use super::support::wait_for;
 
 /// The TTL of the key in the test's broker, the longest wait of a Choria Provisioner (30 s), and time for a busy machine.
 const FAILOVER: Duration = Duration::from_secs(8 + 30 + 30);
@@ -37,7 +37,7 @@ fn a_member_of_an_election_wins_the_real_brokers_bucket_and_then_provisions() {
 
 fn wait_for_word(member: &Process, word: &str) {
     let says = || member.output().lines().any(|line| line == word).then_some(());
-    wait_for(&format!("a member with the peer's library to have {word}"), FAILOVER, says);
+    eventually_blocking_within(FAILOVER, &format!("a member with the peer's library to have {word}"), says);
 }
 
 /// Waits until it leads. Returns how long that took.

@@ -15,7 +15,7 @@ use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
-use super::support::{PATIENCE, wait_for};
+use super::support::{PATIENCE, eventually_blocking_within};
 
 const WEB: &str = "web1.example.net";
 const CALLERS: &str = "choria=quartermaster choria=provisioner.mcollective choria=operator";
@@ -67,7 +67,7 @@ fn start(network: &Network, change: impl FnOnce(String) -> String) -> Provisione
 /// Starts the server and a provisioner with the fleet login and `lines`, and waits until the server is confirmed.
 fn provision(network: &mut Network, lines: &str) -> Provisioner {
     network.start_server(WEB);
-    let mut provisioner = start(network, |yaml| yaml + &login(network, "fleet.jwt") + lines);
+    let mut provisioner = start(network, |yaml| yaml + login(network, "fleet.jwt").as_str() + lines);
     provisioner.shows(CONFIRMED, 1.0);
     provisioner
 }
@@ -85,7 +85,7 @@ fn expiry(network: &Network, nth: usize) -> i64 {
 
 /// Waits until `hosts` shows this field of the server's credential.
 fn credential(network: &Network, field: &str) -> Value {
-    wait_for(&format!("`{field}` of the credential"), PATIENCE, || {
+    eventually_blocking_within(PATIENCE, &format!("`{field}` of the credential"), || {
         let hosts = answered(network, &["hosts", "--expires-within", "30d"]);
         Some(hosts["hosts"][0]["credential"][field].clone()).filter(|value| !value.is_null())
     })
@@ -206,7 +206,7 @@ fn refuses(callers: &str, token: &str, reason: &str) {
         provision(&mut network, "").stop();
         let configuration = network.server(WEB).text("server.cfg");
         let mut provisioner =
-            start(&network, |yaml| yaml.replace("s3cret", token) + &login(&network, "fleet.jwt") + EARLY);
+            start(&network, |yaml| yaml.replace("s3cret", token) + login(&network, "fleet.jwt").as_str() + EARLY);
         provisioner.shows(&renewals("refused"), 1.0);
         let problem = credential(&network, "problem");
         assert!(problem.as_str().unwrap().contains(reason), "{problem}");
@@ -216,7 +216,7 @@ fn refuses(callers: &str, token: &str, reason: &str) {
 }
 
 fn wait_until_slots_are_free(network: &Network) {
-    wait_for("free slots", PATIENCE, || {
+    eventually_blocking_within(PATIENCE, "free slots", || {
         (answered(network, &["status"])["rollout"]["unconfirmed"] == 0).then_some(())
     });
 }
@@ -236,7 +236,7 @@ fn a_server_of_another_provisioner_is_discovered_and_called_back_but_not_in_a_dr
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     provision(&mut network, "").stop();
     std::fs::remove_dir_all(network.file("state")).unwrap();
-    let mut provisioner = start(&network, |yaml| yaml + &login(&network, "fleet.jwt"));
+    let mut provisioner = start(&network, |yaml| yaml + login(&network, "fleet.jwt").as_str());
     provisioner.says(&["The control service listens"]);
     assert_eq!(credential(&network, "expires"), expiry(&network, 1));
     assert_eq!(answered(&network, &["hosts", "--expires-within", "1m"])["hosts"], json!([]));
@@ -252,7 +252,7 @@ fn is_called_back_by_somebody_else(has_login: bool) {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
     let mut provisioner =
-        start(&network, |yaml| if has_login { yaml + &login(&network, "fleet.jwt") } else { yaml });
+        start(&network, |yaml| if has_login { yaml + login(&network, "fleet.jwt").as_str() } else { yaml });
     network.tap().startup(WEB, "server", 1);
     // An earlier return could be the result of a bad configuration.
     sleep(Duration::from_secs(20));
@@ -276,7 +276,7 @@ fn a_call_by_somebody_else_is_no_failure_without_the_fleet_login() {
 fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
-    let shared = |token| start(&network, |yaml| yaml + &login(&network, token) + "staging: {shared: true}");
+    let shared = |token| start(&network, |yaml| yaml + login(&network, token).as_str() + "staging: {shared: true}");
     // The first login creates the governor and the bucket.
     let mut provisioner = shared("fleet-admin.jwt");
     provisioner.shows(CONFIRMED, 1.0);

@@ -5,6 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quartermaster_testkit::wait::eventually_blocking;
+
 use super::site::{BINARY, CFG, Held, Site, YAML, code, stderr};
 
 /// A running instance that logs to `q.log`. Its broker doesn't exist.
@@ -20,23 +22,15 @@ impl Running {
             format!("umask 000; exec '{BINARY}' run --config p.yaml --choria-config choria.cfg --pid p.pid");
         let child = Held(site.command(Path::new("/bin/sh"), &["-c", &line]).spawn().unwrap());
         let running = Self { child, log: site.path("q.log") };
-        until("the log has lines", || fs::metadata(&running.log).is_ok_and(|log| log.len() > 0));
+        eventually_blocking("the log has lines", || {
+            fs::metadata(&running.log).is_ok_and(|log| log.len() > 0)
+        });
         running
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
         let pid = rustix::process::Pid::from_child(&self.child.0);
         rustix::process::kill_process(pid, signal).unwrap();
-    }
-}
-
-/// Waits for something that another process does; fails after a minute.
-#[track_caller]
-fn until(what: &str, done: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !done() {
-        assert!(start.elapsed() < Duration::from_mins(1), "never: {what}");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -48,7 +42,7 @@ fn with_log() -> Site {
 fn a_log_file_is_private_json_without_secrets_whatever_the_umask() {
     let site = with_log();
     let mut running = Running::start(&site);
-    until("the instance is up", || site.path("p.pid").exists());
+    eventually_blocking("the instance is up", || site.path("p.pid").exists());
     running.signal(rustix::process::Signal::TERM);
     assert_eq!(
         running.child.0.wait().unwrap().code(),
@@ -73,10 +67,10 @@ fn a_log_file_is_private_json_without_secrets_whatever_the_umask() {
 fn a_hangup_opens_the_log_anew() {
     let site = with_log();
     let running = Running::start(&site);
-    until("the instance is up", || site.path("p.pid").exists());
+    eventually_blocking("the instance is up", || site.path("p.pid").exists());
     fs::rename(&running.log, site.path("q.log.1")).unwrap();
     running.signal(rustix::process::Signal::HUP);
-    until("it goes on in a new file", || {
+    eventually_blocking("it goes on in a new file", || {
         fs::read_to_string(&running.log).is_ok_and(|text| text.contains("Reopened the log file"))
     });
 }
@@ -89,7 +83,7 @@ fn the_port_of_the_running_instance_is_free_for_its_next_start() {
     let more = format!("logfile: FOLDER/q.log\nstate_dir: FOLDER/state\nlisten: 127.0.0.1:{port}\n");
     let site = Site::new(&format!("{YAML}{more}"), CFG);
     let running = Running::start(&site);
-    until("the instance is up", || site.path("p.pid").exists());
+    eventually_blocking("the instance is up", || site.path("p.pid").exists());
     site.checked(0, &[&format!("ok: web listener 127.0.0.1:{port}")]);
     // An instance with another state directory can't use the same port.
     let yaml = fs::read_to_string(site.path("p.yaml")).unwrap();

@@ -1,5 +1,7 @@
 //! Rules about which folders may use which modules and libraries.
 
+use std::collections::BTreeSet;
+
 use crate::code::{shipped, within};
 use crate::tree::{Offence, Tree, is_test_file};
 
@@ -130,8 +132,7 @@ pub fn outside_world_has_keepers(tree: &Tree) -> Vec<Offence> {
 pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
     let rule = "start a process through `child`, which withholds our credentials";
     // The first two replace this process; the engine's commands get an empty environment.
-    let exceptions =
-        ["src/commands/provider/confined.rs", "src/compat/commands.rs", "mesh/src/engine/program.rs"];
+    let exceptions = ["src/commands/provider/confined.rs", "src/cli/moved.rs", "mesh/src/engine/program.rs"];
     let starts = |file: &str, path: &str| {
         any(path, &["std::process::Command", "tokio::process::Command"]) && !exceptions.contains(&file)
     };
@@ -141,20 +142,11 @@ pub fn programs_start_processes_through_child(tree: &Tree) -> Vec<Offence> {
         .collect()
 }
 
-pub fn fakes_stay_in_tests(tree: &Tree) -> Vec<Offence> {
-    let rule = "actors/src/testing may use anything, and shipped code never uses it";
-    names(tree, "", rule, |file, path| {
-        !file.starts_with("actors/src/testing/")
-            && any(path, &["crate::testing", "quartermaster_actors::testing"])
-            && !(file.starts_with("src/") && path == "crate::testing")
-    })
-}
-
 pub fn config_starts_nothing(tree: &Tree) -> Vec<Offence> {
     let rule =
         "src/config may use the plain settings types of actors, but it starts nothing and sends no messages";
     names(tree, "src/config/", rule, |_, path| {
-        any(path, &["actix", "actix_rt", "actix_web", "async_nats", "tokio", "crate::app", "crate::web"])
+        any(path, &["actix", "actix_rt", "actix_web", "async_nats", "tokio"])
             || (path.starts_with("quartermaster_") && path.ends_with("Handle"))
     })
 }
@@ -163,7 +155,7 @@ pub fn web_only_reads(tree: &Tree) -> Vec<Offence> {
     let rule = "src/web uses actix-web, handles and snapshots; it decides nothing and touches nothing";
     names(tree, "src/web/", rule, |_, path| {
         any(path, &["async_nats", "actix::Addr", "std::fs", "std::process", "tokio::process", "tokio::fs"])
-            || any(path, &["crate::app", "quartermaster_proto::choria"])
+            || within(path, "quartermaster_proto::choria")
     })
 }
 
@@ -180,10 +172,37 @@ pub fn one_place_wires(tree: &Tree) -> Vec<Offence> {
     })
 }
 
-pub fn daemon_imports_no_command(tree: &Tree) -> Vec<Offence> {
-    let rule = "only the command line uses src/commands; move what the daemon needs out of it";
-    let users = ["src/cli/", "src/commands/", "src/compat/scenario/"];
-    names(tree, "src/", rule, |file, path| {
-        within(path, "crate::commands") && !users.iter().any(|place| file.starts_with(place))
-    })
+pub fn imports_point_one_way(tree: &Tree) -> Vec<Offence> {
+    let rule = "the folders of a package import each other in a circle; move what both need below them";
+    let mut imports = Vec::new();
+    for (file, named) in tree.named("") {
+        let Some((package, inside)) = file.split_once("src/") else { continue };
+        let from = inside.split(['/', '.']).next().unwrap_or(inside);
+        for (line, path) in named {
+            let to = path.strip_prefix("crate::").and_then(|rest| rest.split("::").next());
+            imports.extend(
+                to.filter(|to| *to != from).map(|to| ((package, from), (package, to), file, *line, path)),
+            );
+        }
+    }
+    let edges: BTreeSet<_> = imports.iter().map(|(from, to, ..)| (*from, *to)).collect();
+    let reaches = |start, goal| {
+        let (mut seen, mut open) = (BTreeSet::new(), vec![start]);
+        while let Some(next) = open.pop() {
+            open.extend(
+                edges.iter().filter(|(from, to)| *from == next && seen.insert(*to)).map(|(_, to)| *to),
+            );
+        }
+        seen.contains(&goal)
+    };
+    let circular: BTreeSet<_> = edges.iter().filter(|(from, to)| reaches(*to, *from)).collect();
+    let offences = imports.iter().filter(|(from, to, ..)| circular.contains(&(*from, *to)));
+    offences
+        .map(|(.., file, line, path)| Offence {
+            file: (*file).to_owned(),
+            line: *line,
+            found: (*path).clone(),
+            rule,
+        })
+        .collect()
 }

@@ -129,22 +129,6 @@ fn the_outside_world_in_the_wrong_folder_offends() {
 }
 
 #[test]
-fn fakes_in_shipped_code_offend() {
-    check(
-        dependencies::fakes_stay_in_tests,
-        &[
-            ("actors/src/host/actor.rs", "use crate::testing::FakeLink;"),
-            ("actors/src/host/tests.rs", "use crate::testing::FakeLink;"),
-            ("src/app/mod.rs", "use quartermaster_actors::testing::FakeLink;"),
-        ],
-        &[
-            "actors/src/host/actor.rs:1 crate::testing::FakeLink",
-            "src/app/mod.rs:1 quartermaster_actors::testing::FakeLink",
-        ],
-    );
-}
-
-#[test]
 fn a_configuration_that_sends_messages_offends() {
     check(
         dependencies::config_starts_nothing,
@@ -154,13 +138,6 @@ fn a_configuration_that_sends_messages_offends() {
         )],
         &["src/config/raw.rs:2 quartermaster_actors::vault::VaultHandle"],
     );
-}
-
-#[test]
-fn command_in_the_daemon_offends() {
-    let import = "use crate::commands::check;";
-    let files = [("src/app/mod.rs", import), ("src/cli/mod.rs", import)];
-    check(dependencies::daemon_imports_no_command, &files, &["src/app/mod.rs:1 crate::commands::check"]);
 }
 
 #[test]
@@ -334,4 +311,20 @@ enum Verb {
     );
     let tree = Tree::made_up(&[("src/a.rs", "say(\"two words\");\nsay(\"one\")")]);
     assert_eq!(messages::list(&messages::messages(&tree)), "src/a.rs:1: two words\n");
+}
+
+#[test]
+fn circle_of_imports_offends() {
+    let files = [
+        ("src/app/mod.rs", "use crate::commands::check;"),
+        ("src/commands/check.rs", "use crate::web::page;\nuse crate::config::Config;"),
+        ("src/web.rs", "use crate::app::run;"),
+        ("mesh/src/config.rs", "use crate::commands::run;"),
+    ];
+    let circle = [
+        "src/app/mod.rs:1 crate::commands::check",
+        "src/commands/check.rs:1 crate::web::page",
+        "src/web.rs:1 crate::app::run",
+    ];
+    check(dependencies::imports_point_one_way, &files, &circle);
 }

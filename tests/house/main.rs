@@ -45,11 +45,6 @@ fn programs_start_processes_through_child() {
 }
 
 #[test]
-fn shipped_code_never_uses_the_fakes() {
-    check(dependencies::fakes_stay_in_tests);
-}
-
-#[test]
 fn the_configuration_starts_nothing() {
     check(dependencies::config_starts_nothing);
 }
@@ -60,8 +55,8 @@ fn the_web_pages_only_read() {
 }
 
 #[test]
-fn daemon_imports_no_command() {
-    check(dependencies::daemon_imports_no_command);
+fn imports_point_one_way() {
+    check(dependencies::imports_point_one_way);
 }
 
 #[test]

@@ -40,7 +40,8 @@ pub fn check(packages: &Packages) -> Vec<String> {
             "-mesh" => &["proto", "runtime", "kit"],
             "-providers" => &["runtime", "kit"],
             "-proto" | "-runtime" => &["kit"],
-            "-kit" | "-testkit" => &[],
+            "-testkit" => &["runtime"],
+            "-kit" => &[],
             _ => {
                 offences.push(format!(
                     "{package}: unknown package; only add one for code that must be compiled separately"

@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quartermaster_testkit::require;
+use quartermaster_testkit::wait::eventually_blocking;
 use tempfile::TempDir;
 
 use super::support::program;
@@ -13,14 +14,6 @@ use super::support::program;
 fn alive(pid: &str) -> bool {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.trim_start().starts_with(['Z', 'X']))
-}
-
-fn eventually(what: &str, so: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !so() {
-        assert!(start.elapsed() < Duration::from_mins(1), "never: {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// Starts `provider check`, which waits for 10 minutes.
@@ -49,13 +42,13 @@ read -r line && echo $$ >> "${0%/*}/pids" && while read -r line; do :; done
     let pids = folder.path().join("pids");
     let read = |pids: &Path| fs::read_to_string(pids).unwrap_or_default();
     let mut host = check(&slow);
-    eventually("the provider is being configured", || read(&pids).lines().count() == 1);
+    eventually_blocking("the provider is being configured", || read(&pids).lines().count() == 1);
     let pid = read(&pids);
     assert!(alive(&pid));
     // After SIGKILL the host can't clean up.
     host.kill().unwrap();
     host.wait().unwrap();
-    eventually("the provider has ended", || !alive(&pid));
+    eventually_blocking("the provider has ended", || !alive(&pid));
 }
 
 #[test]
@@ -76,7 +69,7 @@ fn what_a_provider_of_the_python_kit_started_ends_with_a_host_that_was_killed() 
     host.wait().unwrap();
     let pids = fs::read_to_string(folder.path().join("pids")).unwrap();
     assert_eq!(pids.lines().count(), 2);
-    eventually("both have ended", || pids.lines().all(|pid| !alive(pid)));
+    eventually_blocking("both have ended", || pids.lines().all(|pid| !alive(pid)));
 }
 
 /// A provider with its name, its configuration, and an action with its attributes.
@@ -134,8 +127,10 @@ fn providers_of_all_three_kits_end_with_a_host_that_was_killed() {
         .spawn()
         .unwrap();
     let pid = |name: &str| fs::read_to_string(folder.path().join(format!("{name}.pid"))).unwrap_or_default();
-    eventually("all of them run", || all().all(|(name, ..)| pid(name).ends_with('\n') && alive(&pid(name))));
+    eventually_blocking("all of them run", || {
+        all().all(|(name, ..)| pid(name).ends_with('\n') && alive(&pid(name)))
+    });
     host.kill().unwrap();
     host.wait().unwrap();
-    eventually("all of them have ended", || all().all(|(name, ..)| !alive(&pid(name))));
+    eventually_blocking("all of them have ended", || all().all(|(name, ..)| !alive(&pid(name))));
 }

@@ -12,7 +12,6 @@ mod hostile;
 mod journal;
 mod lab;
 mod link;
-mod mesh;
 mod rollout;
 mod secrets;
 mod steps;

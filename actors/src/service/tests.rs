@@ -8,6 +8,7 @@ use quartermaster_proto::choria::Generation;
 use quartermaster_runtime::supervise::{
     Ending, Force, Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, Task,
 };
+use quartermaster_testkit::wait::eventually;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -129,17 +130,7 @@ impl Rig {
 
     /// Sends an echo request as soon as the service has subscribed. The state in between may be too short to observe.
     async fn asked_once_heard(&self, reply: &str) {
-        self.until("somebody listens", || self.broker.deliver(&asked("qm.echo", b"x", reply))).await;
-    }
-
-    async fn until(&self, what: &str, mut holds: impl FnMut() -> bool) {
-        for _ in 0..2000 {
-            if holds() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("not seen: {what}");
+        eventually("somebody listens", || self.broker.deliver(&asked("qm.echo", b"x", reply))).await;
     }
 
     async fn answered(&self, reply: &str) -> (Bytes, Vec<(&'static str, String)>) {
@@ -285,7 +276,7 @@ async fn the_id_and_statistics_survive_reconnects_and_restarts() {
     rig.answered("second").await;
     let before = rig.task.addr();
     rig.task.try_send(Force(Ending::Panic)).unwrap();
-    rig.until("it lives again", || rig.task.addr().is_some_and(|now| Some(now) != before)).await;
+    eventually("it lives again", || rig.task.addr().is_some_and(|now| Some(now) != before)).await;
     rig.asked_once_heard("third").await;
     rig.answered("third").await;
     rig.service.settled(Duration::from_secs(5)).await;

@@ -1,6 +1,7 @@
 //! Runs small shell scripts as helpers and inspects their processes. Shared by several test binaries.
 #![allow(dead_code, reason = "shared by several test binaries, none of which uses all of it")]
 
+pub use quartermaster_testkit::wait::eventually;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -125,14 +126,4 @@ pub fn defunct_children() -> usize {
 /// Number of open file descriptors of this process.
 pub fn open_files() -> usize {
     fs::read_dir("/proc/self/fd").unwrap().count()
-}
-
-/// Polls until `done` returns true, because there is no event for the end of a process that isn't our child. The time limit only
-/// matters for failing tests.
-pub async fn eventually(what: &str, mut done: impl FnMut() -> bool) {
-    let limit = Instant::now() + Duration::from_secs(20);
-    while !done() {
-        assert!(Instant::now() < limit, "{what}: not within 20 s");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }

@@ -268,7 +268,10 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     let who = parse_who(entry, who)?;
     let Some(action) = action else { return Ok(FaultEntry { fault, action: None, who }) };
     let Some(action) = ACTIONS.iter().copied().find(|known| *known == action) else {
-        return Err(format!("unknown action `{action}` in fault `{entry}`{}", hint(near(action, ACTIONS))));
+        return Err(format!(
+            "unknown action `{action}` in fault `{entry}`{}",
+            hint(near(action, ACTIONS.iter().copied()))
+        ));
     };
     let only = match &fault {
         Some(ServerFault::Malformed(malformation)) => malformation.action().filter(|only| *only != action),

@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn a_broker_that_cannot_raise_the_limit_of_consumers_is_no_error() {
         let answer = r#"{"code":500,"err_code":10052,"description":"stream configuration update can not change MaxConsumers"}"#;
-        let error: jetstream::Error = serde_json::from_str(answer).unwrap();
+        let error: async_nats::jetstream::Error = serde_json::from_str(answer).unwrap();
         let said = keeps_limit("b", &error.into()).unwrap();
         assert!(said.contains("can not change MaxConsumers"), "{said}");
         assert!(keeps_limit("b", &UpdateStreamError::new(CreateStreamErrorKind::TimedOut)).is_err());

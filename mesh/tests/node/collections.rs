@@ -3,7 +3,7 @@
 use quartermaster_mesh::wire::key;
 use serde_json::json;
 
-use crate::support::{Site, eventually, eventually_async};
+use crate::support::{Site, eventually, eventually_equals};
 
 /// The items of a machine: key and text.
 async fn items(site: &Site) -> Vec<(String, String)> {
@@ -22,7 +22,7 @@ async fn t29_an_item_is_recorded_follows_its_values_and_goes_with_its_plan() {
     let key = "web1.shell=3Azsh=3Anormal.forge".to_owned();
     // Even while the module's files are waiting.
     let one = vec![(key.clone(), "export FORGE=/one\n".to_owned())];
-    eventually_async(one, || items(&site)).await;
+    eventually_equals(one, || items(&site)).await;
     site.says("web1", "forge", "waiting config missing no-entry").await;
     let stored: serde_json::Value =
         serde_json::from_slice(&site.bus.get(key::COLLECT, &key).await.unwrap()).unwrap();
@@ -31,9 +31,9 @@ async fn t29_an_item_is_recorded_follows_its_values_and_goes_with_its_plan() {
     });
     assert_eq!(stored, expected);
     site.config("web1", "forge", "home", "\"/two\"").await;
-    eventually_async(vec![(key, "export FORGE=/two\n".to_owned())], || items(&site)).await;
+    eventually_equals(vec![(key, "export FORGE=/two\n".to_owned())], || items(&site)).await;
     site.assign(&module).await;
-    eventually_async(vec![], || items(&site)).await;
+    eventually_equals(vec![], || items(&site)).await;
 }
 
 /// An item that uses a secret, consumers or a collection fails its module: no item is stored and no file written.
@@ -138,7 +138,7 @@ async fn t33_c25_a_collection_is_not_empty_before_its_bucket_is_known() {
     site.says("web1", "collector", "waiting collected c no-bucket").await;
     site.bus.make_bucket(key::COLLECT).await;
     // Either the new item is seen first, or that the bucket is a new one.
-    eventually_async(true, || async {
+    eventually_equals(true, || async {
         let is_held = site.web1().log().contains("a bucket was lost or restored");
         is_held || site.said("web1", "collector").await.starts_with("applied")
     })

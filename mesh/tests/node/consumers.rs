@@ -6,7 +6,7 @@ use std::process::Command;
 use quartermaster_mesh::wire::key;
 use serde_json::{Value, json};
 
-use crate::support::{Machine, Module, Options, Site, eventually, eventually_async};
+use crate::support::{Machine, Module, Options, Site, eventually, eventually_equals};
 
 /// What a consumer requires.
 fn entry(local: Option<&str>) -> Value {
@@ -235,9 +235,9 @@ async fn t39_what_a_provider_serves_is_waited_for_and_filled() {
         .requires(entry(Some("log")));
     site.assign(&module).await;
     site.is("web1", "forge", "waiting").await;
-    eventually_async(true, || async { site.said("web1", "forge").await.contains("no-bucket") }).await;
+    eventually_equals(true, || async { site.said("web1", "forge").await.contains("no-bucket") }).await;
     site.bus.make_bucket("db_bound").await;
-    eventually_async(true, || async { site.said("web1", "forge").await.contains("no-entry") }).await;
+    eventually_equals(true, || async { site.said("web1", "forge").await.contains("no-entry") }).await;
     let parts = ["web1", "forge", "postgres", "main"];
     let incomplete = r#"{"state":"bound","as":"forge_web1","user":"u","values":{"host":"db1"}}"#;
     site.bind("db", &["web1", "forge", "postgres", "log"], incomplete).await;

@@ -289,7 +289,7 @@ async fn t11_needs_are_recorded_at_once_and_dropped_with_their_placeholders() {
     let fewer = site.web1().module("forge").file("a", "${config:a}${secret:pw}").secret("pw");
     site.assign(&fewer).await;
     site.says("web1", "forge", "waiting config a no-entry").await;
-    crate::support::eventually_async(vec!["config.a".to_owned(), "secret.pw".to_owned()], || {
+    crate::support::eventually_equals(vec!["config.a".to_owned(), "secret.pw".to_owned()], || {
         site.needs("web1", "forge")
     })
     .await;

@@ -4,8 +4,8 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::kv_lab::{KvLab, MOUNT, private};
 use crate::support::{Options, Site, eventually, never};
+use quartermaster_testkit::kv_lab::{KvLab, MOUNT, private};
 
 /// A HashiCorp Vault server, the file with its secret ID, and a mesh whose vault logs in there with `AppRole`.
 async fn site() -> (KvLab, Site, tempfile::TempDir, String) {

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use crate::support::{COPIED, Module, Site, eventually, eventually_async};
+use crate::support::{COPIED, Module, Site, eventually, eventually_equals};
 
 /// Number of kills in a normal run.
 const SAMPLE: usize = 12;
@@ -170,15 +170,15 @@ impl Stage {
         eventually("the files are as they must be", look).await;
         let bus = &self.site.bus;
         if self.is_assigned {
-            eventually_async(true, || async {
+            eventually_equals(true, || async {
                 let report = self.site.report("web1", "forge").await.unwrap_or_default();
                 report["state"] == "applied" && report["revision"] == self.revision
             })
             .await;
             let needs = ["config.a", "secret.pw"].map(str::to_owned).to_vec();
-            eventually_async(needs, || self.site.needs("web1", "forge")).await;
+            eventually_equals(needs, || self.site.needs("web1", "forge")).await;
             let item = format!("item of {}", self.plan);
-            eventually_async(true, || async {
+            eventually_equals(true, || async {
                 let item_is = bus.get(key::COLLECT, "web1.c.forge").await;
                 item_is.is_some_and(|body| String::from_utf8_lossy(&body).contains(&item))
             })
@@ -190,9 +190,9 @@ impl Stage {
             })
             .await;
         } else {
-            eventually_async(Vec::<String>::new(), || self.site.needs("web1", "forge")).await;
-            eventually_async(None, || bus.get(key::COLLECT, "web1.c.forge")).await;
-            eventually_async(None, || bus.get(key::APPLIED, "web1.forge")).await;
+            eventually_equals(Vec::<String>::new(), || self.site.needs("web1", "forge")).await;
+            eventually_equals(None, || bus.get(key::COLLECT, "web1.c.forge")).await;
+            eventually_equals(None, || bus.get(key::APPLIED, "web1.forge")).await;
         }
     }
 

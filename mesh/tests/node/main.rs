@@ -2,14 +2,10 @@
 //! machines as directories. README.md lists the requirement numbers used in the test names.
 #![cfg(test)]
 
-#[path = "../support/kv_lab.rs"]
-mod kv_lab;
-#[path = "../support/nats_server.rs"]
-mod nats_server;
-
 mod archives;
 mod asking;
 mod collections;
+mod commands;
 mod consumers;
 mod filling;
 mod forged;

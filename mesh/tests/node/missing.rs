@@ -7,7 +7,7 @@ use quartermaster_mesh::wire::Kind;
 use quartermaster_mesh::wire::registry::{RegistryEntry, ValueSource, VaultSource};
 use serde_json::{Value, json};
 
-use crate::support::{Module, Options, Site, eventually, eventually_async};
+use crate::support::{Module, Options, Site, eventually, eventually_equals};
 
 /// Runs `node status` for the first machine. Returns its exit code, stdout and stderr.
 fn status(site: &Site, more: &[&str]) -> (Option<i32>, String, String) {
@@ -179,7 +179,7 @@ async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_
     let collected = module("collected", "${shell:zsh}").collects("shell:Zsh", "#");
     check("collected", collected, "the plan does not list this collection; did you mean `shell:Zsh`?").await;
     // Setting a value that nobody needs prints a warning if a similar one is needed.
-    eventually_async(4, || async { site.needs("web1", "forge").await.len() }).await;
+    eventually_equals(4, || async { site.needs("web1", "forge").await.len() }).await;
     let set = site.mesh(&["config", "set", "web1", "forge", "titell", "x"]);
     let said = String::from_utf8_lossy(&set.stderr).into_owned();
     assert_eq!(said, "warning: forge on web1 needs `titel`, but not `titell`\n");

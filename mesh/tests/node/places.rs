@@ -9,7 +9,7 @@ use std::process::Command;
 use quartermaster_testkit::require;
 use serde_json::json;
 
-use crate::support::{Options, Site, eventually_async};
+use crate::support::{Options, Site, eventually_equals};
 
 fn mode(site: &Site, name: &str) -> u32 {
     fs::metadata(site.web1().path(name)).unwrap().permissions().mode() & 0o7777
@@ -115,6 +115,6 @@ async fn c37_c49_c54_c74_places_that_cannot_be_written_are_named_and_nothing_is_
     // With free space, the next check within a minute would write it. Here a smaller file is assigned.
     site.assign(&site.web1().module("disk").file("full/disk", "fits")).await;
     site.says("web1", "disk", "applied full/disk=written").await;
-    eventually_async(true, || async { seen_by_it("full/disk").is_ok_and(|text| text == "fits") }).await;
+    eventually_equals(true, || async { seen_by_it("full/disk").is_ok_and(|text| text == "fits") }).await;
     site.check_secrets();
 }

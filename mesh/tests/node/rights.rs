@@ -11,10 +11,10 @@ use quartermaster_mesh::wire::accounts::{self, Account, matches};
 use quartermaster_mesh::wire::key;
 use tempfile::TempDir;
 
-use crate::support::Broker;
+use crate::support::MeshBroker;
 
 /// Connects with an account. Also returns the list of operations that the broker rejects.
-async fn connect(broker: &Broker, account: &Account) -> (Client, Refusals) {
+async fn connect(broker: &MeshBroker, account: &Account) -> (Client, Refusals) {
     let seed = std::fs::read_to_string(broker.credentials(account)).unwrap();
     let refused: Refusals = Arc::default();
     let hear = Arc::clone(&refused);
@@ -79,7 +79,7 @@ async fn judged(client: &Client, refused: &Refusals, last: &str) {
 #[tokio::test]
 async fn t54_the_broker_lets_each_account_do_what_its_row_says_and_nothing_else() {
     let dir = TempDir::new().unwrap();
-    let broker = Broker::start(dir.path(), &accounts());
+    let broker = MeshBroker::start(dir.path(), &accounts());
     let grants: Vec<_> = accounts().iter().map(Account::grant).collect();
     let published: BTreeSet<String> =
         grants.iter().flat_map(|grant| &grant.publish).map(|pattern| example(pattern)).collect();
@@ -141,7 +141,7 @@ async fn consumer(
 }
 
 /// Connects as controller and creates the streams, like `init`.
-async fn initialised(broker: &Broker) -> Bus {
+async fn initialised(broker: &MeshBroker) -> Bus {
     let settings = BusSettings {
         servers: broker.address(),
         account: Account::Controller,
@@ -156,7 +156,7 @@ async fn initialised(broker: &Broker) -> Bus {
 #[tokio::test]
 async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
     let dir = TempDir::new().unwrap();
-    let broker = Broker::start(dir.path(), &accounts());
+    let broker = MeshBroker::start(dir.path(), &accounts());
     initialised(&broker).await;
     let web2 = Account::Provisioner { node: "web2".to_owned() };
     let (client, _) = connect(&broker, &web2).await;
@@ -176,7 +176,7 @@ async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
 #[tokio::test]
 async fn t54_a_login_has_one_consumer_and_a_thousand_machines_can_read() {
     let dir = TempDir::new().unwrap();
-    let broker = Broker::start(dir.path(), &accounts());
+    let broker = MeshBroker::start(dir.path(), &accounts());
     let (client, _) = connect(&broker, &Account::Controller).await;
     let before =
         async_nats::jetstream::kv::Config { bucket: key::ASSIGNMENTS.to_owned(), ..Default::default() };

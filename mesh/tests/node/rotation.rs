@@ -13,7 +13,7 @@ use quartermaster_mesh::wire::vault::PutReply;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::{Options, Site, eventually, eventually_async};
+use crate::support::{Options, Site, eventually, eventually_equals};
 
 /// Waits until the file's contents have changed. Returns them.
 async fn changed(site: &Site, file: &str, before: &str) -> String {
@@ -125,7 +125,7 @@ async fn t24_ten_rotations_in_a_second_are_one_restart_or_two() {
         site.web1().holds("a", &last).await;
         // Reported values have been written and their programs notified, so nothing more happens after the last one.
         let digest = digest_of(&site, "a");
-        eventually_async(true, || async {
+        eventually_equals(true, || async {
             let report = site.report("web1", "forge").await.unwrap();
             report["files"][0]["digest"] == json!(digest)
         })

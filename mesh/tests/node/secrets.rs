@@ -9,7 +9,7 @@ use quartermaster_mesh::wire::vault::{GetReply, GetRequest};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::support::{Options, Site, eventually, eventually_async, never};
+use crate::support::{Options, Site, eventually, eventually_equals, never};
 
 /// How often the audit log has this outcome of a client's request.
 fn gets(site: &Site, outcome: &str) -> usize {
@@ -41,7 +41,7 @@ async fn t17_a_secret_is_asked_for_once_in_a_life() {
         ["get provisioner.web1 own/forge/pw sealed"]
     );
     site.web1_mut().restart_client();
-    eventually_async(true, || async {
+    eventually_equals(true, || async {
         site.said("web1", "forge").await.contains("a=unchanged") && gets(&site, "sealed") == 2
     })
     .await;
@@ -111,7 +111,7 @@ async fn t19_c55_a_secret_is_nowhere_but_in_its_file() {
     assert!(said.contains("secret pw"), "{said}");
     site.web1().have_fail("tell", true);
     site.assign(&module(&site, "again ${secret:pw}")).await;
-    eventually_async(true, || async { site.said("web1", "forge").await.contains("exit") }).await;
+    eventually_equals(true, || async { site.said("web1", "forge").await.contains("exit") }).await;
     site.web1().have_fail("tell", false);
     site.is("web1", "forge", "applied").await;
     site.check_secrets();

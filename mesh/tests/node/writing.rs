@@ -7,7 +7,7 @@ use std::time::Duration;
 use quartermaster_mesh::wire::key;
 use serde_json::json;
 
-use crate::support::{Site, eventually, eventually_async, never};
+use crate::support::{Site, eventually, eventually_equals, never};
 
 /// An owned file that was edited, deleted or got another mode or owner is restored within a minute, and its program is notified
 /// once.
@@ -130,7 +130,7 @@ async fn t48_a_module_that_is_taken_off_leaves_nothing() {
     site.web1_mut().engine = None;
     let place = site.tap.here();
     site.unassign("web1", "second").await;
-    eventually_async(Vec::<String>::new(), || site.needs("web1", "second")).await;
+    eventually_equals(Vec::<String>::new(), || site.needs("web1", "second")).await;
     assert!(site.web1().read("second").is_some(), "nobody is there to take it away");
     site.machines[0].start_engine().await;
     gone(&site, place, "second").await;
@@ -154,10 +154,10 @@ async fn gone(site: &Site, place: usize, module: &str) {
             is_it.then_some(())
         })
         .await;
-    eventually_async(Vec::<String>::new(), || site.needs("web1", module)).await;
+    eventually_equals(Vec::<String>::new(), || site.needs("web1", module)).await;
     let (item, report) = (format!("web1.c.{module}"), format!("web1.{module}"));
-    eventually_async(None, || site.bus.get(key::COLLECT, &item)).await;
-    eventually_async(None, || site.bus.get(key::APPLIED, &report)).await;
+    eventually_equals(None, || site.bus.get(key::COLLECT, &item)).await;
+    eventually_equals(None, || site.bus.get(key::APPLIED, &report)).await;
     eventually("its file is gone", || site.web1().read(module).is_none().then_some(())).await;
 }
 

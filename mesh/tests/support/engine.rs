@@ -1,6 +1,7 @@
 //! Runs an engine in its own process: the test that uses it, started again with special environment variables.
 #![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
+pub use quartermaster_testkit::wait::eventually_blocking;
 use std::{
     env, fs,
     io::{BufRead as _, BufReader, Write as _},
@@ -211,14 +212,4 @@ fn occurrences(part: &[u8], wanted: &[u8]) -> usize {
         .enumerate()
         .filter(|(at, byte)| **byte == wanted[0] && part[*at..].starts_with(wanted))
         .count()
-}
-
-/// Waits for a condition.
-#[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
-    while !holds() {
-        assert!(Instant::now() < end, "{what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

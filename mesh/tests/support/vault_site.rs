@@ -27,7 +27,7 @@ use quartermaster_runtime::clock::now;
 use tokio::{sync::oneshot, task::JoinHandle};
 use zeroize::Zeroizing;
 
-use super::Broker;
+use super::MeshBroker;
 
 /// The seed of the controller's signing key.
 const SEED: [u8; 32] = [7; 32];
@@ -59,7 +59,7 @@ impl VaultTask {
 
 /// A broker and everything needed to send requests to a vault.
 pub struct Site {
-    pub broker: Broker,
+    pub broker: MeshBroker,
     pub folder: tempfile::TempDir,
     pub controller: jetstream::Context,
     pub client: Bus,
@@ -72,7 +72,7 @@ pub struct Site {
 
 impl Site {
     pub async fn start() -> Self {
-        let broker = Broker::start(&[Account::Controller, Account::Vault, client_account()]);
+        let broker = MeshBroker::start(&[Account::Controller, Account::Vault, client_account()]);
         let bus = broker.connect(&Account::Controller).await;
         let controller = jetstream::new(bus.client().clone());
         let bucket = jetstream::kv::Config { bucket: key::ASSIGNMENTS.to_owned(), ..Default::default() };

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::sample::{FIRST, RELEASES, SECOND, Sample};
-use crate::support::engine::until;
+use crate::support::engine::eventually_blocking;
 
 const MOTD: &str = "web1/root/etc/motd.d/motd";
 
@@ -82,7 +82,7 @@ fn machine_asks_for_init_and_then_follows() {
     let sample = with_broker(FIRST);
     assert_eq!(each(&sample.operate_json("show"), "state"), ["not believed"; 5]);
     let _programs = [sample.engine(), sample.client()].map(|line| sample.start(&line));
-    until("the report says what to do", || {
+    eventually_blocking("the report says what to do", || {
         sample.report("motd").to_string().contains("run `quartermaster-mesh init`")
     });
     assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"));
@@ -95,9 +95,9 @@ fn machine_asks_for_init_and_then_follows() {
         );
     }
     sample.operate("config set web1 motd greeting changed");
-    until("the value reaches its file", || sample.read(MOTD) == "changed\n");
+    eventually_blocking("the value reaches its file", || sample.read(MOTD) == "changed\n");
     sample.operate("unassign web1 motd");
-    until("the file is removed", || !sample.at(MOTD).exists());
+    eventually_blocking("the file is removed", || !sample.at(MOTD).exists());
 }
 
 #[tokio::test]
@@ -151,14 +151,14 @@ async fn newer_entries_are_not_used() {
     let sample = Sample::upgraded(SECOND);
     let _programs = [sample.engine(), sample.client()].map(|line| sample.start(&line));
     sample.operate("config set web1 motd greeting first");
-    until("the value reaches its file", || sample.read(MOTD) == "first\n");
+    eventually_blocking("the value reaches its file", || sample.read(MOTD) == "first\n");
     put(&sample, CONFIG, "web1.motd.greeting", ("Mesh-Format", "3"), b"\"newer\"").await;
     // A later change of the same module shows which value the client has.
     fs::write(sample.at("catalogue/motd/templates/t"), "${config:greeting} ${config:name}\n").unwrap();
     sample.operate("config set web1 motd name ann");
     sample
         .operate("assign web1 motd --module catalogue/motd/module.json --templates catalogue/motd/templates");
-    until("the file is written again", || sample.read(MOTD).contains("ann"));
+    eventually_blocking("the file is written again", || sample.read(MOTD).contains("ann"));
     assert_eq!(sample.read(MOTD), "first ann\n");
 
     let refusal = |line| String::from_utf8(sample.run(&sample.operator(line)).stderr).unwrap();

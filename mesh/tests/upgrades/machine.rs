@@ -8,7 +8,7 @@ use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};
 
 use super::sample::{FILES, FIRST, META, OWED, RELEASES, SECOND, Sample};
-use crate::support::engine::until;
+use crate::support::engine::eventually_blocking;
 
 /// The line of an engine for which nothing is declared.
 fn undeclared(sample: &Sample) -> String {
@@ -28,7 +28,7 @@ fn removed_modules_leave_nothing() {
     for release in RELEASES {
         let sample = Sample::unpack(release);
         let engine = sample.start_engine(&undeclared(&sample));
-        until("the removals are listed", || {
+        eventually_blocking("the removals are listed", || {
             sample.engine_status()["removed"].as_array().unwrap().len() == 11
         });
         let left = sample.files("web1/root");
@@ -49,16 +49,18 @@ fn engine_keeps_declarations_and_pending_action() {
             serde_json::from_str(&sample.moved(&sample.read("seen/engine-status.json"))).unwrap();
         assert_eq!(stored["modules"]["owed"]["owed"], 1);
         let engine = sample.start_engine(&sample.engine());
-        until("the copy of the declarations is saved", || {
+        eventually_blocking("the copy of the declarations is saved", || {
             sample.json("web1/engine/mirror.json")["/format"] == 2
         });
-        until("the status is the stored one", || sample.engine_status()["modules"] == stored["modules"]);
+        eventually_blocking("the status is the stored one", || {
+            sample.engine_status()["modules"] == stored["modules"]
+        });
         drop(engine);
         assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"), "{release}");
 
         fs::write(sample.at("mended"), "").unwrap();
         let _engine = sample.start_engine(&sample.engine());
-        until("the action is done", || sample.engine_status()["modules"]["owed"]["owed"] == 0);
+        eventually_blocking("the action is done", || sample.engine_status()["modules"]["owed"]["owed"] == 0);
         assert!(sample.read("told-late").starts_with("told\n"), "{release}");
         let shown = sample.json("seen/show.json");
         let web = shown["modules"].as_array().unwrap().iter().find(|one| one["module"] == "web").unwrap();
@@ -76,7 +78,7 @@ fn unreadable_rows_are_neither_removed_nor_done() {
         transaction.open_table(OWED).unwrap().insert(("web", r#"{"signal":"HUP"}"#), 7).unwrap();
     });
     let _engine = sample.start_engine(&undeclared(&sample));
-    until("the other files are removed", || {
+    eventually_blocking("the other files are removed", || {
         sample.engine_status()["removed"].as_array().unwrap().len() == 10
     });
     let status = sample.engine_status();
@@ -114,7 +116,7 @@ fn stored_secrets_give_same_files() {
         let audit = sample.read("vault/audit.jsonl");
         let vault = sample.start(&sample.vault());
         let list = "vault list --json --socket vault.sock";
-        until("the vault responds", || sample.run(list).status.success());
+        eventually_blocking("the vault responds", || sample.run(list).status.success());
         assert_eq!(
             serde_json::from_str::<Value>(&sample.output(list)).unwrap(),
             sample.json("seen/vault-list.json")
@@ -128,14 +130,16 @@ fn stored_secrets_give_same_files() {
         let mut client = sample.start(&sample.client());
         if release == FIRST {
             let advice = "quartermaster-mesh vault register provisioner.web1";
-            until("the report says what to do", || sample.report("web").to_string().contains(advice));
+            eventually_blocking("the report says what to do", || {
+                sample.report("web").to_string().contains(advice)
+            });
             let key = sample.output("node key --state-dir web1/client");
             sample.output(&format!("vault register provisioner.web1 {key} --socket vault.sock"));
             // A new client doesn't wait for its next retry.
             drop(client);
             client = sample.start(&sample.client());
         }
-        until("the module is applied", || {
+        eventually_blocking("the module is applied", || {
             let report = sample.report("web");
             report["run"] != stored_run && report["state"] == "applied"
         });
@@ -201,12 +205,12 @@ fn ledger_error_reaches_report() {
     };
     limit_files(Some(1024));
     sample.operate("config set web1 motd greeting lost");
-    until("the module fails", || sample.report("motd")["state"] == "failed");
+    eventually_blocking("the module fails", || sample.report("motd")["state"] == "failed");
     let report = sample.report("motd").to_string();
     assert!(report.contains("state file") && report.contains("File too large"), "{report}");
     assert_eq!(sample.read("web1/root/etc/motd.d/motd"), "hello\n");
 
     limit_files(getrlimit(Resource::Fsize).current);
     sample.operate("config set web1 motd greeting again");
-    until("the engine recovers", || sample.read("web1/root/etc/motd.d/motd") == "again\n");
+    eventually_blocking("the engine recovers", || sample.read("web1/root/etc/motd.d/motd") == "again\n");
 }

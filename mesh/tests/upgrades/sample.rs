@@ -16,8 +16,8 @@ use rustix::process::{getegid, geteuid};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::Broker;
-use crate::support::engine::until;
+use crate::support::MeshBroker;
+use crate::support::engine::eventually_blocking;
 
 pub const FIRST: &str = "929d29f";
 pub const SECOND: &str = "313d80b9";
@@ -44,7 +44,7 @@ impl Drop for Running {
 
 pub struct Sample {
     release: &'static str,
-    broker: Option<Broker>,
+    broker: Option<MeshBroker>,
     /// The engine's `--prefix`.
     pub prefix: String,
     _folder: TempDir,
@@ -130,7 +130,7 @@ impl Sample {
     /// Starts the broker, or restarts it, with the permissions that are in the operator's folder now.
     pub fn start_broker(&mut self) {
         self.broker = None;
-        self.broker = Some(Broker::with_store(&self.at("broker"), &self.read("site/broker.conf")));
+        self.broker = Some(MeshBroker::with_store(&self.at("broker"), &self.read("site/broker.conf")));
     }
 
     fn server(&self) -> String {
@@ -231,7 +231,7 @@ impl Sample {
     pub fn start_engine(&self, line: &str) -> Running {
         let _ = fs::remove_file(self.at("web1/engine/status.json"));
         let engine = self.start(line);
-        until("the engine writes its status", || self.at("web1/engine/status.json").exists());
+        eventually_blocking("the engine writes its status", || self.at("web1/engine/status.json").exists());
         engine
     }
 

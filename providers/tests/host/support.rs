@@ -1,5 +1,6 @@
 //! Runs small Python programs as providers and inspects them.
 
+pub use quartermaster_testkit::wait::eventually;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -144,18 +145,6 @@ pub fn executed(answer: ProviderReply) -> Executed {
 /// The error's code, outcome and message.
 pub fn shown(error: &CallError) -> String {
     format!("{} {:?}: {}", error.code(), error.outcome, error.message())
-}
-
-/// Waits for a condition.
-#[track_caller]
-pub fn eventually(what: &str, so: impl Fn() -> bool) -> impl Future<Output = ()> {
-    let (what, start) = (what.to_owned(), Instant::now());
-    async move {
-        while !so() {
-            assert!(start.elapsed() < LIMIT, "never: {what}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
 }
 
 /// Whether a process is running.

@@ -3,7 +3,11 @@
 
 use std::fmt::Write as _;
 
-use crate::web::html::{Html, Show, grouped, time_of_day};
+use maud::Markup;
+use maud::html;
+use quartermaster_runtime::page::{Text, grouped, time_of_day};
+
+use super::table_head;
 use crate::web::rate::{Range, Rate};
 
 /// Size of the plot area in SVG units.
@@ -11,21 +15,20 @@ const WIDTH: u64 = 1000;
 const HEIGHT: u64 = 100;
 
 /// Links to the other ranges.
-pub(super) fn ranges(shown: Range) -> Html {
-    let links = Range::ALL.into_iter().map(|range| {
-        let current = if range == shown { "true" } else { "false" };
-        Html::of(
-            "<a href=\"/?range={}#rate-title\" aria-current=\"{}\">{}</a> ",
-            &[&range.name, &current, &range.label],
-        )
-    });
-    Html::of("<nav class=\"ranges\" aria-label=\"Time shown\">{}</nav>\n", &[&links.collect::<Html>()])
+pub(super) fn ranges(shown: Range) -> Markup {
+    html! {
+        nav.ranges aria-label="Time shown" {
+            @for range in Range::ALL {
+                a href={ "/?range=" (range.name) "#rate-title" } aria-current=(range == shown) { (range.label) } " "
+            }
+        }
+    }
 }
 
 /// Renders the rates of a range, which are sorted from oldest to newest.
-pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Html {
+pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Markup {
     let Some(last) = rates.last() else {
-        return Html::of("<p class=\"calm\">The chart begins after a minute.</p>\n", &[]);
+        return html! { p.calm { "The chart begins after a minute." } };
     };
     let most = rates.iter().map(|rate| rate.provisioned.max(rate.failed)).max().unwrap_or_default();
     let top = top_of_axis(most);
@@ -46,38 +49,45 @@ pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Html {
     };
     let parts = range.sections;
     let mut grid = format!("M0 0H{WIDTH}M0 {}H{WIDTH}M0 {HEIGHT}H{WIDTH}", HEIGHT / 2);
-    let mut times = Html::default();
+    let mut times = Vec::new();
     for part in 0..=parts {
         let _ = write!(grid, "M{} 0V{HEIGHT}", WIDTH * part / parts);
         let ago = i64::try_from(range.seconds * (parts - part) / parts).unwrap_or_default();
-        times.put("<span>{}</span>", &[&time_of_day(last.unix.saturating_sub(ago))]);
+        times.push(time_of_day(last.unix.saturating_sub(ago)));
     }
-    let rows = rates.iter().rev().map(|rate| {
-        Html::of(
-            "<tr><th scope=\"row\">{}</th><td>{}</td><td>{}</td></tr>\n",
-            &[&time_of_day(rate.unix), &grouped(rate.provisioned), &grouped(rate.failed)],
-        )
-    });
-    let values: [&dyn Show; 9] = [
-        &grouped(top),
-        &grouped(top / 2),
-        &range.label,
-        &grouped(most),
-        &grid,
-        &line(|rate| rate.provisioned),
-        &line(|rate| rate.failed),
-        &times,
-        &rows.collect::<Html>(),
-    ];
-    Html::of(
-        "<div class=\"chart\"><div class=\"unit\">servers a minute</div><div class=\"values\" aria-hidden=\"true\"><span>{}</span><span>{}</span><span>0</span></div>\
-         <svg viewBox=\"0 0 1000 100\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"Rates of the last {}, at most {} servers a minute. \
-         The table below has the numbers.\"><path class=\"grid\" d=\"{}\"/><path class=\"provisioned\" d=\"{}\"/><path class=\"failed\" d=\"{}\"/></svg>\
-         <div class=\"times\" aria-hidden=\"true\">{}</div><div class=\"unit\">time, UTC</div></div>\n\
-         <details data-key=\"rates\"><summary>As a table</summary><table class=\"rates\"><thead><tr><th scope=\"col\">Until, UTC</th>\
-         <th scope=\"col\">Provisioned a minute</th><th scope=\"col\">Failed a minute</th></tr></thead><tbody>\n{}</tbody></table></details>\n",
-        &values,
-    )
+    let label = format!(
+        "Rates of the last {}, at most {} servers a minute. The table below has the numbers.",
+        range.label,
+        grouped(most)
+    );
+    html! {
+        div.chart {
+            div.unit { "servers a minute" }
+            div.values aria-hidden="true" { span { (grouped(top)) } span { (grouped(top / 2)) } span { "0" } }
+            svg viewBox="0 0 1000 100" preserveAspectRatio="none" role="img" aria-label=(label) {
+                path.grid d=(grid) {}
+                path.provisioned d=(line(|rate| rate.provisioned)) {}
+                path.failed d=(line(|rate| rate.failed)) {}
+            }
+            div.times aria-hidden="true" { @for time in times { span { (time) } } }
+            div.unit { "time, UTC" }
+        }
+        details data-key="rates" {
+            summary { "As a table" }
+            table.rates {
+                (table_head(&["Until, UTC", "Provisioned a minute", "Failed a minute"]))
+                tbody {
+                    @for rate in rates.iter().rev() {
+                        tr {
+                            th scope="row" { (time_of_day(rate.unix)) }
+                            td { (grouped(rate.provisioned)) }
+                            td { (grouped(rate.failed)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
 }
 
 /// The smallest round, even number that is at least `most`.
@@ -91,33 +101,34 @@ fn top_of_axis(most: u64) -> u64 {
 const BAR: usize = 1000;
 
 /// A bar with a section for each state, whose width is proportional to the count. Every section that isn't empty is visible.
-pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Html {
+pub(in crate::web) fn bar(counts: &[(&'static str, usize)]) -> Markup {
     let total = counts.iter().fold(0_usize, |sum, (_, count)| sum.saturating_add(*count));
-    let mut html = Html::of(
-        "<svg class=\"bar\" viewBox=\"0 0 1000 10\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"{} servers by state\">",
-        &[&total],
-    );
     let least = BAR / 100;
     let shown: Vec<_> = counts.iter().filter(|(_, count)| *count > 0).collect();
     // The width that remains after every section has its minimum.
     let spare = BAR.saturating_sub(least.saturating_mul(shown.len()));
     let mut x = 0_usize;
-    for (state, count) in shown {
-        let width = share(*count, total, spare).saturating_add(least);
-        html.put("<rect class=\"{}\" x=\"{}\" y=\"0\" width=\"{}\" height=\"10\"/>", &[state, &x, &width]);
+    let mut section = |count| {
+        let width = share(count, total, spare).saturating_add(least);
         x = x.saturating_add(width);
+        (x.saturating_sub(width), width)
+    };
+    html! {
+        svg.bar viewBox="0 0 1000 10" preserveAspectRatio="none" role="img" aria-label={ (total) " servers by state" } {
+            @for (state, count) in shown {
+                @let (x, width) = section(*count);
+                rect class=(state) x=(x) y="0" width=(width) height="10" {}
+            }
+        }
     }
-    html.put("</svg>\n", &[]);
-    html
 }
 
 /// A small bar that shows `part` as a share of `whole`.
-pub(in crate::web) fn share_of_bar(part: u64, whole: u64) -> Html {
+pub(in crate::web) fn share_of_bar(part: u64, whole: u64) -> Markup {
     let width = part.min(whole).saturating_mul(100).checked_div(whole).unwrap_or_default().max(1);
-    Html::of(
-        "<svg class=\"share\" viewBox=\"0 0 100 8\" preserveAspectRatio=\"none\" aria-hidden=\"true\"><rect x=\"0\" y=\"0\" width=\"{}\" height=\"8\"/></svg>",
-        &[&width],
-    )
+    html! {
+        svg.share viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true" { rect x="0" y="0" width=(width) height="8" {} }
+    }
 }
 
 fn share(count: usize, total: usize, of: usize) -> usize {
@@ -154,7 +165,7 @@ mod tests {
 
     #[test]
     fn without_a_rate_it_says_so() {
-        assert!(chart(Range::DAY, &[]).as_str().contains("begins after a minute"));
+        assert!(chart(Range::DAY, &[]).0.contains("begins after a minute"));
     }
 
     #[test]
@@ -163,7 +174,7 @@ mod tests {
         assert!(bar.contains("<rect class=\"waiting\" x=\"0\" y=\"0\" width=\"989\""), "{bar}");
         assert!(bar.contains("<rect class=\"failed\" x=\"989\" y=\"0\" width=\"10\""), "{bar}");
         assert!(!bar.contains("serving"), "{bar}");
-        assert!(super::bar(&[]).as_str().contains("0 servers"));
+        assert!(super::bar(&[]).0.contains("0 servers"));
         assert_eq!(share(usize::MAX, usize::MAX, 1000), 1000);
     }
 }

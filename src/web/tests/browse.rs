@@ -1,8 +1,9 @@
 //! Tests the HTML of the web pages.
 
+use quartermaster_runtime::page::in_url;
+
 use super::samples::FIRST_NAME;
 use super::support::*;
-use crate::web::html::in_url;
 
 /// Harmful markup and characters from the samples, which must not appear unescaped.
 const HARMFUL: [&str; 7] =

@@ -10,22 +10,8 @@ pub mod server;
 pub mod site;
 pub mod tap;
 
+pub use quartermaster_testkit::wait::eventually_blocking_within;
 use std::time::{Duration, Instant};
 
 /// Time limit for things that normally take seconds. It only matters for failing tests.
 pub const PATIENCE: Duration = Duration::from_mins(2);
-
-/// Polls until `look` returns a value.
-///
-/// # Panics
-/// If there is none after `limit`, with `what` in the message.
-pub fn wait_for<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(started.elapsed() < limit, "{what}: not seen within {limit:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use super::wait_for;
+use super::eventually_blocking_within;
 
 /// A child process. It is killed on drop. Its output goes to a file. Its stdin stays open until then, because the lab's programs
 /// end when it is closed.
@@ -51,7 +51,7 @@ impl Process {
     /// # Panics
     /// If it is still running after `limit`.
     pub fn wait(&mut self, what: &str, limit: Duration) -> ExitStatus {
-        wait_for(what, limit, || self.ended())
+        eventually_blocking_within(limit, what, || self.ended())
     }
 
     /// Sends SIGTERM.

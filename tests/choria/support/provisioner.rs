@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::network::Network;
 use super::process::Process;
-use super::{PATIENCE, wait_for};
+use super::{PATIENCE, eventually_blocking_within};
 
 /// A running `quartermaster run`.
 pub struct Provisioner {
@@ -54,7 +54,7 @@ impl Provisioner {
 
     /// Waits for a log line that contains all of `words`.
     pub fn says(&mut self, words: &[&str]) -> String {
-        wait_for(&format!("a line of the provisioner with {words:?}"), PATIENCE, || {
+        eventually_blocking_within(PATIENCE, &format!("a line of the provisioner with {words:?}"), || {
             self.assert_alive();
             self.process
                 .output()
@@ -66,7 +66,7 @@ impl Provisioner {
 
     /// Waits until a metric has reached `value`.
     pub fn shows(&mut self, metric: &str, value: f64) {
-        wait_for(&format!("{metric} to reach {value}"), PATIENCE, || {
+        eventually_blocking_within(PATIENCE, &format!("{metric} to reach {value}"), || {
             self.assert_alive();
             self.metric(metric).filter(|shown| *shown >= value)
         });

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use super::site::{Site, lines, make, step, until};
+use super::site::{Site, eventually_blocking, lines, make, step};
 
 /// The second step never ends by itself.
 fn slow() -> Site {
@@ -10,7 +10,7 @@ fn slow() -> Site {
 }
 
 fn begun(site: &Site) {
-    until("the second step", || site.calls().iter().any(|call| call["attrs"]["name"] == "b"));
+    eventually_blocking("the second step", || site.calls().iter().any(|call| call["attrs"]["name"] == "b"));
 }
 
 #[test]
@@ -59,7 +59,9 @@ fn a_signal_ends_the_wait_for_the_next_attempt() {
     let later = step("a", "make", "name: a, how: once, wait: 600000", ", tries: 2");
     let site = Site::new(&[later]);
     let running = site.start(&["apply", "steps.yaml"]);
-    until("the first attempt", || site.records().first().is_some_and(|record| lines(record).len() == 3));
+    eventually_blocking("the first attempt", || {
+        site.records().first().is_some_and(|record| lines(record).len() == 3)
+    });
     running.signal(Signal::INT);
     running.end().ended(1).says(&["failed a: unavailable", "interrupted"]);
     assert_eq!(site.asked("execute"), 1);

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use super::site::{Running, Site, lines, make, step, until};
+use super::site::{Running, Site, eventually_blocking, lines, make, step};
 
 /// The provider can look up the outcome of a step, and its undo may be repeated.
 const MORE: &str =
@@ -19,7 +19,7 @@ fn site() -> Site {
 /// Kills it when the record has this many lines. Returns false if it ended before.
 fn kill_at(site: &Site, mut running: Running, count: usize) -> bool {
     let mut killed = false;
-    until("the end", || {
+    eventually_blocking("the end", || {
         let written = site.records().first().map_or(0, |record| lines(record).len());
         if written >= count && !running.has_ended() {
             running.signal(Signal::KILL);
@@ -61,7 +61,7 @@ fn apply_killed_during_any_step_can_be_undone() {
     for name in ["a", "b-id-a", "c-id-b-id-a"] {
         let site = site();
         let running = site.start(&["apply", "steps.yaml"]);
-        until("the step", || {
+        eventually_blocking("the step", || {
             site.calls().iter().any(|call| call["what"] == "execute" && call["attrs"]["name"] == name)
         });
         running.signal(Signal::KILL);

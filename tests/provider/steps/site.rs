@@ -1,5 +1,6 @@
 //! A directory with a simulated provider, a file with steps, and the program to test.
 
+pub use quartermaster_testkit::wait::eventually_blocking;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -11,8 +12,6 @@ use tempfile::TempDir;
 
 use crate::support::{program, text};
 
-/// Only limits failing tests.
-pub const LIMIT: Duration = Duration::from_secs(50);
 
 /// The providers of every file.
 const HEAD: &str = "providers:\n  things: {source: \"exec:./bin/things\"}\n";
@@ -143,15 +142,6 @@ pub fn lines(record: &Path) -> Vec<Value> {
     let content = fs::read_to_string(record).unwrap_or_default();
     let whole = content.rfind('\n').map_or("", |end| &content[..end]);
     whole.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}"))).collect()
-}
-
-/// Waits for a condition.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let since = Instant::now();
-    while !holds() {
-        assert!(since.elapsed() < LIMIT, "{what} did not happen");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[derive(Debug)]

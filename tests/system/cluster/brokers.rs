@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream;
+use quartermaster_testkit::wait::eventually_equals;
 use tempfile::TempDir;
 
 use super::election::{ACCOUNTS, make_bucket, with_login};
@@ -13,18 +14,8 @@ use crate::support::{Broker, BrokerOptions, eventually_within, free_port, sized}
 
 /// A site at the first of three brokers, and the other two.
 fn site(extra: &str) -> (Site, Vec<Broker>, TempDir) {
-    let ports = [(); 3].map(|()| free_port());
-    let routes: Vec<_> = ports.iter().map(|port| format!("nats-route://127.0.0.1:{port}")).collect();
-    let options = |number: usize| {
-        let port = ports[number];
-        let cluster = format!(
-            "server_name: n{number}\ncluster {{ name: c, listen: \"127.0.0.1:{port}\", routes: [{}] }}",
-            routes.join(", ")
-        );
-        BrokerOptions::new().jetstream().extra(extra).extra(&cluster)
-    };
-    let site = Site::with(options(0));
-    let others = vec![options(1).start(), options(2).start()];
+    let [first, second, third] = BrokerOptions::new().jetstream().extra(extra).start_cluster();
+    let (site, others) = (Site::at(first), vec![second, third]);
     (site, others, tempfile::tempdir().unwrap())
 }
 
@@ -99,15 +90,7 @@ async fn a_standby_leads_after_its_leader_died_though_three_brokers_keep_the_key
 }
 
 async fn eventually_key(url: &str, value: &str) {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let read = key_through(url).await;
-        if read.as_deref() == Some(value) {
-            return;
-        }
-        assert!(Instant::now() < end, "through {url} the key says {read:?}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually_equals(Some(value.to_owned()), || key_through(url)).await;
 }
 
 #[tokio::test]

@@ -5,3 +5,4 @@ mod client;
 mod demo;
 mod emulate;
 mod fleet;
+mod mesh_demo;

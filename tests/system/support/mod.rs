@@ -1,6 +1,4 @@
 //! Shared by system tests: brokers, certificates, browsers and processes.
-mod authority;
-mod broker;
 pub mod browser;
 mod daemon;
 pub mod link;
@@ -8,11 +6,10 @@ mod processes;
 pub mod proxy;
 pub mod site;
 mod tests;
-mod wait;
 
-pub use authority::{Authority, Issued};
-pub use broker::{Broker, BrokerOptions, free_port};
 pub use daemon::{Daemon, append, replace};
 pub use processes::mentions;
+pub use quartermaster_testkit::authority::{Authority, Issued};
+pub use quartermaster_testkit::broker::{Broker, BrokerOptions, free_port};
 pub use quartermaster_testkit::sized;
-pub use wait::{eventually, eventually_within};
+pub use quartermaster_testkit::wait::{eventually, eventually_within};

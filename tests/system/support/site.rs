@@ -42,7 +42,10 @@ impl Site {
 
     /// Like [`Self::new`], with these broker options.
     pub fn with(options: BrokerOptions) -> Self {
-        let broker = options.start();
+        Self::at(options.start())
+    }
+
+    pub fn at(broker: Broker) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{}", broker.port()),

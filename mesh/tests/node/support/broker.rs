@@ -4,16 +4,15 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use async_nats::{Client, ConnectOptions};
 use nkeys::KeyPair;
 use quartermaster_mesh::wire::accounts::Account;
+use quartermaster_testkit::broker::{Broker, BrokerOptions};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
-
-use super::Program;
-use crate::nats_server::port_of;
 
 /// The end of the list of users in the broker's configuration.
 const END: &str = "  ]\n}\n";
@@ -32,35 +31,46 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// A running broker. It is stopped on drop.
-pub struct Broker {
-    server: &'static Path,
+pub struct MeshBroker {
+    broker: Broker,
+    /// Has the credentials of the accounts, and the broker's files.
     dir: PathBuf,
     tester: String,
-    port: u16,
-    program: Option<Program>,
+    options: Mutex<BrokerOptions>,
 }
 
-impl Broker {
+/// The output of `quartermaster-mesh accounts` and the test's own user.
+fn options(dir: &Path, tester: &str, accounts: &[Account]) -> BrokerOptions {
+    let listed = accounts.iter().map(|account| {
+        let seed = fs::read_to_string(dir.join(account.name())).unwrap();
+        format!("{}={}", account.name(), KeyPair::from_seed(&seed).unwrap().public_key())
+    });
+    let program = quartermaster_lab::program("quartermaster-mesh").unwrap();
+    let run = Command::new(program).arg("accounts").args(listed).output().unwrap();
+    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    let printed = String::from_utf8(run.stdout).unwrap();
+    let users = printed.strip_suffix(END).expect("the list of users ends as it always did");
+    let tester = KeyPair::from_seed(tester).unwrap().public_key();
+    BrokerOptions::new()
+        .store(&dir.join("store"))
+        .max_payload(8 << 20)
+        .extra(&format!("{users}    {{ nkey: {tester} }}\n{END}"))
+}
+
+impl MeshBroker {
     /// Starts a broker with these accounts in this directory, and writes a credentials file for each.
     pub fn start(dir: &Path, accounts: &[Account]) -> Self {
-        let server = require::nats_server();
         fs::create_dir_all(dir).unwrap();
-        let mut broker = Self {
-            server,
-            dir: dir.to_owned(),
-            tester: KeyPair::new_user().seed().unwrap(),
-            port: 0,
-            program: None,
-        };
+        let seed = || KeyPair::new_user().seed().unwrap();
         for account in accounts {
-            broker.renew(account);
+            fs::write(dir.join(account.name()), seed()).unwrap();
         }
-        broker.configure(accounts);
-        broker.run(None);
-        broker
+        let tester = seed();
+        let options = options(dir, &tester, accounts);
+        Self { broker: options.clone().start(), dir: dir.to_owned(), tester, options: Mutex::new(options) }
     }
 
-    /// Creates a new key for an account. The broker accepts it after [`Broker::configure`].
+    /// Creates a new key for an account. The broker accepts it after [`Self::configure`].
     pub fn renew(&self, account: &Account) {
         let seed = KeyPair::new_user().seed().unwrap();
         let file = self.credentials(account);
@@ -69,29 +79,9 @@ impl Broker {
         fs::rename(beside, file).unwrap();
     }
 
-    /// Writes the configuration: the output of `quartermaster-mesh accounts` and the test's own user.
+    /// Sets the accounts for the next start or reload.
     pub fn configure(&self, accounts: &[Account]) {
-        let listed: Vec<String> = accounts
-            .iter()
-            .map(|account| {
-                let seed = fs::read_to_string(self.credentials(account)).unwrap();
-                format!("{}={}", account.name(), KeyPair::from_seed(&seed).unwrap().public_key())
-            })
-            .collect();
-        let run = Command::new(quartermaster_lab::program("quartermaster-mesh").unwrap())
-            .arg("accounts")
-            .args(listed)
-            .output()
-            .unwrap();
-        assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
-        let printed = String::from_utf8(run.stdout).unwrap();
-        let users = printed.strip_suffix(END).expect("the list of users ends as it always did");
-        let tester = KeyPair::from_seed(&self.tester).unwrap().public_key();
-        let store = self.dir.join("store");
-        let config = format!(
-            "listen: \"127.0.0.1:$PORT\"\nmax_payload: 8MB\njetstream {{ store_dir: {store:?} }}\n{users}    {{ nkey: {tester} }}\n{END}"
-        );
-        fs::write(self.dir.join("template.conf"), config).unwrap();
+        *self.options.lock().unwrap() = options(&self.dir, &self.tester, accounts);
     }
 
     pub fn credentials(&self, account: &Account) -> PathBuf {
@@ -100,7 +90,7 @@ impl Broker {
 
     /// The address it listens on.
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        self.broker.address()
     }
 
     /// Connects directly with this account, without the mesh's programs.
@@ -125,7 +115,7 @@ impl Broker {
 
     /// Kills it. Its data is kept.
     pub fn kill(&mut self) {
-        self.program = None;
+        self.broker.stop();
     }
 
     /// Backs up its data. It must be stopped.
@@ -141,49 +131,21 @@ impl Broker {
 
     /// Starts it again on the same port.
     pub fn start_again(&mut self) {
-        self.kill();
-        self.run(Some(self.port));
+        self.broker.restart_with(self.options.lock().unwrap().clone());
     }
 
     /// Makes it reload its configuration.
     pub fn reload(&self) {
-        let config = fs::read_to_string(self.dir.join("template.conf")).unwrap();
-        fs::write(self.dir.join("nats.conf"), config.replace("$PORT", &self.port.to_string())).unwrap();
-        self.program.as_ref().unwrap().signal(Signal::HUP);
+        self.broker.reload_with(&self.options.lock().unwrap());
     }
 
-    /// Stops its process with SIGSTOP, which looks like an unplugged cable, until [`Broker::thaw`].
+    /// Stops its process with SIGSTOP, which looks like an unplugged cable, until [`Self::thaw`].
     pub fn freeze(&self) {
-        self.program.as_ref().unwrap().signal(Signal::STOP);
+        self.broker.freeze();
     }
 
-    /// Continues it after [`Broker::freeze`].
+    /// Continues it after [`Self::freeze`].
     pub fn thaw(&self) {
-        self.program.as_ref().unwrap().signal(Signal::CONT);
-    }
-
-    /// Starts the process and waits until it listens.
-    fn run(&mut self, port: Option<u16>) {
-        let config = fs::read_to_string(self.dir.join("template.conf")).unwrap();
-        let wanted = port.map_or("-1".to_owned(), |port| port.to_string());
-        fs::write(self.dir.join("nats.conf"), config.replace("$PORT", &wanted)).unwrap();
-        let mut command = Command::new(self.server);
-        command.arg("-c").arg(self.dir.join("nats.conf")).arg("--ports_file_dir").arg(&self.dir);
-        let mut program = Program::start(command, &self.dir, "nats");
-        let end = Instant::now() + Duration::from_secs(20);
-        loop {
-            if let Some(port) = port_of(self.server, &self.dir, program.pid()) {
-                self.port = port;
-                self.program = Some(program);
-                return;
-            }
-            assert!(
-                Instant::now() < end && program.is_running(),
-                "the broker says no port: {}",
-                program.log()
-            );
-            // Polling is the only way to find out when the broker listens.
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        self.broker.thaw();
     }
 }

@@ -10,7 +10,7 @@ use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::eventually_async;
+use super::eventually_equals;
 
 /// The size of a test: `long` in `make test-long`.
 pub fn sized<T>(short: T, long: T) -> T {
@@ -67,9 +67,9 @@ impl Fleet {
         Self::until((content, machines.folders.len()), async || (content, machines.count(content))).await;
     }
 
-    /// Like [`eventually_async`], for expensive checks.
+    /// Like [`eventually_equals`], for expensive checks.
     pub async fn until<T: PartialEq + std::fmt::Debug>(wanted: T, look: impl AsyncFn() -> T) {
-        eventually_async(wanted, || async {
+        eventually_equals(wanted, || async {
             tokio::time::sleep(Duration::from_millis(200)).await;
             look().await
         })

@@ -19,15 +19,14 @@ mod program;
 mod shown;
 mod site;
 mod tap;
-mod wait;
 
 pub use archive::{Entry, archive, gzip_of_zeros};
-pub use broker::Broker;
+pub use broker::MeshBroker;
 pub use canary::Canary;
 pub use fleet::{Fleet, sized};
 pub use machine::{Machine, still_there};
 pub use module::Module;
 pub use program::Program;
+pub use quartermaster_testkit::wait::{eventually, eventually_equals, never};
 pub use site::{Options, Site};
 pub use tap::Tap;
-pub use wait::{eventually, eventually_async, never};

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use zeroize::Zeroizing;
 
 use super::bus::{Bus, SEED};
-use super::{ANY_PORT, Broker, Canary, Machine, Module, Program, Tap, eventually, eventually_async};
+use super::{ANY_PORT, Canary, Machine, MeshBroker, Module, Program, Tap, eventually, eventually_equals};
 
 /// Options of a site.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ pub struct Site {
     pub machines: Vec<Machine>,
     vault: Option<Program>,
     vault_also: Vec<String>,
-    pub broker: Broker,
+    pub broker: MeshBroker,
     /// All messages on the bus.
     pub tap: Tap,
     /// A connection with full access.
@@ -80,7 +80,7 @@ impl Site {
             accounts.push(Account::Provider { node: (*node).to_owned(), module: (*module).to_owned() });
         }
         let folder = dir.path().join("broker");
-        let broker = Broker::start(&folder, &accounts);
+        let broker = MeshBroker::start(&folder, &accounts);
         let client = broker.connect_tester().await;
         let tap = Tap::start(&client).await;
         let bus = Bus::new(client);
@@ -256,7 +256,7 @@ impl Site {
         module: &'a str,
         wanted: &'a str,
     ) -> impl Future<Output = ()> + use<'a> {
-        let said = eventually_async(wanted.to_owned(), move || self.said(node, module));
+        let said = eventually_equals(wanted.to_owned(), move || self.said(node, module));
         async move {
             said.await;
             self.tap.caught_up().await;
@@ -271,7 +271,7 @@ impl Site {
         module: &'a str,
         state: &'a str,
     ) -> impl Future<Output = String> + use<'a> {
-        let waited = eventually_async(state.to_owned(), move || async move {
+        let waited = eventually_equals(state.to_owned(), move || async move {
             self.said(node, module).await.split(' ').next().unwrap_or_default().to_owned()
         });
         async move {

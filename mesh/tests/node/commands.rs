@@ -14,7 +14,7 @@ use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::report::{Outcome, Report};
 use serde_json::{Value, json};
 
-use crate::support::{Broker, BrokerOptions};
+use quartermaster_testkit::broker::{Broker, BrokerOptions};
 
 /// An operator's machine: a directory with keys, a catalogue, and the broker.
 struct Operator {

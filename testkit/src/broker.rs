@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quartermaster_testkit::require;
+use crate::require;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use super::Authority;
+use crate::authority::Authority;
 
 /// Time limit for a nats-server to become ready.
 const READY_LIMIT: Duration = Duration::from_mins(1);
@@ -23,18 +23,13 @@ pub struct BrokerOptions {
     users: Vec<(String, String)>,
     max_payload: Option<usize>,
     jetstream: bool,
+    store: Option<PathBuf>,
     cluster: Option<(u16, Vec<u16>)>,
     extra: String,
 }
 
-/// A free port of this machine, for a program that can't choose one itself.
-/// It is below the range for outgoing connections. A UDP socket reserves its number among all tests until this process ends.
 pub fn free_port() -> u16 {
-    let reserve = |port: &u16| {
-        let address = (Ipv4Addr::LOCALHOST, *port);
-        UdpSocket::bind(address).map(std::mem::forget).is_ok() && TcpListener::bind(address).is_ok()
-    };
-    (rand::random_range(30_000..32_000)..32_768).find(reserve).unwrap()
+    quartermaster_runtime::port::free_port().unwrap()
 }
 
 #[derive(Debug, Clone)]
@@ -100,6 +95,13 @@ impl BrokerOptions {
         self
     }
 
+    /// Enables JetStream with its files in this folder, which may have some already.
+    #[must_use]
+    pub fn store(mut self, folder: &Path) -> Self {
+        self.store = Some(folder.to_owned());
+        self.jetstream()
+    }
+
     /// Joins a cluster with brokers on this machine, given its own and their cluster ports. Clients aren't told about the other
     /// brokers.
     #[must_use]
@@ -119,6 +121,16 @@ impl BrokerOptions {
     /// Starts it.
     pub fn start(self) -> Broker {
         Broker::start(require::nats_server(), self)
+    }
+
+    /// Starts a cluster of three brokers with these options.
+    pub fn start_cluster(&self) -> [Broker; 3] {
+        let ports = [(); 3].map(|()| free_port());
+        ports.map(|port| self.clone().cluster(port, &ports).start())
+    }
+
+    fn store_in(&self, dir: &Path) -> PathBuf {
+        self.store.clone().unwrap_or_else(|| dir.join("store"))
     }
 
     fn config(&self, dir: &Path, port: i32, monitor: i32) -> String {
@@ -164,8 +176,8 @@ impl BrokerOptions {
         if self.jetstream {
             let _ = writeln!(
                 text,
-                "jetstream {{ store_dir: \"{}/store\", max_memory_store: 64M, max_file_store: 256M }}",
-                dir.display()
+                "jetstream {{ store_dir: \"{}\", max_memory_store: 64M, max_file_store: 1G }}",
+                self.store_in(dir).display()
             );
         }
         text.push_str(&self.extra);
@@ -199,6 +211,10 @@ impl Broker {
         self.port
     }
 
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
     /// The URL for clients.
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
@@ -228,6 +244,18 @@ impl Broker {
     pub fn restart_with(&mut self, options: BrokerOptions) {
         self.options = options;
         self.restart();
+    }
+
+    /// Makes it use other options without a restart.
+    pub fn reload_with(&self, options: &BrokerOptions) {
+        let config = options.config(self.dir.path(), self.port.into(), self.monitor.into());
+        std::fs::write(self.dir.path().join("nats.conf"), config).unwrap();
+        self.signal(Signal::HUP);
+    }
+
+    /// The folder with the files of JetStream.
+    pub fn store(&self) -> PathBuf {
+        self.options.store_in(self.dir.path())
     }
 
     /// Stops its process with SIGSTOP. Connections stay open but get no replies.

@@ -1,6 +1,5 @@
 //! Runs HashiCorp Vault's server (`mesh/tests/node/kv-lab`) if `QM_KV_LAB=1` is set: its Go modules are large, and the first build
 //! takes minutes.
-#![allow(dead_code, reason = "several test programs share this and each uses a part of it")]
 
 use std::{
     fs,
@@ -13,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quartermaster_testkit::require;
+use crate::require;
 use serde_json::{Value, json};
 
 /// The mount of the key-value engine.
@@ -177,15 +176,14 @@ fn program() -> &'static Path {
         if std::env::var("QM_KV_LAB").as_deref() != Ok("1") {
             require::skip("needs QM_KV_LAB=1, which builds HashiCorp Vault with Go");
         }
-        let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let source = here.ancestors().map(|folder| folder.join("tests/node/kv-lab")).find(|lab| lab.exists());
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("kv-lab");
+        let source = crate::repository().join("mesh/tests/node/kv-lab");
+        let folder = crate::repository().join("target/tmp/kv-lab");
         fs::create_dir_all(&folder).unwrap();
         let fresh = folder.join(format!("kv-lab.{}", std::process::id()));
         let built = Command::new("go")
             .args(["build", "-buildvcs=false", "-o"])
             .args([fresh.as_os_str(), ".".as_ref()])
-            .current_dir(source.unwrap())
+            .current_dir(source)
             .status();
         assert!(built.is_ok_and(|status| status.success()), "mesh/tests/node/kv-lab does not build");
         let program = folder.join("kv-lab");

@@ -1,4 +1,0 @@
-//! Tests the mesh's commands and its demo.
-
-mod commands;
-mod demo;
