@@ -7,7 +7,7 @@ use rustix::fs::{Access, access};
 use rustix::process::{getegid, geteuid};
 
 /// The name of the current thread's effective user, or the uid if it has no name.
-pub fn user_name() -> String {
+pub(crate) fn user_name() -> String {
     let uid = geteuid().as_raw();
     uzers::get_user_by_uid(uid)
         .map_or_else(|| uid.to_string(), |user| user.name().to_string_lossy().into_owned())
@@ -21,7 +21,7 @@ fn group_name() -> String {
 
 /// How to give the current user read access to `file`. `None` unless the permissions of the file or of a folder above it deny
 /// access.
-pub fn how_to_read(file: &Path) -> Option<String> {
+pub(crate) fn how_to_read(file: &Path) -> Option<String> {
     let denied = |path: &Path, wanted| access(path, wanted) == Err(rustix::io::Errno::ACCESS);
     let mut folders: Vec<&Path> = file.ancestors().skip(1).collect();
     folders.reverse();

@@ -22,7 +22,7 @@ pub fn system_context() -> SystemContext<'static> {
 
 /// The folder of this program in one of the user's base directories, such as `XDG_CACHE_HOME`. `default` is relative to the home
 /// directory. `None` without a home directory.
-pub fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
+pub(crate) fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
     let set = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = set(variable).or_else(|| set("HOME").map(|home| home.join(default)))?;
     Some(base.join("quartermaster"))

@@ -11,7 +11,7 @@ const SECRET_WORDS: [&str; 4] = ["passw", "secret", "token", "credential"];
 pub const REDACTED: &str = "(secret, use --show-secrets)";
 
 /// Replaces all secrets in `value`, at any depth.
-pub fn redact(value: &mut Value) {
+pub(crate) fn redact(value: &mut Value) {
     match value {
         Value::Object(members) => {
             for (key, member) in members {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -44,7 +43,7 @@ impl RunState {
         self.paused.is_some() || !self.leading || self.has_lapsed()
     }
 
-    pub fn is_paused_automatically(&self) -> bool {
+    pub(crate) fn is_paused_automatically(&self) -> bool {
         self.paused.as_ref().is_some_and(|pause| pause.automatic)
     }
 
@@ -55,13 +54,13 @@ impl RunState {
     }
 
     /// Whether helpers may be started.
-    pub fn starts_helpers(&self) -> bool {
+    pub(crate) fn starts_helpers(&self) -> bool {
         !self.is_paused() && !self.ending
     }
 
     /// Whether a host that is between configure and restart may be finished. This is permitted while a pause is in
     /// force.
-    pub fn finishes(&self) -> bool {
+    pub(crate) fn finishes(&self) -> bool {
         self.leading && !self.has_lapsed() && !self.draining
     }
 
@@ -93,7 +92,7 @@ impl LeadingUntil {
         self.millis.store(u64::try_from(after.as_millis()).unwrap_or(u64::MAX), Ordering::SeqCst);
     }
 
-    pub fn has_passed(&self) -> bool {
+    pub(crate) fn has_passed(&self) -> bool {
         self.left().is_zero()
     }
 
@@ -162,7 +161,7 @@ impl ControlHandle {
     }
 
     /// Like [`Self::pause`], because too many servers don't come up.
-    pub async fn pause_automatically(&self, why: String, now: i64) {
+    pub(crate) async fn pause_automatically(&self, why: String, now: i64) {
         let who = "staged provisioning".to_owned();
         self.set_pause(Some(PausedBy { who, why, since: now, automatic: true })).await;
     }

@@ -2,10 +2,10 @@
 
 #![expect(clippy::cast_precision_loss, reason = "measured counts are far below 2^52")]
 
-pub mod bench;
+mod bench;
 pub mod command;
-pub mod compat;
-pub mod demo;
+mod compat;
+mod demo;
 pub mod emulate;
 #[cfg(feature = "mesh")]
 pub mod mesh;

@@ -12,13 +12,13 @@ use tar::EntryType;
 use crate::wire::report::MissingReason;
 
 /// Largest archive that is fetched, in bytes.
-pub const MAX_FETCHED: usize = 32 * 1024 * 1024;
+pub(crate) const MAX_FETCHED: usize = 32 * 1024 * 1024;
 /// Largest total size of an unpacked archive, in bytes.
-pub const MAX_UNPACKED: u64 = 128 * 1024 * 1024;
+pub(crate) const MAX_UNPACKED: u64 = 128 * 1024 * 1024;
 /// Most entries in an archive, directories included.
-pub const MAX_ENTRIES: usize = 4_096;
+pub(crate) const MAX_ENTRIES: usize = 4_096;
 /// Largest template, in bytes.
-pub const MAX_TEMPLATE: u64 = 1024 * 1024;
+pub(crate) const MAX_TEMPLATE: u64 = 1024 * 1024;
 
 /// Template contents by name.
 pub type Templates = BTreeMap<String, Arc<[u8]>>;

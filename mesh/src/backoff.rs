@@ -14,16 +14,16 @@ pub struct RetryDelays {
 
 impl RetryDelays {
     /// The vault, an archive or a bucket is unavailable.
-    pub const NO_ANSWER: Self = Self::new(Duration::from_secs(1), Duration::from_secs(30));
+    pub(crate) const NO_ANSWER: Self = Self::new(Duration::from_secs(1), Duration::from_secs(30));
     /// The vault doesn't have the value yet.
-    pub const ABSENT: Self = Self::new(Duration::from_secs(2), Duration::from_mins(1));
+    pub(crate) const ABSENT: Self = Self::new(Duration::from_secs(2), Duration::from_mins(1));
     /// The vault refused the request. A fixed delay without jitter.
     pub const REFUSED: Self =
         Self { first: Duration::from_mins(10), cap: Duration::from_mins(10), jitter: false };
     /// The archive is invalid or has the wrong digest.
-    pub const WRONG_ARCHIVE: Self = Self::new(Duration::from_mins(1), Duration::from_mins(10));
+    pub(crate) const WRONG_ARCHIVE: Self = Self::new(Duration::from_mins(1), Duration::from_mins(10));
     /// The engine is unavailable or has a different version of the plan.
-    pub const ENGINE: Self = Self::new(Duration::from_millis(500), Duration::from_secs(10));
+    pub(crate) const ENGINE: Self = Self::new(Duration::from_millis(500), Duration::from_secs(10));
 
     const fn new(first: Duration, cap: Duration) -> Self {
         Self { first, cap, jitter: true }

@@ -10,7 +10,7 @@ use async_nats::HeaderMap;
 use serde_json::{Map, Value};
 
 /// The version that this program writes.
-pub const CURRENT: u64 = 2;
+pub(crate) const CURRENT: u64 = 2;
 /// The member of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
 /// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ only in their

@@ -5,8 +5,8 @@
 //! `client::module`, whose `Module::reconcile` is what happens to a module.
 
 pub mod archive;
-pub mod assigned;
-pub mod backoff;
+mod assigned;
+mod backoff;
 pub mod bus;
 pub mod check;
 pub mod client;
@@ -14,17 +14,17 @@ pub mod command;
 pub mod engine;
 pub mod error;
 pub mod fetch;
-pub mod format;
+mod format;
 pub mod join;
 pub mod machine;
-pub mod managed;
+mod managed;
 pub mod offline;
 pub mod operator;
 pub mod rollout;
 pub mod sealed;
 pub mod service;
 pub mod signer;
-pub mod template;
+mod template;
 pub mod vault;
 pub mod wire;
 

@@ -51,7 +51,7 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, OfflineError> {
 }
 
 /// Reads templates from an archive, or from a folder with the contents of one. The same limits apply to both.
-pub fn read_templates(path: &Path) -> Result<Templates, OfflineError> {
+pub(crate) fn read_templates(path: &Path) -> Result<Templates, OfflineError> {
     if path.is_dir() { read_folder(path, MAX_UNPACKED) } else { Ok(archive::read(&read_file(path)?)?) }
 }
 
@@ -186,7 +186,7 @@ fn read_plan(
 }
 
 /// Checks a single template: its syntax, filters and kinds of placeholders.
-pub fn check_template(text: &[u8], filters: bool) -> Findings {
+pub(crate) fn check_template(text: &[u8], filters: bool) -> Findings {
     let mut findings = Findings::default();
     let template = match Template::parse(text, filters) {
         Ok(template) => template,

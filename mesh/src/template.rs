@@ -188,7 +188,7 @@ impl Value {
     }
 
     /// Returns true if the bytes are JSON text of something other than a string.
-    pub const fn is_json(&self) -> bool {
+    pub(crate) const fn is_json(&self) -> bool {
         self.is_json
     }
 }

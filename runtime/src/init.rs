@@ -29,7 +29,7 @@ const FORWARDED: [(SignalKind, Signal); 6] = [
 
 /// If this is process 1, does the work of an init program and returns the exit code; otherwise returns `None` immediately. Call
 /// it first in `main`, before any thread or child exists.
-pub fn if_first_process() -> Option<ExitCode> {
+pub(crate) fn if_first_process() -> Option<ExitCode> {
     if std::process::id() != 1 {
         return None;
     }

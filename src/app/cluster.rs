@@ -87,13 +87,13 @@ impl ClusterActors {
     }
 
     /// Used by cycles to claim their hosts; `None` unless work is shared.
-    pub fn claim_port(&self) -> Option<Arc<dyn ClaimPort>> {
+    pub(crate) fn claim_port(&self) -> Option<Arc<dyn ClaimPort>> {
         let claims = self.claims.clone()?;
         Some(Arc::new(claims))
     }
 
     /// Where discovered hosts are reported: to the fleet or, if work is shared, to the claims, which pass on those to provision.
-    pub fn seen_port(&self, fleet: &FleetHandle) -> Arc<dyn SeenPort> {
+    pub(crate) fn seen_port(&self, fleet: &FleetHandle) -> Arc<dyn SeenPort> {
         match self.claims.clone() {
             Some(claims) => Arc::new(claims),
             None => Arc::new(fleet.clone()),

@@ -39,7 +39,7 @@ pub struct ConnectError {
 }
 
 /// Logs in once with the configured credentials, including those of `control` and `fleet`, and disconnects.
-pub fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
+pub(crate) fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
     actix_rt::System::new().block_on(async {
         let recorder = Recorder::new(&config.site).map_err(|error| ConnectError {
             key: "site",

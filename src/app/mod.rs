@@ -4,7 +4,7 @@ mod build;
 mod cluster;
 mod connect;
 pub(crate) mod providers;
-pub mod responder;
+pub(crate) mod responder;
 mod rollout;
 mod service;
 pub(crate) mod settings;
@@ -28,7 +28,8 @@ use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSetting
 
 pub use self::build::ActorSlots;
 use self::build::AppParts;
-pub use self::connect::{ConnectError, ConnectReport, ControlClient, Route, connect_check};
+pub use self::connect::ConnectError;
+pub(crate) use self::connect::{ConnectReport, ControlClient, Route, connect_check};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::notify;
 use quartermaster_runtime::notify::StatusReporter;

@@ -71,7 +71,7 @@ fn masked(frame: &str, mask: fn(&mut Value)) -> String {
 
 /// Starts a provider's runner on its own thread, for a single command. It isn't restarted; if it fails, the outcome of its calls is
 /// unknown. It stops with the arbiter.
-pub fn start_provider(parts: ProviderParts) -> (ProviderHandle, Arbiter) {
+pub(crate) fn start_provider(parts: ProviderParts) -> (ProviderHandle, Arbiter) {
     let arbiter = Arbiter::new();
     let handle = ProviderHandle::new("provider", parts);
     let own = handle.clone();

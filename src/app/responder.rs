@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use crate::operate::{OperateError, Operator, TypeSchema, VERBS, Verb, Via, find_verb, read_fields};
 
 /// The name of the NATS service.
-pub const SERVICE: &str = "quartermaster";
+pub(crate) const SERVICE: &str = "quartermaster";
 
 /// Error response. The headers `Nats-Service-Error` and `Nats-Service-Error-Code` contain the error, too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

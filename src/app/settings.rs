@@ -41,7 +41,7 @@ pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -
 }
 
 /// The largest possible number of cycles at the same time.
-pub const fn max_cycles(config: &Config) -> usize {
+pub(crate) const fn max_cycles(config: &Config) -> usize {
     config.roster.in_flight.saturating_mul(2).saturating_add(config.roster.silent)
 }
 
@@ -63,7 +63,7 @@ pub fn helper(config: &Config) -> HelperSettings {
 
 /// The helper as a provider, with as many processes as are needed for `workers` concurrent calls. They start with the first call,
 /// because a paused or standby instance needs no helper, and stop when idle.
-pub fn helper_provider(config: &Config) -> ProviderSettings {
+pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
     let workers = workers(config);
     let mut settings = if let Some(described) = config.providers.get(HELPER_PROVIDER) {
         let mut settings = described.with_environment();
@@ -147,7 +147,7 @@ pub fn control_link(config: &Config) -> LinkSettings {
 }
 
 /// A plain NATS connection without the Choria protocol.
-pub fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
+pub(crate) fn plain_link(control: &ControlConfig, name: &str) -> LinkSettings {
     let servers = control.server.as_ref().map(|brokers| brokers.0.clone()).unwrap_or_default();
     let wants_tls = servers.iter().any(ServerAddress::wants_tls) || control.has_tls();
     let mut settings = LinkSettings::new(Servers::List(servers), name, Generation::V1);
@@ -172,7 +172,7 @@ pub fn control_vault(config: &Config) -> VaultSettings {
 }
 
 /// A plain NATS login. Without TLS files, the broker's certificate is verified with the CA certificates of the system.
-pub fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings {
+pub(crate) fn plain_vault(control: &ControlConfig, name: &str) -> VaultSettings {
     let mut settings = VaultSettings::new(name);
     settings.position = "control_vault";
     settings.broker_user.clone_from(&control.user);

@@ -172,7 +172,7 @@ struct Outer<'k> {
 }
 
 /// The text that `quartermaster check --print-default` prints.
-pub fn default_file() -> String {
+pub(crate) fn default_file() -> String {
     let mut file = HEADER.to_owned();
     let mut around: Vec<Outer<'_>> = Vec::new();
     let mut before = "";

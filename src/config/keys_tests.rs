@@ -1,13 +1,14 @@
-use std::time::Duration;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use regex::Regex;
 use quartermaster_runtime::config::fault::Severity;
 use quartermaster_runtime::config::{Faults, yaml};
+use regex::Regex;
 
 use super::*;
-use crate::config::{DEFAULT_DENY_LIST, default_file, read_root};
+use crate::config::sections::DEFAULT_DENY_LIST;
+use crate::config::{default_file, read_root};
 
 fn read(text: &str) -> (Config, Faults) {
     let file = Path::new("p.yaml");

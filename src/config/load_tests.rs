@@ -209,7 +209,7 @@ fn a_small_file_means_what_it_means_to_the_peer() {
     assert_eq!(config.vault.server_jwt_validity, Duration::from_hours(365 * 24));
     assert_eq!(
         config.cert_deny_list.iter().map(|pattern| pattern.0.as_str()).collect::<Vec<_>>(),
-        crate::config::DEFAULT_DENY_LIST
+        crate::config::sections::DEFAULT_DENY_LIST
     );
     assert_eq!((config.listen, config.cluster.mode), (None, ClusterMode::Off));
     assert_eq!(config.cycle.token.expose_secret(), "s3cret");

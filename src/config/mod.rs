@@ -26,25 +26,26 @@ use std::path::Path;
 
 use serde_json::json;
 
+pub use self::keys::Config;
 use self::keys::KEYS;
-pub use self::keys::{Config, default_file};
-pub use self::network::BrokerConfig;
-pub use self::rollout::FleetConfig;
-pub use self::schema::SECRET_KEYS;
-pub use self::sections::{
-    Brokers, ClaimsConnection, ClusterMode, ControlConfig, DEFAULT_DENY_LIST, HelperCommand, HelperProtocol,
-    ListenAddress, ListenTls, WebConfig,
+pub(crate) use self::keys::default_file;
+pub(crate) use self::network::BrokerConfig;
+pub(crate) use self::rollout::FleetConfig;
+pub(crate) use self::schema::SECRET_KEYS;
+pub use self::sections::ListenAddress;
+pub(crate) use self::sections::{
+    Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
 };
 use crate::account::how_to_read;
-pub use crate::machine::SystemContext;
+pub(crate) use crate::machine::SystemContext;
 use quartermaster_runtime::config::SettingType as _;
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_runtime::config::{Fault, Faults, Severity};
 
 /// The configuration of the packaged service, which commands use by default.
-pub const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
+pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
 /// The choria.cfg of the packaged service.
-pub const PACKAGED_CHORIA_FILE: &str = "/etc/quartermaster/choria.cfg";
+pub(crate) const PACKAGED_CHORIA_FILE: &str = "/etc/quartermaster/choria.cfg";
 
 #[derive(Debug)]
 pub struct Loaded {
@@ -85,7 +86,7 @@ pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> L
 }
 
 /// Loads a file of which only `providers` and `steps` are used. The other settings of a provisioner may be missing or invalid.
-pub fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
+pub(crate) fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
     let mut faults = schema::faults(yaml, Path::new(""));
     let mut config = read_yaml(yaml, &mut faults);
     if let Some(config) = &mut config {
@@ -104,7 +105,7 @@ pub fn load_steps(yaml: &Path, system: &SystemContext<'_>) -> Loaded {
 }
 
 /// Reads the section `providers` from JSON, as if it were in the file with this absolute path. Unknown keys are errors.
-pub fn load_providers(json: &str, file: &Path) -> Loaded {
+pub(crate) fn load_providers(json: &str, file: &Path) -> Loaded {
     let mut faults = schema::faults(file, Path::new(""));
     let root = yaml::parse(&format!(r#"{{"strict":true,"providers":{json}}}"#)).map(|document| document.root);
     let root = root.unwrap_or_else(|error| faults.reject("providers", error.what, ""));

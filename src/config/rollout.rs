@@ -32,7 +32,7 @@ section! {
 
 impl Config {
     /// The collective of servers whose configuration names none.
-    pub const fn default_collective(&self) -> &'static str {
+    pub(crate) const fn default_collective(&self) -> &'static str {
         if matches!(self.security, Security::Choria { .. }) { "choria" } else { "mcollective" }
     }
 

@@ -10,7 +10,7 @@ use super::choria_cfg::{CfgKind, SETTINGS};
 use super::keys::KEYS;
 
 /// The keys of both files whose values are secrets.
-pub static SECRET_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+pub(crate) static SECRET_KEYS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let yaml = KEYS.iter().filter(|key| key.kind == SecretString::KIND).map(|key| key.path.as_str());
     let choria = SETTINGS.iter().filter(|(_, kind, ..)| *kind == CfgKind::Secret).map(|(name, ..)| *name);
     yaml.chain(choria).collect()

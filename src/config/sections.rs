@@ -89,7 +89,7 @@ impl ControlConfig {
             || self.has_tls()
     }
 
-    pub const fn has_tls(&self) -> bool {
+    pub(crate) const fn has_tls(&self) -> bool {
         self.ca.is_some() || self.certificate.is_some() || self.key.is_some()
     }
 
@@ -241,10 +241,10 @@ impl SettingType for HelperCommand {
 }
 
 /// The patterns of the Choria Provisioner.
-pub const DEFAULT_DENY_LIST: [&str; 4] =
+pub(crate) const DEFAULT_DENY_LIST: [&str; 4] =
     [r"\.privileged.mcollective$", r"\.privileged.choria$", r"\.mcollective$", r"\.choria$"];
 
-pub fn default_deny_list() -> Vec<DenyPattern> {
+pub(crate) fn default_deny_list() -> Vec<DenyPattern> {
     DEFAULT_DENY_LIST.iter().filter_map(|pattern| deny_pattern(pattern).ok()).map(DenyPattern).collect()
 }
 

@@ -24,7 +24,7 @@ use super::verb::bad;
 use super::{OperateError, Operator, RequestFields};
 
 /// Maximum length of the requester's name, in characters.
-pub const MAX_WHO: usize = 200;
+pub(crate) const MAX_WHO: usize = 200;
 
 /// How long a change waits for the previous one.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,7 +60,7 @@ pub struct Reason {
 
 impl Reason {
     /// Removes its fields from a request. Fails if one is missing or contains a control character. The schema limits their length.
-    pub fn take_from(fields: &mut RequestFields) -> Result<Self, OperateError> {
+    pub(crate) fn take_from(fields: &mut RequestFields) -> Result<Self, OperateError> {
         Ok(Self { who: take_line(fields, "who")?, why: take_line(fields, "why")? })
     }
 }
@@ -194,7 +194,7 @@ fn selected_hosts(fields: &RequestFields) -> [Option<String>; 2] {
 }
 
 /// Describes the result of retrying all servers that fail with one cause, without a final period.
-pub fn retry_summary(retried: RetriedHosts) -> String {
+pub(crate) fn retry_summary(retried: RetriedHosts) -> String {
     let RetriedHosts { hosts, undecided, unfinished } = retried;
     let tried = match hosts {
         0 if undecided == 0 => return "no server fails for this cause".to_owned(),

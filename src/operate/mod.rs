@@ -23,12 +23,16 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-pub use self::change::{Audit, AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
-pub use self::report::{ClusterView, StatusReport, claims_view, election_view};
+pub use self::change::Audit;
+pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
-pub use self::schema::{FieldKind, RequestField, TypeSchema};
-pub use self::verb::{Button, ButtonPlace, RequestFields, Verb, VerbFuture, read_fields};
-pub use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, VERBS, find_verb};
+pub(crate) use self::report::{claims_view, election_view};
+pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
+pub use self::verb::Verb;
+pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
+pub use self::verbs::VERBS;
+pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
 
 /// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few seconds; the watchdog waits
 /// longer before it ends the process.

@@ -118,7 +118,7 @@ pub struct StatusReport {
 
 impl StatusReport {
     /// A summary in one line, for the service manager.
-    pub fn to_line(&self) -> String {
+    pub(crate) fn to_line(&self) -> String {
         let Counts { waiting, provisioning, restarting, serving, unconfirmed, retrying, failed, .. } =
             self.fleet.counts;
         let broker = if self.link.connected { "connected" } else { "not connected" };
@@ -232,7 +232,7 @@ pub struct EndingsView {
     pub failed: u64,
 }
 
-pub fn run_state_view(state: &RunState) -> RunStateView {
+pub(crate) fn run_state_view(state: &RunState) -> RunStateView {
     let paused = state.paused.as_ref().map(|paused| PauseView {
         who: paused.who.clone(),
         why: paused.why.clone(),
@@ -264,7 +264,7 @@ fn sentence(state: &RunState) -> String {
     parts.join("; ")
 }
 
-pub fn election_view(election: ElectionSnapshot) -> ElectionView {
+pub(crate) fn election_view(election: ElectionSnapshot) -> ElectionView {
     let now = tokio::time::Instant::now();
     let leader = election.leader.filter(|leader| leader.is_current(now)).map(|leader| LeaderView {
         own: leader.own,
@@ -280,12 +280,12 @@ pub fn election_view(election: ElectionSnapshot) -> ElectionView {
     ElectionView { state: state.to_owned(), campaigns: election.campaigns, leader, trouble: election.trouble }
 }
 
-pub fn claims_view(claims: ClaimSnapshot) -> ClaimsView {
+pub(crate) fn claims_view(claims: ClaimSnapshot) -> ClaimsView {
     let ClaimSnapshot { held, kept, members, trouble } = claims;
     ClaimsView { members, held, elsewhere: kept, trouble }
 }
 
-pub const fn fleet_view(numbers: &FleetSnapshot) -> FleetView {
+pub(crate) const fn fleet_view(numbers: &FleetSnapshot) -> FleetView {
     let FleetSnapshot { counts, provisioned, failed, turned_away, sees_restarts } = *numbers;
     FleetView {
         counts,

@@ -88,7 +88,7 @@ pub(super) fn bad<T>(at: &str, what: impl Into<String>) -> Result<T, OperateErro
 }
 
 /// Reads the fields of a request. An empty one has none.
-pub fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError> {
+pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError> {
     if payload.len() > MAX_REQUEST {
         return bad("", format!("the request has {} bytes, the maximum is {MAX_REQUEST}", payload.len()));
     }

@@ -129,7 +129,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
     ]
 });
 
-pub fn find_verb(name: &str) -> Option<&'static Verb> {
+pub(crate) fn find_verb(name: &str) -> Option<&'static Verb> {
     VERBS.iter().find(|verb| verb.name == name)
 }
 

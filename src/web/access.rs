@@ -136,7 +136,7 @@ impl AccessControl {
         Self { settings, cookie: format!("{prefix}quartermaster-{port}"), sessions: Mutex::default() }
     }
 
-    pub const fn has_admin(&self) -> bool {
+    pub(crate) const fn has_admin(&self) -> bool {
         self.settings.admin.is_some()
     }
 
@@ -147,7 +147,7 @@ impl AccessControl {
 
     /// Refuses unknown host names, which protects against DNS rebinding. With TLS, browsers already check the name against the
     /// certificate.
-    pub fn check_host(&self, request: &HttpRequest) -> Result<(), Denied> {
+    pub(crate) fn check_host(&self, request: &HttpRequest) -> Result<(), Denied> {
         let host = host(request);
         if self.settings.tls || is_allowed_host(host, &self.settings.names) {
             Ok(())
@@ -157,7 +157,7 @@ impl AccessControl {
     }
 
     /// The visitor of a page, whether or not they may read.
-    pub fn visitor(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
+    pub(crate) fn visitor(&self, request: &HttpRequest) -> Result<Visitor, Denied> {
         self.find_visitor(request, true)
     }
 
@@ -211,7 +211,7 @@ impl AccessControl {
     }
 
     /// Checks that an API request has the admin token. Cookies are ignored.
-    pub async fn api_admin(&self, request: &HttpRequest) -> Result<(), Denied> {
+    pub(crate) async fn api_admin(&self, request: &HttpRequest) -> Result<(), Denied> {
         if !self.has_admin() {
             return Err(Denied::Closed);
         }
@@ -340,7 +340,7 @@ fn is_allowed_host(host: &str, names: &[String]) -> bool {
 }
 
 /// Minimum length of a token. 16 random characters can't be guessed.
-pub const MIN_TOKEN: usize = 16;
+pub(crate) const MIN_TOKEN: usize = 16;
 pub const MAX_TOKEN: usize = 1024;
 
 /// Why a token file can't be used.

@@ -1,10 +1,9 @@
 //! The route `/events` of the first release. It sends the same parts of the overview page as `/events/`, and the part `numbers`,
 //! which today's page doesn't have.
 
-use maud::Markup;
 use maud::html;
 use quartermaster_actors::model::Counts;
-use quartermaster_runtime::page::{count, grouped, short_span, span};
+use quartermaster_runtime::page::{count, grouped, span};
 
 use crate::web::pages::{PageData, Part, host_link, slowest_step};
 

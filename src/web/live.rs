@@ -12,7 +12,6 @@ use actix_web::http::header::RETRY_AFTER;
 use actix_web::{HttpRequest, HttpResponse, web};
 use bytes::Bytes;
 use futures::Stream;
-use maud::Markup;
 use maud::html;
 use quartermaster_actors::control::RunStateReceiver;
 use quartermaster_actors::fleet::{FleetOverview, HostQuery, RetriedHosts};
@@ -72,7 +71,7 @@ impl LivePages {
 
 impl WebSite {
     /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for nothing else.
-    pub async fn page_data(&self) -> PageData {
+    pub(crate) async fn page_data(&self) -> PageData {
         let fresh = self.refresh_overview().await;
         PageData {
             status: self.state.operator.status(),

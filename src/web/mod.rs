@@ -25,11 +25,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::access::AccessControl;
-pub use self::access::{AccessSettings, MAX_TOKEN, MIN_TOKEN, TokenFileError, TokenSource};
+pub use self::access::MAX_TOKEN;
+pub(crate) use self::access::{AccessSettings, MIN_TOKEN, TokenFileError, TokenSource};
 use quartermaster_runtime::http::serve_http;
 
 use self::live::LivePages;
-pub use self::routes::ErrorView;
 use crate::config::ListenAddress;
 use crate::operate::{OperateError, Operator, RequestFields, Verb, VerbFuture, find_verb};
 

@@ -23,9 +23,11 @@ pub(super) struct Range {
 }
 
 impl Range {
-    pub const QUARTER_HOUR: Self = Self { name: "15m", label: "15 min", seconds: 900, step: 60, sections: 3 };
+    pub(crate) const QUARTER_HOUR: Self =
+        Self { name: "15m", label: "15 min", seconds: 900, step: 60, sections: 3 };
     pub const HOUR: Self = Self { name: "1h", label: "1 h", seconds: 3600, step: 60, sections: 4 };
-    pub const SIX_HOURS: Self = Self { name: "6h", label: "6 h", seconds: 6 * 3600, step: 300, sections: 6 };
+    pub(crate) const SIX_HOURS: Self =
+        Self { name: "6h", label: "6 h", seconds: 6 * 3600, step: 300, sections: 6 };
     pub const DAY: Self = Self { name: "24h", label: "24 h", seconds: 24 * 3600, step: 900, sections: 4 };
     pub const ALL: [Self; 4] = [Self::QUARTER_HOUR, Self::HOUR, Self::SIX_HOURS, Self::DAY];
 

@@ -29,7 +29,7 @@ impl SecretDigest {
     }
 
     /// Compares in constant time.
-    pub fn equals(&self, other: &Self) -> bool {
+    pub(crate) fn equals(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
     }
 }

@@ -205,8 +205,9 @@ fn refuses(callers: &str, token: &str, reason: &str) {
         let mut network = network(kind, "10m", callers);
         provision(&mut network, "").stop();
         let configuration = network.server(WEB).text("server.cfg");
-        let mut provisioner =
-            start(&network, |yaml| yaml.replace("s3cret", token) + login(&network, "fleet.jwt").as_str() + EARLY);
+        let mut provisioner = start(&network, |yaml| {
+            yaml.replace("s3cret", token) + login(&network, "fleet.jwt").as_str() + EARLY
+        });
         provisioner.shows(&renewals("refused"), 1.0);
         let problem = credential(&network, "problem");
         assert!(problem.as_str().unwrap().contains(reason), "{problem}");
@@ -276,7 +277,8 @@ fn a_call_by_somebody_else_is_no_failure_without_the_fleet_login() {
 fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
     network.start_server(WEB);
-    let shared = |token| start(&network, |yaml| yaml + login(&network, token).as_str() + "staging: {shared: true}");
+    let shared =
+        |token| start(&network, |yaml| yaml + login(&network, token).as_str() + "staging: {shared: true}");
     // The first login creates the governor and the bucket.
     let mut provisioner = shared("fleet-admin.jwt");
     provisioner.shows(CONFIRMED, 1.0);

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use quartermaster_testkit::require;
 use quartermaster_testkit::wait::eventually_blocking;

@@ -88,7 +88,7 @@ impl Assignments {
     }
 
     /// Sets the TTL of the bucket.
-    pub const fn set_ttl(&mut self, ttl: Duration) {
+    pub(crate) const fn set_ttl(&mut self, ttl: Duration) {
         self.ttl = ttl;
     }
 
@@ -140,7 +140,7 @@ impl Assignments {
     }
 
     /// Forgets a host of another instance.
-    pub fn drop_kept(&mut self, host: &Identity) {
+    pub(crate) fn drop_kept(&mut self, host: &Identity) {
         if self.kept.remove(host).is_some() {
             self.order.remove(&(weight(&self.own, host.as_str()), host.clone()));
         }
@@ -171,7 +171,7 @@ impl Assignments {
 
     /// Whether this instance may try to claim the host. `resumed` means that its journal contains an unfinished cycle from before
     /// a restart.
-    pub fn claimable(&self, host: &Identity, resumed: bool, now: Instant) -> Claimable {
+    pub(crate) fn claimable(&self, host: &Identity, resumed: bool, now: Instant) -> Claimable {
         let known = self.hosts.get(host);
         let left = |KnownHost { record, .. }: &KnownHost| {
             record.by == self.own && record.state == RecordState::Committed
@@ -185,7 +185,7 @@ impl Assignments {
 
     /// Takes up to `room` remembered hosts. At most `help` of them may still be assigned to other instances, so that an instance
     /// that is slow for a moment doesn't lose all its work.
-    pub fn take_over(&mut self, room: usize, mut help: usize, now: Instant) -> Vec<Identity> {
+    pub(crate) fn take_over(&mut self, room: usize, mut help: usize, now: Instant) -> Vec<Identity> {
         for (host, _) in self.kept.extract_if(|_, kept| now >= kept.seen + 2 * self.interval) {
             self.order.remove(&(weight(&self.own, host.as_str()), host));
         }

@@ -265,7 +265,7 @@ impl ClaimRecord {
     }
 }
 
-pub fn host_key(host: &Identity) -> String {
+pub(crate) fn host_key(host: &Identity) -> String {
     format!("{HOST}{host}")
 }
 
@@ -274,7 +274,7 @@ pub fn member_key(identity: &str) -> String {
 }
 
 /// Parses a key. Returns `None` for keys that are not ours.
-pub fn subject_of(key: &str) -> Option<Subject> {
+pub(crate) fn subject_of(key: &str) -> Option<Subject> {
     match (key.strip_prefix(HOST), key.strip_prefix(MEMBER)) {
         (Some(host), _) => Some(Subject::Host(Identity::parse(host).ok()?)),
         (_, Some(member)) => Some(Subject::Member(member.to_owned())),

@@ -58,7 +58,7 @@ impl DiscoveryPlan {
     }
 
     /// Handles the startup event of a server. Returns true if [`Self::due`] is earlier now.
-    pub fn note_start(&mut self) -> bool {
+    pub(crate) fn note_start(&mut self) -> bool {
         let due = self.last_start.map_or(self.due, |last_start| last_start + self.interval / SOONER);
         let sooner = due < self.due;
         self.due = self.due.min(due);

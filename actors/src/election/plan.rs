@@ -126,7 +126,7 @@ impl ElectionPlan {
     }
 
     /// Until when no other instance can get the key: three quarters of the TTL, counted from when the last write was sent.
-    pub fn holds_until(&self) -> Option<Instant> {
+    pub(crate) fn holds_until(&self) -> Option<Instant> {
         self.last_write.map(|at| at + self.ttl * 3 / 4)
     }
 
@@ -161,7 +161,7 @@ impl ElectionPlan {
     }
 
     /// Gives up leadership. Returns the revision of the last write for the other instances, or `None` if the key isn't ours.
-    pub fn resign(&mut self) -> Option<u64> {
+    pub(crate) fn resign(&mut self) -> Option<u64> {
         let seq = self.seq.take().filter(|_| self.phase >= ElectionPhase::Won);
         self.phase = ElectionPhase::Candidate;
         self.last_write = None;

@@ -18,13 +18,11 @@ mod tests;
 mod view;
 
 pub use handle::FleetHandle;
-pub use roster::{
-    Admission, AfterCycle, ContactPhase, RetryPolicy, Roster, RosterEntry, RosterEvent, RosterSettings,
-    ServerState, Sighting, SightingOutcome,
-};
+pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, SightingOutcome};
+pub use roster::{RetryPolicy, Roster, RosterSettings, ServerState, Sighting};
 pub use view::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
-    MAX_PAGE, OldestWaiting, RetriedHosts, SlowestStep,
+    OldestWaiting, RetriedHosts, SlowestStep,
 };
 
 use std::collections::HashMap;
@@ -41,7 +39,7 @@ use self::cycles::HostThread;
 use crate::discovery::SeenHost;
 use crate::host::{CommitPort, CycleContext, CycleProgress, HostProvisioner, Resume, StopCycle};
 use crate::journal::{Clocks, RestoredState};
-use crate::model::{Counts, CycleError, CycleOutcome, HostState};
+use crate::model::{Counts, CycleError, CycleOutcome};
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
 const MAILBOX: usize = 65_536;

@@ -1,6 +1,5 @@
 //! The states of servers, and the queries for servers with their results, as published by the API and all other interfaces.
 
-use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,7 +8,7 @@ use crate::journal::HelperRecord;
 use crate::model::{AttemptResult, Counts, CredentialView, HostState};
 
 /// Maximum number of servers per page.
-pub const MAX_PAGE: usize = 1000;
+pub(crate) const MAX_PAGE: usize = 1000;
 
 /// Explains why a server is unconfirmed if no server has ever been seen after its restart.
 pub const CANNOT_CONFIRM: &str = "its restart cannot be confirmed, because no server has been seen after a \

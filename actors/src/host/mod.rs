@@ -15,10 +15,9 @@ mod tests;
 pub use decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
-pub use ports::{
-    ClaimEnd, ClaimPort, ClaimedHost, HelperAnswer, HelperFailure, HelperPort, LinkPort, VaultPort,
-};
-pub use progress::{CycleProgress, StepProgress};
+pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperAnswer, HelperPort};
+pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
+pub use progress::CycleProgress;
 pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 
 use std::fmt;
@@ -37,7 +36,7 @@ use self::cycle::Cycle;
 use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::{CALLS, CallFailure, CycleError, CycleOutcome, RetryRule, Step};
+use crate::model::CycleOutcome;
 use crate::rollout::Rollout;
 
 pub use quartermaster_proto::helper::Features;

@@ -78,7 +78,7 @@ impl CycleProgress {
     }
 
     /// Updates the progress of a provider step from a log record.
-    pub fn note_record(&self, record: &LedgerRecord, now: Instant) {
+    pub(crate) fn note_record(&self, record: &LedgerRecord, now: Instant) {
         let (prefix, step, ended, error) = match record {
             LedgerRecord::Sent { step, .. } => (STEP, step, false, None),
             LedgerRecord::Ok { step, .. } => (STEP, step, true, None),
@@ -116,7 +116,7 @@ impl CycleProgress {
     }
 
     /// Stores the record of the helper run.
-    pub fn note_helper(&self, helper: Option<HelperRecord>) {
+    pub(crate) fn note_helper(&self, helper: Option<HelperRecord>) {
         self.lock().helper = helper;
     }
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::json;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_kit::{json, named_enum};
 use quartermaster_proto::choria::agents::{
     ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
     MessageReply, ShutdownInput,

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

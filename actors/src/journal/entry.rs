@@ -96,7 +96,7 @@ impl<T: Copy> ServerHistory<T> {
     }
 
     /// Converts all times.
-    pub fn map_times<U>(self, convert: impl Fn(T) -> U) -> ServerHistory<U> {
+    pub(crate) fn map_times<U>(self, convert: impl Fn(T) -> U) -> ServerHistory<U> {
         ServerHistory {
             failures: self.failures,
             lost: self.lost,

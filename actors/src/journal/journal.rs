@@ -192,12 +192,12 @@ impl Journal {
     }
 
     /// Records that the host confirmed a step that changes it.
-    pub fn confirm(&mut self, cycle: u64, step: &str) {
+    pub(crate) fn confirm(&mut self, cycle: u64, step: &str) {
         self.advance(cycle, CycleEntry::Done { step: step.to_owned() });
     }
 
     /// Records the end of a cycle, and what is known of the host now; `None` if there is nothing to save.
-    pub fn end_cycle(
+    pub(crate) fn end_cycle(
         &mut self,
         host: Identity,
         attempt: &AttemptRecord,
@@ -210,7 +210,13 @@ impl Journal {
     }
 
     /// Records that a cycle was lost because its actor ended unexpectedly.
-    pub fn lose_cycle(&mut self, host: Identity, cycle: u64, server: Option<SavedServer>, now_ms: i64) {
+    pub(crate) fn lose_cycle(
+        &mut self,
+        host: Identity,
+        cycle: u64,
+        server: Option<SavedServer>,
+        now_ms: i64,
+    ) {
         if let Some(open) = self.drop_cycle(cycle) {
             self.add_attempt(&host, &open.lost(cycle, "its actor"), now_ms);
         }
@@ -218,7 +224,7 @@ impl Journal {
     }
 
     /// Removes a cycle whose host never answered, and everything about the host.
-    pub fn drop_vanished(&mut self, host: Identity, cycle: u64) {
+    pub(crate) fn drop_vanished(&mut self, host: Identity, cycle: u64) {
         self.drop_cycle(cycle);
         self.save(host, None);
     }
@@ -246,7 +252,7 @@ impl Journal {
     }
 
     /// Records a provider step, before or after its execution. Its secrets are already encrypted.
-    pub fn add_step(&mut self, host: Identity, text: String) {
+    pub(crate) fn add_step(&mut self, host: Identity, text: String) {
         let records = self.steps.entry(host.clone()).or_default();
         let number = count(records);
         records.insert(number, text.clone());
@@ -254,7 +260,7 @@ impl Journal {
     }
 
     /// Records that the provider steps of a host are finished or undone.
-    pub fn drop_steps(&mut self, host: &Identity) {
+    pub(crate) fn drop_steps(&mut self, host: &Identity) {
         if let Some(records) = self.steps.remove(host) {
             self.writes.push(RowChange::DropSteps { host: host.clone(), entries: count(&records) });
         }
@@ -432,7 +438,7 @@ impl Journal {
 
     /// Ends the cycles that were running when the instance ended. Each becomes a lost attempt, and what is saved of the
     /// host says what the next cycle has to finish. Returns the interrupted cycles by host.
-    pub fn interrupt_cycles(&mut self, now_ms: i64) -> BTreeMap<Identity, InterruptedCycle> {
+    pub(crate) fn interrupt_cycles(&mut self, now_ms: i64) -> BTreeMap<Identity, InterruptedCycle> {
         // An entry that can't be read counts for its cycle, which ends here.
         let is_open = |cycle: &u64| self.cycles.contains_key(cycle);
         self.unreadable.retain(|row| !matches!(row, RowChange::Cycle { cycle, .. } if is_open(cycle)));

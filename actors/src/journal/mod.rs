@@ -19,17 +19,15 @@ mod store;
 mod tests;
 mod unreadable;
 
-pub use attempts::{AttemptHistory, AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
-pub use entry::{
-    AttemptFailure, Clocks, CycleStarted, Intent, LastCommand, SavedServer, SavedState, ServerHistory,
-    Unfinished,
-};
+pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
+pub(crate) use entry::{AttemptFailure, LastCommand};
+pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub use folder::{StateDirError, examine, is_in_use, read_key};
-pub use journal::{InterruptedCycle, Journal, RowChange};
+pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
 pub use keeper::JournalKeeper;
 pub use secrets::Seal;
-pub use store::StoreError;
-pub use unreadable::UNREADABLE_CAUSE;
+pub(crate) use store::StoreError;
+pub(crate) use unreadable::UNREADABLE_CAUSE;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -47,7 +45,7 @@ use self::keeper::WritesDue;
 use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
-use crate::model::{AttemptResult, PausedBy};
+use crate::model::PausedBy;
 
 /// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;
@@ -208,13 +206,13 @@ impl JournalHandle {
 
     /// Records a provider step, before or after its execution. Waits until the entry is on disk, however long that takes.
     /// Secrets are encrypted before they are written.
-    pub async fn commit_step(&self, host: &Identity, record: &LedgerRecord) {
+    pub(crate) async fn commit_step(&self, host: &Identity, record: &LedgerRecord) {
         let text = encode_record(record, host.as_str(), self.seal());
         self.commit(|journal| journal.add_step(host.clone(), text)).await;
     }
 
     /// Like [`Self::commit_step`], but does not wait.
-    pub fn add_step(&self, host: &Identity, record: &LedgerRecord) {
+    pub(crate) fn add_step(&self, host: &Identity, record: &LedgerRecord) {
         let text = encode_record(record, host.as_str(), self.seal());
         self.change(|journal| journal.add_step(host.clone(), text));
     }

@@ -27,7 +27,7 @@ impl Seal {
     }
 
     /// Creates a random key.
-    pub fn make_key() -> Option<Zeroizing<Vec<u8>>> {
+    pub(crate) fn make_key() -> Option<Zeroizing<Vec<u8>>> {
         let mut key = Zeroizing::new(vec![0; KEY_BYTES]);
         aws_lc_rs::rand::fill(&mut key).ok()?;
         Some(key)

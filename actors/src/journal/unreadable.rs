@@ -11,7 +11,7 @@ use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
 
 /// The cause of failure of a server whose provider steps wait for an operator because of such a row.
-pub const UNREADABLE_CAUSE: &str = "journal";
+pub(crate) const UNREADABLE_CAUSE: &str = "journal";
 
 /// A failed server with this cause.
 pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {

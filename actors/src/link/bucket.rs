@@ -77,7 +77,11 @@ impl BucketSpec {
 
 impl LinkHandle {
     /// Returns the bucket's configuration. Creates the bucket if it does not exist.
-    pub async fn open_bucket(&self, spec: &BucketSpec, limit: Duration) -> Result<BucketFound, BucketFault> {
+    pub(crate) async fn open_bucket(
+        &self,
+        spec: &BucketSpec,
+        limit: Duration,
+    ) -> Result<BucketFound, BucketFault> {
         let client =
             self.client().ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
         let opened = self
@@ -261,7 +265,7 @@ impl ApiError {
 
 impl LinkHandle {
     /// TTL of the values in the key's bucket; zero means that they never expire.
-    pub async fn cas_ttl(&self, key: &CasKey, limit: Duration) -> Result<Duration, CasFault> {
+    pub(crate) async fn cas_ttl(&self, key: &CasKey, limit: Duration) -> Result<Duration, CasFault> {
         let reply = self.ask_broker(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, limit).await?;
         let info: StreamInfo = reply.result(&key.bucket)?;
         Ok(Duration::from_nanos(info.config.max_age))
@@ -269,7 +273,7 @@ impl LinkHandle {
 
     /// Writes the key if its last write has the sequence number `after`; 0 means that the key does not exist or has
     /// expired. Returns the sequence number of this write.
-    pub async fn cas_write(
+    pub(crate) async fn cas_write(
         &self,
         key: &CasKey,
         value: &[u8],
@@ -286,7 +290,11 @@ impl LinkHandle {
 
     /// Returns the sequence number and value of the key's last write, or `None` if the key does not exist or has
     /// expired. The request goes to the stream leader, not to a replica that may be behind.
-    pub async fn cas_read(&self, key: &CasKey, limit: Duration) -> Result<Option<(u64, Vec<u8>)>, CasFault> {
+    pub(crate) async fn cas_read(
+        &self,
+        key: &CasKey,
+        limit: Duration,
+    ) -> Result<Option<(u64, Vec<u8>)>, CasFault> {
         let ask = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
         let reply: ApiReply<Stored> =
             self.ask_broker(key.api("STREAM.MSG.GET"), None, ask, &key.bucket, limit).await?;
@@ -301,7 +309,7 @@ impl LinkHandle {
 
     /// Publishes directly, without the link's queue, and waits until the message has been sent. Returns false on an
     /// error or timeout.
-    pub async fn publish_and_flush(&self, subject: String, payload: Vec<u8>, limit: Duration) -> bool {
+    pub(crate) async fn publish_and_flush(&self, subject: String, payload: Vec<u8>, limit: Duration) -> bool {
         let Some(client) = self.client() else { return false };
         let sent =
             async { client.publish(subject, payload.into()).await.is_ok() && client.flush().await.is_ok() };

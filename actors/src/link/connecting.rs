@@ -39,7 +39,7 @@ const WAITS: [u64; 44] = [
 ];
 
 /// The wait before round `round` (0 is the first wait): up to 20 s, with a jitter of ±50 %. `random` is uniform over all of `u32`.
-pub fn retry_wait(round: usize, random: u32) -> Duration {
+pub(crate) fn retry_wait(round: usize, random: u32) -> Duration {
     let base = WAITS.get(round).copied().unwrap_or(20_000);
     Duration::from_millis(base / 2 + base.saturating_mul(u64::from(random)) / u64::from(u32::MAX))
 }

@@ -63,7 +63,8 @@ impl FakeBroker {
     }
 
     /// Makes the next connection attempts fail with these errors, in order.
-    pub fn fail_next(&self, faults: impl IntoIterator<Item = ConnectFault>) {
+    #[cfg(test)]
+    pub(crate) fn fail_next(&self, faults: impl IntoIterator<Item = ConnectFault>) {
         self.state().script.extend(faults);
     }
 
@@ -73,12 +74,14 @@ impl FakeBroker {
     }
 
     /// Sets the maximum message size, in bytes.
-    pub fn set_max_payload(&self, bytes: usize) {
+    #[cfg(test)]
+    pub(crate) fn set_max_payload(&self, bytes: usize) {
         self.state().max_payload = bytes;
     }
 
     /// Keeps the connections open but delivers nothing more, like a suspended broker.
-    pub fn fall_silent(&self) {
+    #[cfg(test)]
+    pub(crate) fn fall_silent(&self) {
         self.state().silent = true;
     }
 
@@ -98,7 +101,8 @@ impl FakeBroker {
         self.state().answers.clone()
     }
 
-    pub fn drop_connections(&self) {
+    #[cfg(test)]
+    pub(crate) fn drop_connections(&self) {
         self.state().subscribers.clear();
     }
 

@@ -59,7 +59,7 @@ impl GovernorSpec {
 
 impl LinkHandle {
     /// Creates the governor if it does not exist.
-    pub async fn governor_usage(
+    pub(crate) async fn governor_usage(
         &self,
         spec: &GovernorSpec,
         limit: Duration,
@@ -90,7 +90,7 @@ impl LinkHandle {
     }
 
     /// Takes the slot after number `last`. Returns false if somebody else has taken it, or the governor is full.
-    pub async fn governor_enter(
+    pub(crate) async fn governor_enter(
         &self,
         spec: &GovernorSpec,
         holder: &str,
@@ -113,7 +113,7 @@ impl LinkHandle {
     }
 
     /// Frees a slot, unless it has expired.
-    pub async fn governor_leave(
+    pub(crate) async fn governor_leave(
         &self,
         spec: &GovernorSpec,
         slot: u64,

@@ -42,7 +42,7 @@ impl ConflictFlag {
     }
 
     /// Creates a flag for the cycle with this tracing span.
-    pub fn of_cycle(cycle: Span) -> Self {
+    pub(crate) fn of_cycle(cycle: Span) -> Self {
         Self(Arc::new(ConflictState { cycle: Some(cycle), ..ConflictState::default() }))
     }
 
@@ -51,7 +51,7 @@ impl ConflictFlag {
     }
 
     /// Sets the flag. It is never cleared.
-    pub fn raise(&self) {
+    pub(crate) fn raise(&self) {
         self.0.is_raised.store(true, Ordering::SeqCst);
     }
 

@@ -20,27 +20,23 @@ pub mod fake;
 #[cfg(test)]
 mod tests;
 
-pub use broker::{
-    Attempt, Broker, BrokerCredentials, BrokerCredentialsError, ConnectFault, PublishFault, RawMessage,
-    Session,
-};
-pub use bucket::{BucketFault, BucketFound, BucketSpec, CasFault, CasKey};
-pub use connecting::retry_wait;
-pub use governor::{GovernorSpec, GovernorUsage};
+pub use broker::{Attempt, Broker, BrokerCredentials, BrokerCredentialsError};
+pub(crate) use broker::{PublishFault, RawMessage, Session};
+pub use bucket::BucketSpec;
+pub(crate) use bucket::{BucketFault, BucketFound, CasFault, CasKey};
+pub(crate) use connecting::retry_wait;
+pub use governor::GovernorSpec;
+pub(crate) use governor::GovernorUsage;
+pub(crate) use messages::IdentitySink;
 pub use messages::{
-    AgentCall, AgentReply, ConflictFlag, Discovered, IdentitySink, LinkError, LinkObserver, LinkSnapshot,
-    LinkState,
+    AgentCall, AgentReply, ConflictFlag, Discovered, LinkError, LinkObserver, LinkSnapshot, LinkState,
 };
 pub use nats::NatsBroker;
-pub use servers::{
-    Candidates, ReservedNames, ServerAddress, ServerAddressError, Servers, SrvError, SrvResolver, SrvTarget,
-    SystemResolver, candidates,
-};
-pub use settings::{
-    AgentDeadlines, ConnectHints, EventSink, EventSubscription, Hint, Inbox, LinkSettings, MAX_EVENT_BYTES,
-    SinkFull,
-};
-pub use subscriptions::{ClientWatch, KvSeen, ReceivedMessage, listen, watch_rebuilding};
+pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, SrvTarget, candidates};
+pub(crate) use servers::{SrvResolver, SystemResolver};
+pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
+pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
+pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 
 pub use crate::vault::Login;
 
@@ -202,7 +198,7 @@ impl LinkHandle {
     }
 
     /// Like [`Self::discover`], and also passes the token whose key has signed each reply.
-    pub async fn discover_tokens(
+    pub(crate) async fn discover_tokens(
         &self,
         sink: impl Fn(Identity, Option<String>) -> Result<(), SinkFull> + Send + Sync + 'static,
     ) -> Result<Discovered, LinkError> {

@@ -18,7 +18,7 @@ use super::broker::printable;
 use super::messages::{AgentReply, ConflictFlag, LinkError, WeakConflictFlag};
 
 /// Maximum number of replies per request that are decoded. A host sends one; many more are an attack.
-pub const MAX_EXAMINED: u8 = 16;
+pub(crate) const MAX_EXAMINED: u8 = 16;
 
 /// Number of ended requests to check for removal whenever a request is answered.
 const SWEEP: usize = 4;
@@ -148,7 +148,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// The flag of the cycle that sent this request; `None` if the cycle has ended.
-    pub fn cycle_of(&self, id: &str) -> Option<ConflictFlag> {
+    pub(crate) fn cycle_of(&self, id: &str) -> Option<ConflictFlag> {
         match self.waiting.get(id) {
             Some(waiting) => Some(waiting.expected.conflict.clone()),
             None => self.ended.get(id)?.conflict.upgrade(),
@@ -236,7 +236,7 @@ impl<T> PendingRequests<T> {
 
     /// Handles a lost connection: replies to open requests may still arrive over the next connection, but the requests
     /// expire after `grace` at the latest.
-    pub fn shorten_deadlines(&mut self, grace: Duration, now: Instant) {
+    pub(crate) fn shorten_deadlines(&mut self, grace: Duration, now: Instant) {
         self.deadlines.clear();
         for (id, waiting) in &mut self.waiting {
             waiting.cut_off = true;
@@ -254,7 +254,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// When [`PendingRequests::expire`] must be called next.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.deadlines.first_key_value().map(|(key, _)| key.0)
     }
 

@@ -234,6 +234,7 @@ pub struct SystemResolver {
 
 impl SystemResolver {
     /// Uses only this name server, over UDP.
+    #[cfg(test)]
     pub const fn asking(server: SocketAddr) -> Self {
         Self { only: Some(server) }
     }

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Generation;
 
 use super::servers::{ReservedNames, Servers};
 
 /// Maximum size of an event. Larger ones are rejected.
-pub const MAX_EVENT_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_EVENT_BYTES: usize = 64 * 1024;
 
 /// Returned by a sink whose queue is full. The link drops the item and counts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

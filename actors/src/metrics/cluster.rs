@@ -88,20 +88,20 @@ struct Leader {
 
 impl Recorder {
     /// Another instance has claimed the server, so its cycle ends before the first call.
-    pub fn claim_contended(&self, host: &str) {
+    pub(crate) fn claim_contended(&self, host: &str) {
         self.metrics.claims.contended.inc();
         log_event!(self, debug, host; "Another instance has claimed this host");
     }
 
     /// A claim was lost during its cycle.
-    pub fn claim_lost(&self, host: &str) {
+    pub(crate) fn claim_lost(&self, host: &str) {
         self.metrics.claims.lost.inc();
         log_event!(self, warn, host; "Lost the claim on this host; its cycle ends at the next safe point");
     }
 
     /// Updates the number of claimed servers, of servers left to other instances, and of running instances including this
     /// one. Not logged.
-    pub fn claims_counted(&self, held: usize, elsewhere: usize, members: usize) {
+    pub(crate) fn claims_counted(&self, held: usize, elsewhere: usize, members: usize) {
         set(&self.metrics.claims.held, held);
         set(&self.metrics.claims.elsewhere, elsewhere);
         set(&self.metrics.claims.members, members);
@@ -139,14 +139,14 @@ impl Recorder {
     }
 
     /// This instance is stopping and has handed over leadership.
-    pub fn leadership_handed_over(&self) {
+    pub(crate) fn leadership_handed_over(&self) {
         self.leads(false);
         log_event!(self, info, "election"; "Leadership was handed over");
     }
 
     /// A renewal by the leader was heard, which has led `since` and will lead `until` then unless it renews again. This
     /// happens twice a second, so only a new leader is logged.
-    pub fn leader_heard(&self, leader: &str, is_new: bool, since: Instant, until: Instant) {
+    pub(crate) fn leader_heard(&self, leader: &str, is_new: bool, since: Instant, until: Instant) {
         if let Some(election) = &self.metrics.election {
             let leader = Leader { name: escape_bounded(leader, MAX_NAME), since, until };
             *election.last_leader.lock().unwrap_or_else(PoisonError::into_inner) = Some(leader);

@@ -152,19 +152,19 @@ impl Recorder {
     }
 
     /// A batch of journal entries was written to disk. Not logged.
-    pub fn journal_committed(&self, entries: usize, took: Duration) {
+    pub(crate) fn journal_committed(&self, entries: usize, took: Duration) {
         self.metrics.instance.journal_seconds.observe(took.as_secs_f64());
         self.metrics.instance.journal_writes.inc_by(u64::try_from(entries).unwrap_or(0));
     }
 
-    pub fn journal_failed(&self, error: &str) {
+    pub(crate) fn journal_failed(&self, error: &str) {
         self.metrics.instance.journal_errors.inc();
         self.metrics.instance.journal_durable.set(0);
         log_event!(self, warn, "journal", error; "Could not write the journal: {error}");
     }
 
     /// Whether the journal is saved on disk, or only in memory. Not logged.
-    pub fn journal_durable(&self, durable: bool) {
+    pub(crate) fn journal_durable(&self, durable: bool) {
         self.metrics.instance.journal_durable.set(i64::from(durable));
     }
 }

@@ -14,7 +14,7 @@ mod providers;
 mod rollout;
 mod servers;
 
-pub use keeper::{MetricsHandle, MetricsKeeper, RenderError};
+pub use keeper::{MetricsHandle, MetricsKeeper};
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -104,7 +104,7 @@ pub(super) fn step_counters(make: &MetricFactory<'_>) -> prometheus::Result<IntC
 
 impl Recorder {
     /// A provider step was executed, skipped or undone, or failed.
-    pub fn step_recorded(&self, host: &str, record: &LedgerRecord, ledger: &Ledger) {
+    pub(crate) fn step_recorded(&self, host: &str, record: &LedgerRecord, ledger: &Ledger) {
         let step = record.step().unwrap_or_default();
         let entry = ledger.entry(step);
         let provider = entry.map_or("", |entry| entry.provider.as_str());
@@ -159,7 +159,7 @@ impl Recorder {
     }
 
     /// Provider steps could not be undone. `asks_operator`: an operator has to check them; otherwise the undo is retried.
-    pub fn step_left(&self, host: &str, what: &str, asks_operator: bool) {
+    pub(crate) fn step_left(&self, host: &str, what: &str, asks_operator: bool) {
         if asks_operator {
             self.metrics.steps.with_label_values(&["unknown"]).inc();
             log_event!(self, error, host, what; "Could not undo the steps of {host}; check them, then run `retry` or `forget`: {what}");
@@ -170,7 +170,7 @@ impl Recorder {
     }
 
     /// Provider steps will never be undone, because their server was forgotten or claimed by another instance.
-    pub fn step_given_up(&self, host: &str, what: &str) {
+    pub(crate) fn step_given_up(&self, host: &str, what: &str) {
         self.metrics.steps.with_label_values(&["given_up"]).inc();
         log_event!(self, warn, host, what; "Not undoing the steps of {host}, which was forgotten or claimed by another instance: {what}");
     }

@@ -54,16 +54,16 @@ impl RolloutMetrics {
 
 impl Recorder {
     /// `now` is Unix time in seconds.
-    pub fn rollout_counted(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
+    pub(crate) fn rollout_counted(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
         self.metrics.rollout.count(view, pause, now);
     }
 
-    pub fn paused_automatically(&self, reason: &str) {
+    pub(crate) fn paused_automatically(&self, reason: &str) {
         log_event!(self, error, "staging", reason; "Pausing, because {reason}");
     }
 
     /// JetStream can't be used for this reason, or works again.
-    pub fn governor_changed(&self, error: Option<&str>) {
+    pub(crate) fn governor_changed(&self, error: Option<&str>) {
         if let Some(error) = error {
             log_event!(self, warn, "staging", error; "No server is configured until JetStream can be used: {error}");
         } else {
@@ -71,15 +71,15 @@ impl Recorder {
         }
     }
 
-    pub fn calling_back(&self, host: &str) {
+    pub(crate) fn calling_back(&self, host: &str) {
         log_event!(self, info, host; "Calling {host} back into provisioning mode");
     }
 
-    pub fn call_skipped(&self, host: &str, reason: &str) {
+    pub(crate) fn call_skipped(&self, host: &str, reason: &str) {
         log_event!(self, warn, host, reason; "Not calling {host} back: {reason}");
     }
 
-    pub fn renewal_ended(&self, host: &str, result: RenewalResult, reason: &str) {
+    pub(crate) fn renewal_ended(&self, host: &str, result: RenewalResult, reason: &str) {
         self.metrics.rollout.renewals.with_label_values(&[result.name()]).inc();
         if result == RenewalResult::Renewed {
             log_event!(self, info, host; "Renewed {host}");
@@ -89,12 +89,12 @@ impl Recorder {
     }
 
     /// The first server whose provisioning.jwt is unknown has not returned, so `others` of them are not called back.
-    pub fn probe_lost(&self, host: &str, others: usize) {
+    pub(crate) fn probe_lost(&self, host: &str, others: usize) {
         log_event!(self, error, host;
             "{host} did not return; check its provisioning.jwt. Other servers whose provisioning.jwt is unknown are not called back"; others);
     }
 
-    pub fn returned_unexpectedly(&self, host: &str) {
+    pub(crate) fn returned_unexpectedly(&self, host: &str) {
         self.metrics.rollout.unexpected_returns.inc();
         log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
     }

@@ -135,7 +135,7 @@ impl Recorder {
     }
 
     /// A server came up as an ordinary server, this long after the start of its cycle.
-    pub fn host_confirmed(&self, host: &str, took: Duration) {
+    pub(crate) fn host_confirmed(&self, host: &str, took: Duration) {
         self.metrics.servers.confirmed.inc();
         self.metrics.servers.confirm_seconds.observe(took.as_secs_f64());
         log_event!(self, info, host; "Confirmed {host} as a server after its restart"; took_ms = took.as_millis());
@@ -153,7 +153,7 @@ impl Recorder {
     }
 
     /// A server was removed from the list because it was not seen for two discovery intervals.
-    pub fn host_aged_out(&self, host: &str) {
+    pub(crate) fn host_aged_out(&self, host: &str) {
         self.metrics.servers.aged_out.inc();
         log_event!(self, info, "hosts", host; "Removed {host} from the list: not seen again"; host);
     }

@@ -9,10 +9,14 @@ mod states;
 mod steps;
 
 pub use link::LinkEvent;
-pub use outcome::{CallFailure, CycleError, CycleOutcome, RetryRule};
+pub(crate) use outcome::CallFailure;
+pub use outcome::{CycleError, CycleOutcome, RetryRule};
 pub use pause::PausedBy;
 pub use result::AttemptResult;
-pub use rollout::{CredentialView, CredentialsView, EXPIRY_DAYS, RenewalResult, RolloutView};
+pub(crate) use rollout::EXPIRY_DAYS;
+pub use rollout::{CredentialView, RolloutView};
+pub(crate) use rollout::{CredentialsView, RenewalResult};
 pub use states::{Counts, HostState};
-pub use steps::{CALLS, RemoteAction, Step};
+pub(crate) use steps::RemoteAction;
+pub use steps::{CALLS, Step};
 pub(crate) use steps::{CONFIGURE, GEN25519, GENCSR, INVENTORY, JWT, RESTART, SHUTDOWN, UPDATE};

@@ -277,7 +277,7 @@ impl CycleError {
     }
 
     /// Servers refuse to restart if their new configuration is invalid.
-    pub fn is_refused_restart(&self) -> bool {
+    pub(crate) fn is_refused_restart(&self) -> bool {
         matches!(self, Self::Call { step: Step::Restart, kind: CallFailure::Refused, .. })
     }
 

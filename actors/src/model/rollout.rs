@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The periods of [`CredentialsView::expiring`].
-pub const EXPIRY_DAYS: [i64; 3] = [1, 7, 30];
+pub(crate) const EXPIRY_DAYS: [i64; 3] = [1, 7, 30];
 
 /// State of staged provisioning and of the hosts' credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

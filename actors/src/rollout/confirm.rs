@@ -107,7 +107,7 @@ impl RolloutState {
         self.pending.get(host).map(|change| change.phase)
     }
 
-    pub fn is_in_progress(&self, host: &Identity) -> bool {
+    pub(crate) fn is_in_progress(&self, host: &Identity) -> bool {
         self.phase(host).is_some_and(|phase| phase != ChangePhase::Lost)
     }
 }

@@ -144,7 +144,7 @@ impl FleetCredentials {
     }
 
     /// The version for a change of this server's record.
-    pub fn next_version(&self, host: &Identity, now_ms: i64) -> i64 {
+    pub(crate) fn next_version(&self, host: &Identity, now_ms: i64) -> i64 {
         self.servers.get(host).map_or(0, |known| known.version.saturating_add(1)).max(now_ms)
     }
 
@@ -157,7 +157,7 @@ impl FleetCredentials {
     }
 
     /// `requested`: an operator has asked for this server.
-    pub fn obstacle(
+    pub(crate) fn obstacle(
         &self,
         credential: &ServerCredential,
         requested: bool,
@@ -182,12 +182,12 @@ impl FleetCredentials {
     }
 
     /// When [`Self::take_due`] may have another server.
-    pub fn next_due(&self) -> Option<i64> {
+    pub(crate) fn next_due(&self) -> Option<i64> {
         self.schedule.first().map(|(at, _)| *at)
     }
 
     /// Returns the due server that expires first. It becomes due again later unless it gets new credentials.
-    pub fn take_due(&mut self, now: i64) -> Option<Identity> {
+    pub(crate) fn take_due(&mut self, now: i64) -> Option<Identity> {
         if now < std::mem::replace(&mut self.last_checked, now) {
             // The clock was set back, so postponed servers may be scheduled far too late.
             let all = self.servers.iter();

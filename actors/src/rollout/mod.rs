@@ -17,12 +17,13 @@ mod stages;
 #[cfg(test)]
 mod tests;
 
-pub use credentials::ServerCredential;
-pub use renew::{LeftOut, ReprovisionPlan};
-pub use servers::{FleetLogin, RunningServers};
-pub use settings::{Percent, PercentRange, RenewalSettings, StagingSettings};
+pub(crate) use credentials::ServerCredential;
+pub use renew::ReprovisionPlan;
+pub use servers::FleetLogin;
+pub(crate) use servers::RunningServers;
+pub use settings::{Percent, RenewalSettings, StagingSettings};
 pub use shared::SharedStore;
-pub use slots::PlannedChange;
+pub(crate) use slots::PlannedChange;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,7 +43,7 @@ use crate::control::ControlHandle;
 use crate::discovery::SeenPort;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::{CredentialView, CredentialsView, EXPIRY_DAYS, RenewalResult, RolloutView};
+use crate::model::CredentialsView;
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
 const STAGES: &str = "staging";

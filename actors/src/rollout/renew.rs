@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -55,7 +54,7 @@ pub struct LeftOut {
 }
 
 impl RolloutState {
-    pub fn slow_renewals(&self) -> usize {
+    pub(crate) fn slow_renewals(&self) -> usize {
         let is_slow = |change: &&PendingChange| {
             change.phase == ChangePhase::Undecided || change.since.elapsed() > USUAL_RETURN
         };

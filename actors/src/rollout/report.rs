@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::confirm::ChangePhase;
 use super::credentials::{DAY, ServerCredential};

@@ -44,7 +44,7 @@ impl RolloutState {
 impl Rollout {
     /// Waits until the server may be changed. Returns false if the instance is paused first. [`Self::cycle_ended`] must
     /// be called later.
-    pub async fn take_slot(&self, host: &Identity, planned: PlannedChange<'_>) -> bool {
+    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange<'_>) -> bool {
         let PlannedChange { revision, mut credential, token } = planned;
         credential.issued = self.now();
         let mut change = PendingChange::new(ChangePhase::Configuring, revision, credential);

@@ -111,11 +111,11 @@ impl Stages {
         stage.map_or(digest, |stage| &stage.revision).to_owned()
     }
 
-    pub fn last_slot(&self) -> u64 {
+    pub(crate) fn last_slot(&self) -> u64 {
         self.bad.iter().map(|bad| bad.slot).fold(self.last_good, u64::max)
     }
 
-    pub fn bad_hosts(&self) -> impl Iterator<Item = &Identity> {
+    pub(crate) fn bad_hosts(&self) -> impl Iterator<Item = &Identity> {
         self.bad.iter().rev().take(WINDOW).map(|bad| &bad.host)
     }
 

@@ -1,4 +1,4 @@
 //! Fakes for tests: hosts, a helper and a vault for provisioning cycles.
 mod fakes;
 
-pub use fakes::{FakeFleet, FakeHelper, FakeHost, FakeVault, run_local};
+pub use fakes::{FakeFleet, FakeHelper, FakeHost, run_local};

@@ -157,7 +157,7 @@ impl VaultHandle {
     }
 
     /// Verifies that a server token was valid when it was issued. It may have expired since.
-    pub async fn verify_server_token(&self, jwt: String) -> Result<ServerClaims, VaultError> {
+    pub(crate) async fn verify_server_token(&self, jwt: String) -> Result<ServerClaims, VaultError> {
         self.ask(move |store| store.verify_server_token(&jwt)).await
     }
 

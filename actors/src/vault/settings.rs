@@ -98,7 +98,7 @@ section! {
 pub const PROVISIONER_USER: &str = "provisioner";
 
 /// Default maximum number of requests waiting or in progress.
-pub const DEFAULT_QUEUE: usize = 4096;
+pub(crate) const DEFAULT_QUEUE: usize = 4096;
 
 impl VaultSettings {
     /// Creates settings for an unsigned network without tokens. The caller sets the rest.

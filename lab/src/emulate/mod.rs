@@ -20,11 +20,14 @@ mod server;
 mod tests;
 
 pub use fault::{FAULTS, FaultKind, FaultPlan};
-pub use fleet::{EmulatorSettings, Fleet, FleetError, FleetReport, ServerReport};
-pub(crate) use network::{Certified, sign_request};
-pub use network::{Network, NetworkError};
-pub use prepare::{NetworkFiles, PrepareError, PrepareSettings, PreparedNetworks, prepare};
-pub use record::{Configured, FleetStats, FleetTimes, ServerPhase, ServerRecord};
+pub(crate) use fleet::FleetError;
+pub use fleet::{EmulatorSettings, Fleet, ServerReport};
+pub use network::Network;
+pub(crate) use network::{Certified, NetworkError, sign_request};
+pub use prepare::{NetworkFiles, PrepareSettings, prepare};
+pub(crate) use prepare::{PrepareError, PreparedNetworks};
+pub(crate) use record::FleetTimes;
+pub use record::{FleetStats, ServerPhase, ServerRecord};
 pub use reply::Malformation;
 
 use std::fmt::Write as _;

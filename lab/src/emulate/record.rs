@@ -179,6 +179,7 @@ pub struct FleetStats {
 
 /// How long a fleet has been worked on.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_field_names, reason = "they are members of the JSON output")]
 pub struct FleetTimes {
     /// Median time from a server's first provisioning request to its restart request.
     pub median_cycle_ms: Option<u64>,

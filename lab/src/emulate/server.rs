@@ -24,9 +24,9 @@ use super::reply;
 use super::reply::Malformation;
 
 /// The agents of a server in provisioning mode, in the order in which it subscribes.
-pub const AGENTS: [&str; 4] = ["discovery", "rpcutil", "choria_util", "choria_provision"];
+pub(crate) const AGENTS: [&str; 4] = ["discovery", "rpcutil", "choria_util", "choria_provision"];
 /// The only collective of a server in provisioning mode.
-pub const COLLECTIVE: &str = "provisioning";
+pub(crate) const COLLECTIVE: &str = "provisioning";
 
 /// An action that the caller must execute for the server, in the given order.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, watch};
 use super::Programs;
 use super::cli::MeshCli;
 use crate::program;
-pub use crate::stage::StageError;
+pub(crate) use crate::stage::StageError;
 use crate::stage::free_port;
 
 /// Number of threads for the machines.

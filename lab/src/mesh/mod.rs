@@ -1,8 +1,8 @@
 //! Runs the programs of a mesh on this machine, for the demo and measurements: broker, vault, and engines and clients.
 
-pub mod bench;
+pub(crate) mod bench;
 mod cli;
-pub mod demo;
+pub(crate) mod demo;
 pub mod fleet;
 
 use std::fs;

@@ -4,7 +4,6 @@ mod process;
 
 pub(crate) use process::{ChildProcess, NatsServerArg, Usage, free_port, start_broker};
 
-use std::error::Error;
 use std::io;
 use std::io::{IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,11 +11,9 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::text::causes;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use crate::emulate::PrepareError;

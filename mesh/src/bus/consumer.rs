@@ -184,7 +184,7 @@ async fn listen(
 ///
 /// # Errors
 /// The stream doesn't exist, the broker doesn't respond, an entry was lost, or the bodies are longer than `limit` bytes in total.
-pub async fn read_all(
+pub(crate) async fn read_all(
     bus: &Bus,
     target: &StreamFilter,
     policy: DeliverPolicy,

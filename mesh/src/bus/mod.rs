@@ -6,14 +6,16 @@ mod consumer;
 mod credentials;
 pub mod entries;
 mod feed;
-pub mod login;
+pub(crate) mod login;
 pub(crate) mod membership;
 pub(crate) mod request;
 pub mod seen;
 
-pub use async_nats::jetstream::consumer::DeliverPolicy;
-pub use consumer::{ConsumerError, StreamEntry, StreamEvent, StreamFilter, read_all, watch};
-pub use credentials::{Credentials, CredentialsError};
+pub(crate) use async_nats::jetstream::consumer::DeliverPolicy;
+pub(crate) use consumer::{ConsumerError, read_all};
+pub use consumer::{StreamEntry, StreamEvent, StreamFilter, watch};
+pub use credentials::Credentials;
+pub(crate) use credentials::CredentialsError;
 pub(crate) use feed::MachineFeed;
 
 use std::collections::BTreeSet;

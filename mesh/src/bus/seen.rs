@@ -115,7 +115,7 @@ struct SeenFile<'a> {
 
 impl Seen {
     /// Refuses a file that a newer version wrote. Services call this when they start, before [`Self::open`].
-    pub fn check_format(file: &Path) -> Result<(), NewerFormat> {
+    pub(crate) fn check_format(file: &Path) -> Result<(), NewerFormat> {
         format::check_file(file, format::MEMBER)
     }
 
@@ -174,7 +174,7 @@ impl Seen {
     }
 
     /// Records the highest revision of a bucket.
-    pub fn note_highest(&self, bucket: &str, highest: u64) {
+    pub(crate) fn note_highest(&self, bucket: &str, highest: u64) {
         let mut state = lock(&self.state);
         state.buckets.entry(bucket.to_owned()).or_default().highest = highest;
         state.is_changed = true;
@@ -198,7 +198,7 @@ impl Seen {
 
     /// Verifies a signed entry, including deletions: its signature must be valid, and it must not be older than the last one of
     /// its key.
-    pub fn verify_entry(
+    pub(crate) fn verify_entry(
         &self,
         pins: &[PublicNkey],
         key: &str,
@@ -219,18 +219,18 @@ impl Seen {
     }
 
     /// True if a signed entry of this key was accepted.
-    pub fn has_serial(&self, key: &str) -> bool {
+    pub(crate) fn has_serial(&self, key: &str) -> bool {
         lock(&self.state).serials.contains_key(key)
     }
 
     /// Records the serial number of an entry that was verified elsewhere.
-    pub fn note_serial(&self, key: &str, serial: u64) {
+    pub(crate) fn note_serial(&self, key: &str, serial: u64) {
         let mut state = lock(&self.state);
         state.is_changed |= state.serials.insert(key.to_owned(), serial) != Some(serial);
     }
 
     /// Returns the keys with this prefix whose last signed entry was not a deletion.
-    pub fn signed_keys(&self, prefix: &str) -> Vec<String> {
+    pub(crate) fn signed_keys(&self, prefix: &str) -> Vec<String> {
         let state = lock(&self.state);
         let keys = state.serials.range(prefix.to_owned()..).map(|(key, _)| key);
         let keys = keys.take_while(|key| key.starts_with(prefix));
@@ -243,7 +243,7 @@ impl Seen {
     }
 
     /// Records that this version of a secret is in use.
-    pub fn note_secret(&self, name: &str, version: u64) {
+    pub(crate) fn note_secret(&self, name: &str, version: u64) {
         let mut state = lock(&self.state);
         state.is_changed |= state.secrets.insert(name.to_owned(), version) != Some(version);
     }

@@ -1,11 +1,10 @@
 //! Checks a plan with its templates before any value is available: what they need, and whether they can be filled at all.
 
 mod format;
-pub mod plans;
+pub(crate) mod plans;
 mod resolve;
 
-pub use resolve::{CheckError, Meaning, ValueFault, Want};
-pub(crate) use resolve::{binding, provision_of, secret_of};
+pub(crate) use resolve::{CheckError, Meaning, ValueFault, Want, binding, provision_of, secret_of};
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,12 @@ use crate::wire::is_bucket_name;
 use crate::wire::plan::{Digest, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan};
 
 /// Creates the plan for a node. The node's placement values take precedence over those of the module file.
-pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, digest: Digest) -> Plan {
+pub(crate) fn plan_for(
+    file: &ModuleFile,
+    placement: &Placement,
+    reference: Reference,
+    digest: Digest,
+) -> Plan {
     let mut placed = file.placement.clone();
     for (kind, values) in placement {
         placed.entry(*kind).or_default().extend(values.clone());
@@ -15,7 +20,7 @@ pub fn plan_for(file: &ModuleFile, placement: &Placement, reference: Reference, 
 }
 
 /// Returns all permanent errors of a plan with its templates.
-pub fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<String> {
+pub(crate) fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates) -> Vec<String> {
     let mut faults = Vec::new();
     if !plan.contents.provides.is_empty() && !is_bucket_name(module) {
         faults.push(format!(
@@ -34,7 +39,7 @@ pub fn plan_faults(node: &str, module: &str, plan: &Plan, templates: &Templates)
 
 /// Checks the provisions between the modules of a catalogue: each provider must exist and provide what is requested. Returns
 /// modules with their errors.
-pub fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, String)> {
+pub(crate) fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String, String)> {
     let mut faults = Vec::new();
     for (name, file) in modules {
         for (at, entry) in file.contents.provisions.iter().enumerate() {

@@ -379,7 +379,7 @@ pub struct Moment {
 
 impl Moment {
     /// Converts a time since the client started to wall-clock time.
-    pub fn wall_at(&self, mono: Duration) -> WallClock {
+    pub(crate) fn wall_at(&self, mono: Duration) -> WallClock {
         let ahead = mono.saturating_sub(self.mono);
         let nanos = i64::try_from(ahead.as_nanos()).unwrap_or(i64::MAX);
         WallClock::from_nanos(self.wall.nanos().saturating_add(nanos))

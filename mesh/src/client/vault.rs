@@ -107,7 +107,7 @@ impl VaultClient {
     }
 
     /// Parses a change notification. Returns the name of the value and its version.
-    pub fn read_change(entry: &StreamEntry) -> Option<(SecretName, u64)> {
+    pub(crate) fn read_change(entry: &StreamEntry) -> Option<(SecretName, u64)> {
         let changed = SecretChanged::read(entry.body.as_ref()?).ok()?;
         Some((changed.name.parse().ok()?, changed.version))
     }

@@ -7,7 +7,7 @@ mod arguments;
 mod node_check;
 
 pub(crate) use arguments::{Translated, translate};
-pub use node_check::NodeCheckArgs;
+pub(crate) use node_check::NodeCheckArgs;
 
 // Options that `translate` adds to `mesh show`.
 #[derive(Debug, Clone, clap::Args)]

@@ -154,7 +154,11 @@ impl Declarations {
     ///
     /// # Errors
     /// [`FileCode::NotDeclared`], [`FileCode::PathTaken`], and [`FileCode::PathRefused`] for an invalid path.
-    pub fn find_file(&self, declaration: &Declaration, path: &str) -> Result<&DeclaredFile, FileFailure> {
+    pub(crate) fn find_file(
+        &self,
+        declaration: &Declaration,
+        path: &str,
+    ) -> Result<&DeclaredFile, FileFailure> {
         let path = FilePath::parse(path)
             .map_err(|error| FileFailure::new(FileCode::PathRefused, error.to_string()))?;
         let not_declared = |reason: &str| FileFailure::new(FileCode::NotDeclared, reason);
@@ -233,7 +237,7 @@ impl DeclaredAttributes {
     }
 
     /// True if the attributes match everything that is declared.
-    pub fn is_met_by(self, attributes: FileAttributes) -> bool {
+    pub(crate) fn is_met_by(self, attributes: FileAttributes) -> bool {
         self.user.is_none_or(|user| user == attributes.user)
             && self.group.is_none_or(|group| group == attributes.group)
             && self.mode.is_none_or(|mode| mode == attributes.mode)

@@ -34,7 +34,7 @@ pub struct FileRecord {
 
 impl FileRecord {
     /// True if the file was written in this way. Only blocks have markers.
-    pub fn is_written_as(&self, write: &WriteMode) -> bool {
+    pub(crate) fn is_written_as(&self, write: &WriteMode) -> bool {
         match (&self.write, write) {
             (WriteMode::Managed(was), WriteMode::Managed(is)) if was.format != Format::Block => {
                 was.format == is.format
@@ -91,7 +91,7 @@ impl UnreadableRow {
     }
 
     /// True if the row is a pending action.
-    pub fn is_pending(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         self.table == "owed"
     }
 }
@@ -155,13 +155,13 @@ impl EngineLedger {
     }
 
     /// True if a recorded file is in this folder or below it, even if its record can't be read.
-    pub fn is_used(&self, folder: &FilePath) -> bool {
+    pub(crate) fn is_used(&self, folder: &FilePath) -> bool {
         let mut unreadable = self.unreadable.iter().filter_map(|row| FilePath::parse(row.file()?).ok());
         self.files.keys().any(|path| path.is_below(folder.as_str()))
             || unreadable.any(|path| path.is_below(folder.as_str()))
     }
 
-    pub fn pending_of(&self, module: &str) -> Vec<PendingAction> {
+    pub(crate) fn pending_of(&self, module: &str) -> Vec<PendingAction> {
         let pending = self.pending.iter().filter(|((owner, _), _)| owner == module);
         pending
             .map(|((module, action), number)| PendingAction {
@@ -172,12 +172,12 @@ impl EngineLedger {
             .collect()
     }
 
-    pub fn modules_with_pending(&self) -> BTreeSet<&str> {
+    pub(crate) fn modules_with_pending(&self) -> BTreeSet<&str> {
         self.pending.keys().map(|(module, _)| module.as_str()).collect()
     }
 
     /// The number for the next pending action.
-    pub fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.pending.values().max().map_or(1, |number| number.saturating_add(1))
     }
 }

@@ -7,7 +7,7 @@ mod declaration;
 mod removal;
 mod writer;
 
-pub mod disk;
+pub(crate) mod disk;
 pub mod ledger;
 pub mod program;
 pub mod service;

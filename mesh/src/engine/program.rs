@@ -133,7 +133,7 @@ impl SystemRunner {
 /// Returns the actions to run, without duplicates: first restarts, then reloads, then commands.
 ///
 /// A restart of a unit replaces its reload. If any action on a unit also starts it, the result does too.
-pub fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
+pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
     let (mut restarts, mut reloads) = (BTreeMap::<String, bool>::new(), BTreeMap::<String, bool>::new());
     let mut commands = BTreeSet::new();
     for action in pending {
@@ -154,7 +154,7 @@ pub fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
 }
 
 /// True if running `done` also completes `pending`: a restart includes a reload of the same unit.
-pub fn completes(done: &OnChange, pending: &OnChange) -> bool {
+pub(crate) fn completes(done: &OnChange, pending: &OnChange) -> bool {
     use OnChange::{Reload, Restart};
     match (done, pending) {
         (

@@ -37,7 +37,7 @@ impl FileWriter {
     ///
     /// # Errors
     /// [`LedgerError`]. The removal is then repeated the next time, which is harmless.
-    pub fn remove_undeclared(
+    pub(crate) fn remove_undeclared(
         &mut self,
         declarations: &Declarations,
     ) -> Result<Vec<RemovedFile>, LedgerError> {

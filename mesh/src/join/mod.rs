@@ -54,7 +54,7 @@ pub struct MeshAddress {
 
 impl MeshAddress {
     /// The keys for `servers`, `pin` and `login` in a Choria server's configuration.
-    pub const CHORIA_KEYS: [&str; 3] = ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.login"];
+    pub(crate) const CHORIA_KEYS: [&str; 3] = ["plugin.mesh.servers", "plugin.mesh.pin", "plugin.mesh.login"];
 }
 
 /// What `invite` prints.

@@ -113,7 +113,7 @@ fn read_settings(format: Format, text: &[u8], found: &mut SettingsReader) -> Res
 }
 
 /// True if the file has no content left: only whitespace, or an empty JSON object.
-pub fn is_blank(format: Format, content: &[u8]) -> bool {
+pub(crate) fn is_blank(format: Format, content: &[u8]) -> bool {
     let rest: Vec<u8> = content.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
     rest.is_empty() || (format == Format::Json && rest == b"{}")
 }

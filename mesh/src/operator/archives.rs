@@ -44,7 +44,7 @@ pub fn bundle(templates: &Templates) -> Result<Vec<u8>, MeshError> {
 
 /// Returns the name under which an archive is published. It depends on the content, so that a new archive doesn't affect plans
 /// that refer to an older one.
-pub fn object_name(base: &str, digest: &Digest) -> String {
+pub(crate) fn object_name(base: &str, digest: &Digest) -> String {
     format!("{base}-{}.tar", digest.hex().get(..12).unwrap_or_default())
 }
 

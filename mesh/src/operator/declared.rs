@@ -63,7 +63,7 @@ pub struct DeclaredState {
 
 impl DeclaredState {
     /// The groups in their order of precedence.
-    pub fn ordered_groups(&self) -> Vec<(&String, &MachineGroup)> {
+    pub(crate) fn ordered_groups(&self) -> Vec<(&String, &MachineGroup)> {
         let mut groups: Vec<_> = self.groups.iter().collect();
         groups.sort_by_key(|(name, group)| (*name == ALL, std::cmp::Reverse(group.priority)));
         groups

@@ -68,7 +68,7 @@ pub async fn accept(
 }
 
 /// Disconnects a machine, deletes its records and removes its key from the vault. Returns false if it has never joined.
-pub async fn remove_member(
+pub(crate) async fn remove_member(
     broker: &mut OwnBroker,
     connections: &Connections,
     node: &str,

@@ -38,7 +38,7 @@ pub struct SignedAgain {
 ///
 /// # Errors
 /// An entry was written by a newer version, or was changed meanwhile. It is safe to run again after any error.
-pub async fn sign_again(bus: &Bus, signer: &SigningNkey) -> Result<SignedAgain, MeshError> {
+pub(crate) async fn sign_again(bus: &Bus, signer: &SigningNkey) -> Result<SignedAgain, MeshError> {
     let public = signer.public();
     let assignments = read_entries(bus, key::ASSIGNMENTS, ">").await?;
     let registry = read_entries(bus, key::REGISTRY, ">").await?;

@@ -11,7 +11,7 @@ use crate::wire::accounts::Account;
 use crate::wire::nkey::PublicNkey;
 
 /// The longest and the default lifetime of a machine's logins.
-pub const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;
+pub(crate) const MAX_LOGIN_SECONDS: i64 = 7 * 86_400;
 
 /// The content of the service's file, which `init` writes.
 #[derive(Serialize, Deserialize)]

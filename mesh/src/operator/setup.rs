@@ -19,7 +19,7 @@ use crate::wire::signature::SignatureError;
 use crate::wire::{Kind, key};
 
 /// The buckets of every mesh. Each keeps only the latest value of a key.
-pub const BUCKETS: [&str; 6] =
+pub(crate) const BUCKETS: [&str; 6] =
     [key::ASSIGNMENTS, key::REGISTRY, key::NEEDS, key::COLLECT, key::APPLIED, key::CONFIG];
 
 /// Maximum number of consumers per stream; the broker's default is 1,000. A node has at most two, which the broker enforces
@@ -142,7 +142,7 @@ async fn prepare_machines_stream(mesh: &Bus, replicas: usize) -> Result<(), Mesh
 }
 
 /// Creates the bucket of a provider, with as many replicas as the assignments bucket.
-pub async fn prepare_bound(bus: &Bus, provider: &str) -> Result<PreparedStore, MeshError> {
+pub(crate) async fn prepare_bound(bus: &Bus, provider: &str) -> Result<PreparedStore, MeshError> {
     let mirror = stream_config(bus, &kv_stream(key::ASSIGNMENTS)).await?;
     let replicas = mirror.map_or(1, |mirror| mirror.num_replicas);
     make_bucket(bus, &key::bound_bucket(provider), replicas).await

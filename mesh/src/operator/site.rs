@@ -164,7 +164,7 @@ impl Site {
     }
 
     /// Returns the accounts of a node: its client, its engine, its tool runner and the providers on it.
-    pub fn of_machine(&self, machine: &str) -> Result<Vec<Account>, MeshError> {
+    pub(crate) fn of_machine(&self, machine: &str) -> Result<Vec<Account>, MeshError> {
         let is_its = |account: &Account| match account {
             Account::Provisioner { node }
             | Account::Engine { node }

@@ -23,7 +23,7 @@ pub async fn set_config(
 }
 
 /// Deletes a config value, with the account `mesh-config`.
-pub async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
+pub(crate) async fn unset_config(bus: &Bus, node: &str, module: &str, name: &str) -> Result<u64, MeshError> {
     check_names(node, module)?;
     delete(bus, key::CONFIG, &key::config_key(node, module, name)?, None).await
 }
@@ -47,6 +47,6 @@ pub async fn bind(bus: &Bus, binding: &Binding, entry: &Bound) -> Result<u64, Me
 }
 
 /// Deletes the values that a provider serves.
-pub async fn unbind(bus: &Bus, binding: &Binding) -> Result<u64, MeshError> {
+pub(crate) async fn unbind(bus: &Bus, binding: &Binding) -> Result<u64, MeshError> {
     delete(bus, &key::bound_bucket(&binding.provider), &binding_key(binding)?, None).await
 }

@@ -135,7 +135,7 @@ impl AuditLog {
 
     /// Appends an entry for a rejected request. Only a limited number per account and minute is recorded, because anyone with a
     /// login can send them.
-    pub fn write_rejected(&mut self, record: &AuditEntry, now: WallClock) -> io::Result<()> {
+    pub(crate) fn write_rejected(&mut self, record: &AuditEntry, now: WallClock) -> io::Result<()> {
         if self.rejections.is_recorded(&record.account, now) { self.write(record) } else { Ok(()) }
     }
 }

@@ -105,7 +105,7 @@ impl Vault {
     ///
     /// # Errors
     /// If the store can't be read. The inner error says why the sender could not be verified.
-    pub fn identify(
+    pub(crate) fn identify(
         &mut self,
         account: &Account,
         request: SignedRequest<'_>,

@@ -17,12 +17,17 @@ pub mod service;
 #[cfg(test)]
 mod tests;
 
-pub use audit::{AuditEntry, AuditLog, AuditOutcome, Operation};
-pub use identity::{Requester, RequesterError, SignedRequest};
-pub use key::{KeyError, StoreKey, box_key};
-pub use kv::wire::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion};
-pub use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put, readers};
-pub use store::{Announcement, SecretStore, SecretValue, StorageError};
+pub use audit::Operation;
+pub(crate) use audit::{AuditEntry, AuditLog, AuditOutcome};
+pub(crate) use identity::{Requester, RequesterError, SignedRequest};
+pub use key::box_key;
+pub(crate) use key::{KeyError, StoreKey};
+pub(crate) use kv::wire::ExternalVersion;
+pub use kv::wire::{ExternalError, ExternalMetadata, ExternalValue};
+pub use policy::readers;
+pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get, may_put};
+pub use store::SecretValue;
+pub(crate) use store::{Announcement, SecretStore, StorageError};
 
 use std::collections::HashMap;
 use std::io;
@@ -39,9 +44,9 @@ use crate::wire::nkey::PublicNkey;
 use crate::wire::vault::{GetReply, GetRequest, MAX_VALUE, PutRequest, SecretChanged, SecretName};
 
 /// Number of random bytes in a value that the vault generates on first use.
-pub const GENERATED_BYTES: usize = 32;
+pub(crate) const GENERATED_BYTES: usize = 32;
 /// Maximum number of random bytes in a value generated for an operator.
-pub const MAX_RANDOM_BYTES: usize = 4 * 1024;
+pub(crate) const MAX_RANDOM_BYTES: usize = 4 * 1024;
 /// The account name of operators in the audit log.
 const ADMIN: &str = "admin";
 
@@ -126,7 +131,7 @@ impl Vault {
     }
 
     /// The public key for encrypting deposits, in base64.
-    pub fn public_box_key(&self) -> String {
+    pub(crate) fn public_box_key(&self) -> String {
         STANDARD.encode(self.box_key.public())
     }
 
@@ -222,7 +227,7 @@ impl Vault {
     ///
     /// # Errors
     /// The reason if it is rejected.
-    pub fn open_deposit(
+    pub(crate) fn open_deposit(
         &mut self,
         requester: &Requester,
         request: &PutRequest,
@@ -298,13 +303,13 @@ const AT_ONCE: usize = 64;
 /// A change is announced to each account that may read the value. These are only known once all assignments are loaded.
 impl Vault {
     /// Clears the assignments. Changes are not announced until they are loaded again.
-    pub fn forget_assignments(&mut self) {
+    pub(crate) fn forget_assignments(&mut self) {
         self.assignments = AssignmentIndex::default();
         self.assignments_loaded = false;
     }
 
     /// Call when all assignments are loaded. Creates the announcements for changes made in the meantime.
-    pub fn know_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
+    pub(crate) fn know_assignments(&mut self, now: WallClock) -> Result<(), StorageError> {
         self.assignments_loaded = true;
         loop {
             let waiting = self.store.unsent(&UNADDRESSED.to_string(), AT_ONCE)?;

@@ -77,7 +77,7 @@ impl ReadAccess {
 ///
 /// # Errors
 /// The reason if it is not allowed.
-pub fn may_get(
+pub(crate) fn may_get(
     rules: &Rules,
     assignments: &AssignmentIndex,
     account: &Account,
@@ -145,7 +145,7 @@ fn assigned(
 ///
 /// # Errors
 /// The reason if it is not allowed.
-pub fn may_put(
+pub(crate) fn may_put(
     rules: &Rules,
     assignments: &AssignmentIndex,
     account: &Account,

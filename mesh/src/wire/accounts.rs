@@ -6,9 +6,9 @@ use super::{
 };
 
 /// The subject on which a broker accepts a new JWT of a NATS account.
-pub const CLAIMS_UPDATE: &str = "$SYS.REQ.CLAIMS.UPDATE";
+pub(crate) const CLAIMS_UPDATE: &str = "$SYS.REQ.CLAIMS.UPDATE";
 /// The buckets in which each client writes the keys of its machine.
-pub const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key::APPLIED];
+pub(crate) const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key::APPLIED];
 
 /// A user of the broker. Each program has its own.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -196,7 +196,7 @@ impl Account {
 
     /// The permissions on a machine that has joined: it follows only its own part of [`key::MACHINES`]. The client of a machine with a
     /// provider may also read all assignments.
-    pub fn joined_grant(&self, has_provider: bool) -> Grant {
+    pub(crate) fn joined_grant(&self, has_provider: bool) -> Grant {
         let follower = self.follower();
         let (mut publish, mut subscribe) = match self {
             Self::Provisioner { node } => self.client_grant(&esc(node)),
@@ -210,7 +210,7 @@ impl Account {
     }
 
     /// The part of [`key::MACHINES`] for a client or an engine.
-    pub fn machine_filter(&self) -> Option<String> {
+    pub(crate) fn machine_filter(&self) -> Option<String> {
         match self {
             Self::Provisioner { node } => Some(format!("{}.{}.>", key::MACHINES, esc(node))),
             Self::Engine { node } => Some(format!("{}.{}.{}.>", key::MACHINES, esc(node), key::ASSIGNMENTS)),

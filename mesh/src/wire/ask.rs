@@ -77,7 +77,7 @@ impl ConfigRequestError {
 }
 
 /// Encodes an answer: `{"value":…}` with the JSON as it is stored, or `{"error":"…"}`.
-pub fn encode_answer(answer: Result<&Json, &ConfigRequestError>) -> Vec<u8> {
+pub(crate) fn encode_answer(answer: Result<&Json, &ConfigRequestError>) -> Vec<u8> {
     let answer = answer.map_or_else(|error| AnswerOut::Error(error.to_string()), AnswerOut::Value);
     to_secret_bytes(&answer).to_vec()
 }

@@ -13,13 +13,13 @@ use crate::wire::nkey::PublicNkey;
 /// What a signature of a machine's keys says. These take the place of the subject in [`super::signature`].
 pub mod purpose {
     /// By the machine: these are its keys.
-    pub const JOIN: &str = "join";
+    pub(crate) const JOIN: &str = "join";
     /// By the controller: they replace the machine's earlier keys.
-    pub const ACCEPT: &str = "accept";
+    pub(crate) const ACCEPT: &str = "accept";
     /// By the controller: they must no longer be used.
-    pub const REMOVE: &str = "remove";
+    pub(crate) const REMOVE: &str = "remove";
     /// By the controller, for an invitation instead of a machine's keys.
-    pub const INVITE: &str = "invite";
+    pub(crate) const INVITE: &str = "invite";
 }
 
 /// The public keys of a machine. Signatures cover their JSON; Choria servers never sign a broker's nonce that looks like JSON.
@@ -50,7 +50,7 @@ pub struct JoinRequest {
 
 impl JoinRequest {
     /// Whether the machine has the private keys. Otherwise, removing it could revoke the keys of somebody else.
-    pub fn has_its_keys(&self) -> bool {
+    pub(crate) fn has_its_keys(&self) -> bool {
         let mut signed =
             [self.keys.client, self.keys.engine, self.keys.vault].into_iter().zip(&self.possession);
         signed.all(|(key, signature)| self.keys.is_signed(Some(signature), &[key], purpose::JOIN))
@@ -118,7 +118,7 @@ pub struct MeshMember {
 const MAX_NAMES: u32 = 100_000;
 
 /// Whether a machine with this name can join a mesh. Such names need no quotes in configuration files.
-pub fn is_host_name(text: &str) -> bool {
+pub(crate) fn is_host_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     text.len() <= 200
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -30,11 +30,11 @@ pub const SECRET_CHANGED: &str = "mesh-vault.secret-changed";
 /// Subject for requests of `quartermaster-mesh serve` to the vault.
 pub const VAULT_SERVICE: &str = "mesh-vault.service";
 /// Subject for requests to join.
-pub const JOIN: &str = "mesh-service.join";
+pub(crate) const JOIN: &str = "mesh-service.join";
 /// Subject for requests to renew logins.
 pub const RENEW: &str = "mesh-service.renew";
 /// Subject for asking a client about the health of a module. The machine is appended.
-pub const HEALTH: &str = "prov.health";
+pub(crate) const HEALTH: &str = "prov.health";
 /// Prefix of the inboxes for its replies. The machine is appended, so that it can't reply for others.
 pub const HEALTH_INBOX: &str = "_INBOX_mesh-service.health";
 /// Stream into which the broker copies everything that machines follow, as `mesh-machines.<node>.<bucket>.<rest of the key>`.
@@ -46,9 +46,9 @@ pub const DECLARED: &str = "mesh-controller_declared";
 /// Bucket with the keys of machines.
 pub const MEMBERS: &str = "mesh-service_members";
 /// Bucket with the last rollout of each module.
-pub const ROLLOUTS: &str = "mesh-service_rollouts";
+pub(crate) const ROLLOUTS: &str = "mesh-service_rollouts";
 /// Work queue with one message for each machine that a rollout has to change.
-pub const ROLLOUT_QUEUE: &str = "mesh-service_queue";
+pub(crate) const ROLLOUT_QUEUE: &str = "mesh-service_queue";
 
 /// Maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 1_024;
@@ -83,7 +83,7 @@ pub fn module_key(node: &str, module: &str) -> Result<String, FieldError> {
     key(&[node, module])
 }
 
-pub fn need_key(node: &str, module: &str, kind: &str, name: &str) -> Result<String, FieldError> {
+pub(crate) fn need_key(node: &str, module: &str, kind: &str, name: &str) -> Result<String, FieldError> {
     key(&[node, module, kind, name])
 }
 
@@ -92,7 +92,7 @@ pub fn config_key(node: &str, module: &str, name: &str) -> Result<String, FieldE
     key(&[node, module, name])
 }
 
-pub fn collect_key(node: &str, collection: &str, contributor: &str) -> Result<String, FieldError> {
+pub(crate) fn collect_key(node: &str, collection: &str, contributor: &str) -> Result<String, FieldError> {
     key(&[node, collection, contributor])
 }
 
@@ -101,7 +101,7 @@ pub fn bound_bucket(provider: &str) -> String {
 }
 
 /// The key for a module in the bucket of a provider.
-pub fn bound_key(
+pub(crate) fn bound_key(
     node: &str,
     module: &str,
     provision: &str,
@@ -148,7 +148,7 @@ pub fn ask_subject(node: &str) -> String {
 }
 
 /// Subject on which the client announces changed values of a module.
-pub fn changed_subject(node: &str, module: &str) -> String {
+pub(crate) fn changed_subject(node: &str, module: &str) -> String {
     format!("prov.changed.{}.{}", esc(node), esc(module))
 }
 
@@ -173,7 +173,7 @@ pub fn is_name(text: &str) -> bool {
 
 /// Whether `text` is valid in the name of a bucket: 1 to 200 of `A-Z a-z 0-9 _ -`. This also applies to the module names of
 /// providers, because their buckets are named after them.
-pub fn is_bucket_name(text: &str) -> bool {
+pub(crate) fn is_bucket_name(text: &str) -> bool {
     (1..=200).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-'))
 }

@@ -109,7 +109,7 @@ impl<'a> Fields<'a> {
         FieldError::new(self.at(member), what)
     }
 
-    pub fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
+    pub(crate) fn ensure(&self, is_good: bool, member: &str, what: &str) -> Result<(), FieldError> {
         if is_good { Ok(()) } else { Err(self.fault(member, what)) }
     }
 
@@ -149,7 +149,7 @@ impl<'a> Fields<'a> {
         self.text(member)?.as_deref().map(parse).transpose().map_err(|what| self.fault(member, what))
     }
 
-    pub fn needed_checked(
+    pub(crate) fn needed_checked(
         &mut self,
         member: &str,
         is_good: impl FnOnce(&str) -> Result<(), &'static str>,
@@ -175,7 +175,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub fn needed_count(&mut self, member: &str) -> Result<u64, FieldError> {
+    pub(crate) fn needed_count(&mut self, member: &str) -> Result<u64, FieldError> {
         self.count(member)?.ok_or_else(|| self.fault(member, "is missing"))
     }
 
@@ -212,7 +212,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Adds the places of all members that have not been read to `unknown`.
-    pub fn note_unknown(&self, unknown: &mut Vec<String>) {
+    pub(crate) fn note_unknown(&self, unknown: &mut Vec<String>) {
         unknown.extend(self.members.keys().map(|member| self.at(member)));
     }
 }

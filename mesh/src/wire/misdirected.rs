@@ -6,11 +6,11 @@ use quartermaster_kit::json::{self, Limits};
 use serde_json::value::RawValue;
 
 /// Headers that only occur in replies of the broker itself.
-pub const BROKER_HEADERS: [&str; 2] = ["Nats-Stream", "Nats-Subject"];
+pub(crate) const BROKER_HEADERS: [&str; 2] = ["Nats-Stream", "Nats-Subject"];
 
 /// Whether `body` is a reply of the broker itself. By naming a bucket's subject as reply subject, anyone can make the broker
 /// write its reply into the bucket. To store JSON that looks like a publish acknowledgement, add another member.
-pub fn is_broker_answer(body: &[u8]) -> bool {
+pub(crate) fn is_broker_answer(body: &[u8]) -> bool {
     let Ok(members) = json::object::<BTreeMap<String, &RawValue>>(body, &Limits::FRAME) else {
         return false;
     };

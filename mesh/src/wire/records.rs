@@ -167,7 +167,7 @@ impl fmt::Debug for Consumer<'_> {
 }
 
 /// Encodes the list for `${consumers:…}` as compact JSON on one line.
-pub fn encode_list(consumers: &[Consumer<'_>]) -> Zeroizing<String> {
+pub(crate) fn encode_list(consumers: &[Consumer<'_>]) -> Zeroizing<String> {
     to_secret_text(consumers)
 }
 

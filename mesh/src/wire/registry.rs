@@ -43,10 +43,10 @@ named_enum! {
 
 impl Kind {
     /// The placement kinds. Their values are part of the plan.
-    pub const PLACEMENT: [Self; 5] = [Self::Dir, Self::Access, Self::Port, Self::Seat, Self::Machine];
+    pub(crate) const PLACEMENT: [Self; 5] = [Self::Dir, Self::Access, Self::Port, Self::Seat, Self::Machine];
 
     /// Whether values of this kind are part of the plan.
-    pub fn is_placement(self) -> bool {
+    pub(crate) fn is_placement(self) -> bool {
         Self::PLACEMENT.contains(&self)
     }
 

@@ -97,7 +97,7 @@ named_enum! {
 
 impl Action {
     /// Whether the file changed, so that its program must be notified.
-    pub const fn is_change(self) -> bool {
+    pub(crate) const fn is_change(self) -> bool {
         matches!(self, Self::Written | Self::Restored | Self::Seeded)
     }
 }
@@ -184,7 +184,7 @@ impl Report {
     }
 
     /// Compares two reports, ignoring their time.
-    pub fn equals_except_time(&self, other: &Self) -> bool {
+    pub(crate) fn equals_except_time(&self, other: &Self) -> bool {
         Self { at: self.at, ..other.clone() } == *self
     }
 }

@@ -44,7 +44,7 @@ pub enum SignatureError {
 }
 
 /// The text that is signed: format, serial number, subject, and the hash of the body, each on its own line.
-pub fn signed_text(serial: u64, subject: &str, body: &[u8]) -> String {
+pub(crate) fn signed_text(serial: u64, subject: &str, body: &[u8]) -> String {
     format!("{CONTEXT}\n{serial}\n{subject}\n{}", hex::encode(Sha256::digest(body)))
 }
 

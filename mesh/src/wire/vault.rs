@@ -14,7 +14,7 @@ use super::{FieldError, key::is_name, message::Fields, stamp};
 /// Maximum length of a value, in bytes.
 pub const MAX_VALUE: usize = 512 * 1024;
 /// Difference in length between a sealed box and its content, in bytes.
-pub const BOX_OVERHEAD: usize = 48;
+pub(crate) const BOX_OVERHEAD: usize = 48;
 /// Length of the header before the value in a sealed answer, in bytes: the request's nonce and the value's version.
 const ANSWER_HEAD: usize = 16;
 /// Maximum length of a reason, in characters.
@@ -128,7 +128,7 @@ impl GetRequest {
     }
 
     /// Returns the value from a decrypted answer. `None` if the answer belongs to another request or has another version.
-    pub fn value_in<'a>(&self, version: u64, answer: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn value_in<'a>(&self, version: u64, answer: &'a [u8]) -> Option<&'a [u8]> {
         answer.strip_prefix(&self.answer_head(version))
     }
 

@@ -8,12 +8,7 @@ pub mod kv;
 pub mod vault_site;
 pub mod web;
 
-use std::{
-    fs,
-    path::Path,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::{fs, path::Path};
 
 use nkeys::KeyPair;
 use quartermaster_mesh::bus::{Bus, BusSettings};
@@ -21,7 +16,6 @@ use quartermaster_mesh::operator::{User, configuration};
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_testkit::broker::{Broker, BrokerOptions};
 pub use quartermaster_testkit::kv_lab;
-use quartermaster_testkit::require;
 use tempfile::TempDir;
 
 /// A running broker. It is stopped on drop.

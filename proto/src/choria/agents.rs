@@ -222,7 +222,7 @@ impl<'a> OutputFields<'a> {
     ///
     /// # Errors
     /// [`RpcError::Output`] if it is not a string.
-    pub fn string_or_empty(&self, key: &'static str) -> Result<String, RpcError> {
+    pub(crate) fn string_or_empty(&self, key: &'static str) -> Result<String, RpcError> {
         self.or_default(key, "string")
     }
 

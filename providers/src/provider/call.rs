@@ -253,13 +253,13 @@ impl CallError {
     }
 
     #[must_use]
-    pub const fn with_outcome(mut self, outcome: CallOutcome) -> Self {
+    pub(crate) const fn with_outcome(mut self, outcome: CallOutcome) -> Self {
         self.outcome = outcome;
         self
     }
 
     #[must_use]
-    pub fn with_texts(mut self, change: impl Fn(&str) -> String) -> Self {
+    pub(crate) fn with_texts(mut self, change: impl Fn(&str) -> String) -> Self {
         self.error.message = change(&self.error.message);
         self.error.detail = self.error.detail.as_deref().map(change);
         self

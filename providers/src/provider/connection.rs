@@ -30,7 +30,7 @@ const CHUNK: usize = 64 * 1024;
 const MAX_WARNINGS: usize = 32;
 
 /// For frames without values from users, which are always sent.
-pub const ANY_SIZE: Limits = Limits { max_bytes: usize::MAX, ..Limits::PROVIDER };
+pub(crate) const ANY_SIZE: Limits = Limits { max_bytes: usize::MAX, ..Limits::PROVIDER };
 
 /// What is known about a process. [`Connection::until`] waits for a change.
 #[derive(Debug, Default)]
@@ -233,7 +233,7 @@ impl Connection {
     }
 
     /// Why it has to be replaced, if it does.
-    pub fn why_retired(&self) -> Option<String> {
+    pub(crate) fn why_retired(&self) -> Option<String> {
         match &self.status().phase {
             Phase::Retired(why) => Some(why.clone()),
             Phase::Starting | Phase::Ready | Phase::Ending => None,
@@ -241,7 +241,7 @@ impl Connection {
     }
 
     /// Gives the process no new calls, because it ends.
-    pub fn stop_calls(&self) {
+    pub(crate) fn stop_calls(&self) {
         self.leave_ready(Phase::Ending);
     }
 
@@ -254,7 +254,7 @@ impl Connection {
     }
 
     /// Ends all open calls with this error; `error` gets the name of each. Later output is ignored.
-    pub fn fail_calls(&self, error: impl Fn(&str) -> CallError) {
+    pub(crate) fn fail_calls(&self, error: impl Fn(&str) -> CallError) {
         for pending in self.pending.take().into_iter().flat_map(BTreeMap::into_values) {
             if let PendingReply::Call(open) = pending {
                 // Nobody may wait any more.
@@ -269,7 +269,7 @@ impl Connection {
     }
 
     /// Remembers a request. Call this before writing it.
-    pub fn expect_reply(&self, id: CallId, pending: PendingReply) {
+    pub(crate) fn expect_reply(&self, id: CallId, pending: PendingReply) {
         if let Some(all) = self.pending.borrow_mut().as_mut() {
             all.insert(id, pending);
         }
@@ -287,7 +287,7 @@ impl Connection {
     }
 
     /// Closes the standard input, even in the middle of a frame.
-    pub async fn close_input(&self) {
+    pub(crate) async fn close_input(&self) {
         self.closing_input.cancel();
         *self.input.lock().await = None;
     }

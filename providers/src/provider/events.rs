@@ -177,7 +177,7 @@ pub struct LogLine {
 }
 
 /// Reads standard error until it ends, and calls `say` with each line to log.
-pub async fn read_log(
+pub(crate) async fn read_log(
     mut pipe: impl AsyncRead + Unpin,
     stderr: &RefCell<Stderr>,
     mut say: impl FnMut(LogLine),

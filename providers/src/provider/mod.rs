@@ -21,24 +21,20 @@ mod timeouts;
 #[cfg(test)]
 mod tests;
 
-pub use call::{
-    CallError, CallOutcome, JsonAction, ProgressSink, ProviderCall, ProviderReply, ProviderRequest,
-};
-pub use compat::UndoForm;
+pub(crate) use call::ProgressSink;
+pub use call::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderReply, ProviderRequest};
 pub use confine::{MemorySize, ProviderConfine};
 pub use environment::{Inherit, ProviderEnv, check_variables};
-pub use events::{
-    CallEnded, Load, LogLine, ProcessId, ProviderEvent, ProviderSink, ProviderSnapshot, TraceLine, TraceSink,
-};
+pub use events::{CallEnded, Load, LogLine, ProviderEvent, ProviderSink, TraceLine, TraceSink};
+pub(crate) use events::{ProcessId, ProviderSnapshot};
 pub use probe::{Probed, probe, probe_by_describe};
 pub use program::{ProgramDigest, Trust, command, digest, has_schema_digest, schema_digest};
 pub use restart::Restart;
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
-    AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat,
-    ProviderSettings, ProviderSource, SchemaProbe, StartMode, StrayStdout, ValueForm,
+    AllowedPrograms, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat, ProviderSettings,
+    ProviderSource, SchemaProbe, StartMode, StrayStdout,
 };
-pub use timeouts::Timeouts;
 
 use std::fmt;
 use std::path::Path;
@@ -149,7 +145,7 @@ impl ProviderHandle {
     /// Makes a call and waits for its result. If `cancelled` completes first, cancels the call and still waits for its result,
     /// since only that says what was done. This wait is limited by the `cancel` timeout if the provider supports cancelling,
     /// otherwise by `abandon`.
-    pub async fn call_until(
+    pub(crate) async fn call_until(
         &self,
         call: ProviderCall,
         progress: Option<ProgressSink>,

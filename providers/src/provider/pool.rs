@@ -160,7 +160,7 @@ impl Pool {
     }
 
     /// Removes cancelled calls from the queue.
-    pub fn remove_cancelled(self: &Rc<Self>) {
+    pub(crate) fn remove_cancelled(self: &Rc<Self>) {
         let is_cancelled = |call: &QueuedCall| call.answer.is_closed() || call.cancel.is_cancelled();
         let queue = std::mem::take(&mut self.state.borrow_mut().queue);
         let (cancelled, queue): (VecDeque<_>, _) = queue.into_iter().partition(is_cancelled);

@@ -36,7 +36,7 @@ pub struct ProviderSession {
 
 impl ProviderSession {
     /// Combines the schema of a process with our settings.
-    pub fn negotiate(
+    pub(crate) fn negotiate(
         schema: Arc<Schema>,
         settings: Arc<ProviderSettings>,
         masks: Masks,
@@ -107,14 +107,14 @@ impl ProviderSession {
     }
 
     /// Registers the secrets in these attributes for masking.
-    pub fn mask_attrs(&self, action: &str, attrs: &Members) {
+    pub(crate) fn mask_attrs(&self, action: &str, attrs: &Members) {
         if let Some(declared) = self.schema.actions.get(action) {
             self.masks.cover_call(declared.attrs.sensitive(attrs));
         }
     }
 
     /// Encodes a [`JsonAction`]. Its attributes are only parsed if some have to be converted or masked.
-    pub fn encode_json_action(
+    pub(crate) fn encode_json_action(
         &self,
         id: CallId,
         json_action: &JsonAction,
@@ -274,7 +274,7 @@ struct MaskState {
 
 impl Masks {
     /// Masks these values permanently.
-    pub fn cover_config<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
+    pub(crate) fn cover_config<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
         let mut state = self.lock();
         state.config.cover(values.clone());
         state.all.cover(values.clone());
@@ -282,7 +282,7 @@ impl Masks {
     }
 
     /// Masks these values of one call. They are forgotten after at least `REMEMBERED` more calls.
-    pub fn cover_call<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
+    pub(crate) fn cover_call<'a>(&self, values: impl IntoIterator<Item = &'a Value> + Clone) {
         if values.clone().into_iter().next().is_none() {
             return;
         }

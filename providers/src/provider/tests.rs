@@ -44,7 +44,7 @@ pub struct Fake {
     signals: mpsc::UnboundedReceiver<(Instant, Signal)>,
 }
 
-pub fn start_fake(fakes: &Fakes) -> Process {
+pub(crate) fn start_fake(fakes: &Fakes) -> Process {
     let [(stdin, input), (stdout, output), (stderr, errors)] = [duplex(PIPE), duplex(PIPE), duplex(PIPE)];
     let (exit, exited) = oneshot::channel();
     let (sent, signals) = mpsc::unbounded_channel();

@@ -18,9 +18,8 @@ mod tests;
 pub use call::{Boxed, Providers, StepCall, StepPort};
 pub use config::{OnFailure, StepConfig, StepError, StepsConfig};
 pub use expression::{BinaryOperator, PartialValue, Scope, StepReference, StepTemplate};
-pub use ledger::{
-    EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,
-};
+pub(crate) use ledger::UndoState;
+pub use ledger::{EntryState, Ledger, StepEntry, StepLog, UnresolvedReason, UnresolvedStep};
 pub use record::LedgerRecord;
 pub use retry::StepRetry;
 pub use scope::{helper_secrets, mask, pruned};

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quartermaster_kit::provider::{Execute, Executed, Limits, Members, UndoRequest, Value};
 use quartermaster_providers::provider::{

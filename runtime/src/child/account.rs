@@ -101,7 +101,7 @@ fn group_id(name: &str) -> Result<Gid, AccountError> {
 pub const SETPRIV: &str = "setpriv";
 
 /// Builds the command that runs `program` as `USER` or `USER:GROUP` with that user's groups and without capabilities.
-pub fn command_as(user: &str, program: &OsStr) -> Command {
+pub(crate) fn command_as(user: &str, program: &OsStr) -> Command {
     let (user, group) = user.split_once(':').unwrap_or((user, user));
     let mut command = Command::new(SETPRIV);
     command.args(["--reuid", user, "--regid", group, "--init-groups"]);
@@ -111,7 +111,7 @@ pub fn command_as(user: &str, program: &OsStr) -> Command {
 
 /// Starts a command of [`command_as`] with the capabilities for switching users, if this process has them. The ambient set
 /// belongs to the thread and is cleared afterwards, so that no other program inherits the capabilities.
-pub fn spawn_with_rights(command: &mut Command) -> io::Result<Child> {
+pub(crate) fn spawn_with_rights(command: &mut Command) -> io::Result<Child> {
     for right in [CapabilitySet::SETUID, CapabilitySet::SETGID] {
         // This fails without the capabilities. Root doesn't need them; for other users, `setpriv` reports the error.
         let _ = configure_capability_in_ambient_set(right, true);

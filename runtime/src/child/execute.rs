@@ -224,7 +224,7 @@ pub const MAX_LINES: usize = 200;
 /// Maximum number of bytes logged per run.
 pub const MAX_BYTES: usize = 64 * 1024;
 /// Number of last lines kept for errors and the status page.
-pub const TAIL_LINES: usize = 10;
+pub(crate) const TAIL_LINES: usize = 10;
 /// The longest kept line, in bytes.
 pub const TAIL_LINE: usize = 512;
 

@@ -5,6 +5,5 @@ mod program;
 
 pub use self::out::{list, table};
 pub use self::program::{
-    AnyCommand, CommandLine, CompletionsArgs, LogArgs, ManArgs, Program, definition, log_to_stderr, parse,
-    skip_global_flags, start,
+    AnyCommand, CommandLine, LogArgs, Program, definition, log_to_stderr, parse, skip_global_flags, start,
 };

@@ -8,7 +8,6 @@ use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Ta
 use rustix::fs::fstat;
 
 pub use crate::telemetry::say;
-use crate::telemetry::{is_journal, with_priorities};
 
 /// Writes to standard output until its reader closes it. Later output is discarded; the command continues and its exit code is
 /// unaffected.

@@ -222,7 +222,7 @@ impl Faults {
     }
 
     /// Adds a warning, or an error with `strict: true`.
-    pub fn error_if_strict(&mut self, key: &str, what: impl Into<String>, help: &str) {
+    pub(crate) fn error_if_strict(&mut self, key: &str, what: impl Into<String>, help: &str) {
         let severity = if self.strict { Severity::Error } else { Severity::Warning };
         self.about(severity, key, what, help);
     }

@@ -27,7 +27,7 @@ impl Heartbeat {
     }
 
     /// Number of heartbeats so far.
-    pub fn beats(&self) -> u64 {
+    pub(crate) fn beats(&self) -> u64 {
         self.beats.load(Ordering::Relaxed)
     }
 

@@ -337,7 +337,7 @@ pub fn plain_text(text: &str, quote: bool) -> String {
 }
 
 /// Formats `text` as a JSON string with quotes.
-pub fn json_text(text: &str) -> String {
+pub(crate) fn json_text(text: &str) -> String {
     // All harmful characters are below U+10000, so four digits are enough.
     escaped(text, true, |c| format!("\\u{:04x}", c as u32))
 }

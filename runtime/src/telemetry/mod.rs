@@ -19,9 +19,11 @@ use std::sync::Arc;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-pub use self::layer::{LogLayer, json_text, plain_text};
+pub(crate) use self::layer::LogLayer;
+pub use self::layer::plain_text;
 pub use self::settings::{LogConfig, LogLevel, LogTarget};
-pub use self::sink::{LogFile, Sink, is_journal, say, with_priorities};
+pub use self::sink::say;
+pub(crate) use self::sink::{LogFile, Sink, is_journal};
 use crate::notify;
 
 /// How a line looks.

@@ -97,7 +97,7 @@ impl LogFile {
     }
 
     /// The mode of the file if it grants more than 0640.
-    pub fn loose_mode(&self) -> Option<u32> {
+    pub(crate) fn loose_mode(&self) -> Option<u32> {
         let metadata = self.lock().file.metadata().ok()?;
         let mode = metadata.permissions().mode() & 0o7777;
         (metadata.is_file() && mode & LOOSE != 0).then_some(mode)
@@ -118,7 +118,7 @@ impl LogFile {
 const STREAM: &str = "JOURNAL_STREAM";
 
 /// True if this descriptor is connected to the systemd journal.
-pub fn is_journal(descriptor: impl AsFd) -> bool {
+pub(crate) fn is_journal(descriptor: impl AsFd) -> bool {
     std::env::var(STREAM).is_ok_and(|stream| is_stream(descriptor, &stream))
 }
 
@@ -137,7 +137,7 @@ pub(super) const fn priority_prefix(level: Level) -> &'static str {
 }
 
 /// Adds a priority prefix to each line that starts like an error or warning.
-pub fn with_priorities(text: &str) -> String {
+pub(crate) fn with_priorities(text: &str) -> String {
     text.split_inclusive('\n')
         .map(|line| match line {
             // `error: …`, or `file:line:column: error: …`.

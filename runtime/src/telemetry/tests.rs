@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use time::OffsetDateTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 
+use super::layer::json_text;
 use super::*;
 use crate::telemetry::LogLevel;
 

@@ -15,7 +15,8 @@ use rustix::process::geteuid;
 use serde::Serialize;
 
 pub use self::examine::examine;
-pub use self::render::{Style, render};
+pub(crate) use self::render::Style;
+pub use self::render::render;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::{FaultKind, Faults};
 use quartermaster_runtime::exit::Exit;
@@ -76,7 +77,7 @@ fn list<S: serde::Serializer>(faults: &Faults, serializer: S) -> Result<S::Ok, S
 }
 
 /// Loads both files and checks what they refer to. If there are errors, the configuration may be `None`.
-pub fn load_and_examine(
+pub(crate) fn load_and_examine(
     yaml: &Path,
     choria: Option<&Path>,
     system: &SystemContext<'_>,

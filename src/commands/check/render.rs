@@ -19,7 +19,7 @@ pub enum Style {
 
 impl Style {
     /// Source lines on a terminal, in colour unless `NO_COLOR` is set or the terminal is dumb; single lines elsewhere.
-    pub fn of_terminal(is_terminal: bool, env: &dyn Environment) -> Self {
+    pub(crate) fn of_terminal(is_terminal: bool, env: &dyn Environment) -> Self {
         if is_terminal { Self::Excerpts { color: allows_color(|name| env.get(name)) } } else { Self::Lines }
     }
 }

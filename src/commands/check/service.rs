@@ -74,7 +74,7 @@ impl InstalledService {
     }
 
     /// The environment if `user` started the program from the current shell.
-    pub fn of_user(user: &str, env: &dyn Environment) -> Result<Self, AccountError> {
+    pub(crate) fn of_user(user: &str, env: &dyn Environment) -> Result<Self, AccountError> {
         let account = UnixAccount::find(user, None, &[])?;
         let mut environment = variables(&account, &env.get("PATH").unwrap_or_default());
         environment.extend(env.get("STATE_DIRECTORY").map(|folder| ("STATE_DIRECTORY".to_owned(), folder)));

@@ -45,7 +45,7 @@ impl InstanceReply {
     }
 
     /// True if the instance doesn't know the requested host.
-    pub fn is_unknown_host(&self) -> bool {
+    pub(crate) fn is_unknown_host(&self) -> bool {
         self.body.as_ref().is_err_and(|error| error.code == "unknown_host")
     }
 }
@@ -60,7 +60,7 @@ pub struct InstanceReplies {
 
 impl InstanceReplies {
     /// True if all known instances replied without an error.
-    pub fn is_success(&self) -> bool {
+    pub(crate) fn is_success(&self) -> bool {
         self.silent.is_empty() && self.replies.iter().all(|reply| reply.body.is_ok())
     }
 

@@ -17,7 +17,7 @@ use secrecy::SecretString;
 use serde_json::Value;
 
 use self::args::similar_host;
-pub use self::args::{AccessArgs, VerbCommand, WatchArgs};
+pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 

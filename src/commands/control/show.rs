@@ -55,7 +55,7 @@ pub fn problems(replies: &InstanceReplies) -> Vec<String> {
 }
 
 /// Adds an error for each response to this verb that can't be read. The response stays, so that `--json` still shows it.
-pub fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
+pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
     let fault = |body: &Value| match verb {
         "status" => read::<StatusReply>(body).err(),
         "hosts" => read::<HostsReport>(body).err(),

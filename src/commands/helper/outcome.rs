@@ -158,7 +158,7 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
 }
 
 /// Warns if a server with this configuration would refuse to be called back.
-pub fn missing_policy(reply: &HelperReply) -> Option<String> {
+pub(crate) fn missing_policy(reply: &HelperReply) -> Option<String> {
     let allows = |line: &str| {
         let words: Vec<_> = line.split_whitespace().collect();
         matches!(words[..], ["policy", "default", "allow"] | ["allow", _, "*", ..])
@@ -176,7 +176,7 @@ pub fn missing_policy(reply: &HelperReply) -> Option<String> {
 }
 
 /// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
-pub fn unknown_keys(reply: &Value) -> Vec<String> {
+pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
     let unknown = members.keys().filter(|key| !KEYS.contains(&key.as_str()));
     unknown
@@ -345,7 +345,7 @@ pub struct CertificateProblems {
 
 /// Checks `certificate` against the CA certificates `ca`, the optional CSR and the time `now` in Unix seconds. All are in PEM
 /// format.
-pub fn examine_certificate(
+pub(crate) fn examine_certificate(
     certificate: &str,
     ca: &str,
     csr: Option<&str>,

@@ -106,7 +106,7 @@ impl HelperReport {
     }
 
     /// Redacts all secrets. Output that isn't JSON is removed completely, because it can contain secrets anywhere.
-    pub fn redact(&mut self) {
+    pub(crate) fn redact(&mut self) {
         redact(&mut self.input);
         if matches!(self.stdout, Some(Value::String(_))) {
             self.stdout = None;

@@ -49,7 +49,7 @@ pub type SchemaWithWarnings = (Arc<Schema>, Vec<Warning>);
 ///
 /// # Errors
 /// The digest doesn't match the pinned one, the program can't be run, or its schema is invalid.
-pub async fn cached_schema(
+pub(crate) async fn cached_schema(
     settings: &ProviderSettings,
     by_describe: bool,
 ) -> Result<SchemaWithWarnings, CallError> {

@@ -15,7 +15,7 @@ use crate::machine::user_folder;
 const MAX_BYTES: u8 = 64;
 
 /// Reads the key in this file, by default the user's own, or creates it. Without a home directory, there is no default key.
-pub fn read_or_create(given: Option<&Path>) -> Result<Option<Seal>, RecordError> {
+pub(crate) fn read_or_create(given: Option<&Path>) -> Result<Option<Seal>, RecordError> {
     let Some(path) = given.map(Path::to_owned).or_else(default_path) else { return Ok(None) };
     // `read_key` replaces a file that isn't a key, which must not happen to a file that was named by mistake.
     if given.is_some() && path.metadata().is_ok_and(|file| file.len() > 0) {

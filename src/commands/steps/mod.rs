@@ -8,7 +8,7 @@ pub(crate) mod key;
 mod migrate;
 pub(crate) mod output;
 pub(crate) mod record;
-pub mod scenario;
+pub(crate) mod scenario;
 pub(crate) mod session;
 pub(crate) mod undo;
 

@@ -149,7 +149,7 @@ impl RunOutput {
     }
 
     /// Shows the steps that can't be undone, because their providers returned no undo.
-    pub fn show_permanent(&self, ledger: &Ledger) {
+    pub(crate) fn show_permanent(&self, ledger: &Ledger) {
         ledger.permanent().for_each(|entry| self.show(RunEvent::Permanent(entry)));
     }
 

@@ -27,7 +27,7 @@ const MAX_BYTES: u64 = 1 << 30;
 /// Maximum number of unreadable lines in an error message.
 const MAX_LISTED: usize = 10;
 /// An object with only this member is an encrypted value.
-pub const SEALED: &str = "x_sealed";
+pub(crate) const SEALED: &str = "x_sealed";
 /// The members of a record that may contain secrets.
 const VALUES: [&str; 4] = ["scope", "attrs", "outputs", "undo"];
 const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: 140, max_items: 16_000_000 };
@@ -82,7 +82,7 @@ impl RunSecrets {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).text(text)
     }
 
-    pub fn mask_value(&self, value: &Value) -> Value {
+    pub(crate) fn mask_value(&self, value: &Value) -> Value {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).value(value)
     }
 }
@@ -216,7 +216,7 @@ impl RunRecord {
     }
 
     /// A record that writes nothing.
-    pub fn discarded(secrets: RunSecrets) -> Self {
+    pub(crate) fn discarded(secrets: RunSecrets) -> Self {
         Self { path: PathBuf::new(), file: None, key: None, run: String::new(), secrets }
     }
 

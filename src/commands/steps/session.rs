@@ -35,7 +35,7 @@ pub type Schemas = BTreeMap<String, Arc<Schema>>;
 
 /// Ends the action of an undo call whose attributes could not all be evaluated. Without them, the call could remove something
 /// else, so it is recorded but never sent.
-pub const INCOMPLETE: &str = " (incomplete)";
+pub(crate) const INCOMPLETE: &str = " (incomplete)";
 
 /// Replaces the undo that a provider returns for a step.
 pub trait UndoOverride: std::fmt::Debug + Send + Sync {
@@ -176,7 +176,7 @@ impl StepsSession {
     }
 
     /// Returns the result of the steps, or why the record could not be written.
-    pub fn unless_broken<T>(&self, result: Option<T>) -> Result<T, RecordError> {
+    pub(crate) fn unless_broken<T>(&self, result: Option<T>) -> Result<T, RecordError> {
         let broken = self.broken.lock().unwrap_or_else(PoisonError::into_inner).take();
         let lost = || RecordError::Busy(self.record.path.clone());
         result.ok_or_else(|| broken.unwrap_or_else(lost))

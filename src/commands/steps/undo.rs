@@ -17,7 +17,7 @@ use crate::commands::steps::scenario::{self, VariableArgs};
 use crate::config::Config;
 
 /// The status of an undo that had nothing to do.
-pub const NOTHING_TO_UNDO: &str = "nothing to undo";
+pub(crate) const NOTHING_TO_UNDO: &str = "nothing to undo";
 
 /// What differs between the commands that undo a run.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use crate::machine::SystemContext;
 
 /// The default path: the first existing file in the home directory, then in the system's folders. If there is none, a path that
 /// doesn't exist.
-pub fn default_path(system: &SystemContext<'_>) -> PathBuf {
+pub(crate) fn default_path(system: &SystemContext<'_>) -> PathBuf {
     let home = system.home().map(PathBuf::from);
     let users = home.iter().flat_map(|home| [home.join(".choriarc"), home.join(".mcollective")]);
     let systems = ["/etc/choria/client.conf", "/usr/local/etc/choria/client.conf"].map(PathBuf::from);
@@ -174,7 +174,7 @@ pub enum CfgLine<'t> {
 const BLANKS: [char; 5] = [' ', '\t', '\n', '\u{c}', '\r'];
 
 /// Parses all lines that are neither blank nor comments.
-pub fn parse_lines(text: &str) -> impl Iterator<Item = CfgLine<'_>> {
+pub(crate) fn parse_lines(text: &str) -> impl Iterator<Item = CfgLine<'_>> {
     let mut offset = 0_usize;
     text.split('\n').enumerate().filter_map(move |(number, raw)| {
         let start = offset;

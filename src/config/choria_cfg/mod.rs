@@ -11,7 +11,10 @@ use std::time::Duration;
 
 use serde_json::Value as Json;
 
-pub use self::files::{CfgLine, default_path, parse_lines, read};
+pub(crate) use self::files::default_path;
+#[cfg(test)]
+pub(crate) use self::files::parse_lines;
+pub use self::files::read;
 use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
 
 use crate::config::SECRET_KEYS;

@@ -102,7 +102,7 @@ fn extend_host(host: &mut Map<String, Value>) {
 }
 
 /// Adds the old members to the schema of a response, as optional and deprecated properties.
-pub fn extend_schema(mut schema: TypeSchema) -> TypeSchema {
+pub(crate) fn extend_schema(mut schema: TypeSchema) -> TypeSchema {
     let count = |name: &str, parts: Vec<&str>| {
         let description = match parts.as_slice() {
             [] => "Always 0.".to_owned(),
@@ -145,7 +145,7 @@ fn properties<'a>(schema: &'a mut TypeSchema, of: &str) -> Option<&'a mut Map<St
 }
 
 /// Adds `exit` to the JSON output of a control command. It has today's exit code.
-pub fn with_exit(mut output: Value, exit: Exit) -> Value {
+pub(crate) fn with_exit(mut output: Value, exit: Exit) -> Value {
     if let Some(output) = output.as_object_mut() {
         output.insert("exit".to_owned(), exit.code().into());
     }

@@ -37,7 +37,7 @@ pub fn current(name: &str) -> Option<&'static [HostState]> {
 }
 
 /// The values that a field of a request accepts besides those in its schema. An empty state selects all servers.
-pub fn hidden_values(field: &str) -> impl Iterator<Item = &'static str> {
+pub(crate) fn hidden_values(field: &str) -> impl Iterator<Item = &'static str> {
     let values = STATES.into_iter().map(|(name, _)| name).chain([""]);
     (field == FIELD).then_some(values).into_iter().flatten()
 }

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use maud::Markup;
 use maud::html;
-use quartermaster_runtime::page::{Text, grouped, time_of_day};
+use quartermaster_runtime::page::{grouped, time_of_day};
 
 use super::table_head;
 use crate::web::rate::{Range, Rate};

@@ -7,7 +7,7 @@ use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
 use quartermaster_actors::model::{AttemptResult, Counts, HostState};
 use quartermaster_proto::choria::Identity;
 
-pub const FIRST_NAME: &str = "a_host-1.example.net";
+pub(crate) const FIRST_NAME: &str = "a_host-1.example.net";
 
 /// Text that a hostile helper could write.
 const HOSTILE_TEXT: &str = "</pre><script>alert(1)</script> \u{1b}[2J\u{202e}evil\u{200b} & \"quoted\" 'x' <img src=x onerror=alert(1)>";

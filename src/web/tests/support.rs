@@ -28,7 +28,7 @@ use crate::web::*;
 
 pub const SOON: Duration = Duration::from_secs(20);
 pub const ADMIN: &str = "admin-token-of-the-test";
-pub const READER: &str = "read-token-of-the-test";
+pub(crate) const READER: &str = "read-token-of-the-test";
 pub const WARNING: &str = "everybody can control this instance";
 
 pub struct Site {
@@ -69,7 +69,7 @@ impl Answer {
     }
 
     /// The CSRF token in the forms of this page.
-    pub fn csrf(&self) -> String {
+    pub(crate) fn csrf(&self) -> String {
         let (_, after) = self.body.split_once("name=\"csrf\" value=\"").expect("a form");
         after.split('"').next().unwrap().to_owned()
     }
@@ -181,7 +181,7 @@ impl Site {
         Self::open_with(tokens(false, false), None).await
     }
 
-    pub async fn open_for_admins() -> Self {
+    pub(crate) async fn open_for_admins() -> Self {
         Self::open_with(tokens(true, false), None).await
     }
 

@@ -12,7 +12,7 @@ use super::support::*;
 use crate::web::AccessSettings;
 
 /// Starts a listener with a certificate for `localhost` and returns both.
-pub async fn open_with_tls() -> (Site, CertificateDer<'static>) {
+pub(crate) async fn open_with_tls() -> (Site, CertificateDer<'static>) {
     let issued = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate = issued.cert.der().clone();
     let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();

@@ -11,7 +11,7 @@ pub mod site;
 pub mod tap;
 
 pub use quartermaster_testkit::wait::eventually_blocking_within;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Time limit for things that normally take seconds. It only matters for failing tests.
 pub const PATIENCE: Duration = Duration::from_mins(2);

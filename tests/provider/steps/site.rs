@@ -4,14 +4,12 @@ pub use quartermaster_testkit::wait::eventually_blocking;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use quartermaster_testkit::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::support::{program, text};
-
 
 /// The providers of every file.
 const HEAD: &str = "providers:\n  things: {source: \"exec:./bin/things\"}\n";

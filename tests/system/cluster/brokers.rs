@@ -10,7 +10,7 @@ use super::election::{ACCOUNTS, make_bucket, with_login};
 use super::shared::{repeated, share, shares, wait_until_sharing};
 use super::site::{Member, members};
 use crate::support::site::{PATIENCE, Site};
-use crate::support::{Broker, BrokerOptions, eventually_within, free_port, sized};
+use crate::support::{Broker, BrokerOptions, eventually_within, sized};
 
 /// A site at the first of three brokers, and the other two.
 fn site(extra: &str) -> (Site, Vec<Broker>, TempDir) {

@@ -187,7 +187,7 @@ impl RosterEntry {
     }
 
     /// Why the last attempt failed. `None` if the helper deferred the server.
-    pub fn last_failure(&self) -> Option<&AttemptFailure<Instant>> {
+    pub(crate) fn last_failure(&self) -> Option<&AttemptFailure<Instant>> {
         self.history.failure.as_deref().filter(|failure| failure.cause != AttemptFailure::DEFERRED)
     }
 

@@ -20,11 +20,13 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
-pub use self::entry::{ContactPhase, RosterEntry, ServerState};
-pub use self::outcomes::AfterCycle;
-pub use self::provider_steps::AbandonedSteps;
+pub use self::entry::ServerState;
+pub(crate) use self::entry::{ContactPhase, RosterEntry};
+pub(crate) use self::outcomes::AfterCycle;
+pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
-pub use self::sightings::{Sighting, SightingOutcome};
+pub use self::sightings::Sighting;
+pub(crate) use self::sightings::SightingOutcome;
 use crate::host::Resume;
 use crate::journal::LastCommand;
 use crate::model::{Counts, HostState};
@@ -136,12 +138,12 @@ impl Roster {
     }
 
     /// When [`Self::handle_timeouts`] must be called next.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(when, _)| *when)
     }
 
     /// Returns and clears the state changes that happened outside of a cycle.
-    pub fn take_events(&mut self) -> Vec<RosterEvent> {
+    pub(crate) fn take_events(&mut self) -> Vec<RosterEvent> {
         std::mem::take(&mut self.events)
     }
 
@@ -158,7 +160,7 @@ impl Roster {
     }
 
     /// Like [`Self::admit`], but only for servers whose cycle was interrupted between `configure` and the restart.
-    pub fn admit_unfinished(&mut self, now: Instant) -> Option<Admission> {
+    pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<Admission> {
         self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
@@ -200,7 +202,7 @@ impl Roster {
 
     /// Handles a server that has not answered soon: while its cycle keeps waiting, another server gets its slot.
     /// Vanished servers therefore don't delay the others.
-    pub fn went_silent(&mut self, cycle: u64) {
+    pub(crate) fn went_silent(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
         let Some(entry) = self.hosts.get(&identity) else { return };
         // Half of the slots for silent servers are reserved for those that have answered before.
@@ -240,7 +242,7 @@ impl Roster {
     }
 
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
-    pub fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
+    pub(crate) fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
         let states = [HostState::Waiting, HostState::Retrying, HostState::Deferred, HostState::Failed];
         let idle = self
             .hosts
@@ -259,7 +261,7 @@ impl Roster {
         gone
     }
 
-    pub fn host_of(&self, cycle: u64) -> Option<&Identity> {
+    pub(crate) fn host_of(&self, cycle: u64) -> Option<&Identity> {
         self.cycles.get(&cycle)
     }
 

@@ -38,7 +38,7 @@ impl Roster {
 
     /// Returns up to `most` servers that fail with this cause and last failed before this time, and the number of those
     /// that need an operator's decision one by one.
-    pub fn failing_for(&self, cause: &str, before: Instant, most: usize) -> (Vec<Identity>, usize) {
+    pub(crate) fn failing_for(&self, cause: &str, before: Instant, most: usize) -> (Vec<Identity>, usize) {
         let fails = |entry: &&RosterEntry| {
             entry.failing().is_some_and(|failure| failure.cause == cause && failure.at <= before)
         };
@@ -91,7 +91,7 @@ impl Roster {
     }
 
     /// Removes a server that another instance has provisioned, unless it is in a cycle here.
-    pub fn provisioned_elsewhere(&mut self, identity: &Identity) {
+    pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get(identity) else { return };
         if !matches!(entry.state, ServerState::Provisioning { .. }) {
             self.abandon_steps(identity);

@@ -39,7 +39,7 @@ pub enum AfterCycle {
 impl Roster {
     /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something. Must be called
     /// before [`Self::finish`]. If a cycle's actor ends without a result, this is not called, and `resume` is kept.
-    pub fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
+    pub(crate) fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
         if let Some(identity) = self.cycles.get(&cycle)
             && let Some(entry) = self.hosts.get_mut(identity)
         {
@@ -248,7 +248,7 @@ impl Roster {
     }
 
     /// Adds the helper run to the failure that was just recorded.
-    pub fn note_helper(&mut self, identity: &Identity, helper: Option<HelperRecord>, now: Instant) {
+    pub(crate) fn note_helper(&mut self, identity: &Identity, helper: Option<HelperRecord>, now: Instant) {
         if let Some(failure) = self.hosts.get_mut(identity).and_then(|entry| entry.history.failure.as_mut())
             && failure.at == now
         {

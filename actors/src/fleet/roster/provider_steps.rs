@@ -21,7 +21,7 @@ pub struct AbandonedSteps {
 
 impl RosterEntry {
     /// The next cycle continues where the last one was interrupted.
-    pub fn must_continue(&self) -> bool {
+    pub(crate) fn must_continue(&self) -> bool {
         self.resume.as_ref().is_some_and(|resume| *resume != Resume::Undo)
     }
 
@@ -77,7 +77,7 @@ impl RosterEntry {
 
 impl Roster {
     /// The step log of a server; created if there is none.
-    pub fn step_log(&mut self, identity: &Identity) -> StepLog {
+    pub(crate) fn step_log(&mut self, identity: &Identity) -> StepLog {
         self.hosts
             .get_mut(identity)
             .map(|entry| entry.steps.get_or_insert_default().clone())
@@ -85,18 +85,18 @@ impl Roster {
     }
 
     /// Returns and clears the servers whose provider steps are finished. Their records can be deleted.
-    pub fn take_finished_steps(&mut self) -> Vec<Identity> {
+    pub(crate) fn take_finished_steps(&mut self) -> Vec<Identity> {
         std::mem::take(&mut self.finished_steps)
     }
 
     /// Returns and clears the provider steps that won't be undone.
-    pub fn take_abandoned_steps(&mut self) -> Vec<AbandonedSteps> {
+    pub(crate) fn take_abandoned_steps(&mut self) -> Vec<AbandonedSteps> {
         std::mem::take(&mut self.abandoned_steps)
     }
 
     /// Marks provider steps with an unknown outcome as checked, because an operator has retried the server. Returns
     /// false if there are none.
-    pub fn decide_steps(&self, identity: &Identity) -> bool {
+    pub(crate) fn decide_steps(&self, identity: &Identity) -> bool {
         let Some(RosterEntry { state: ServerState::Failed { .. }, steps: Some(log), .. }) =
             self.get(identity)
         else {
@@ -177,7 +177,7 @@ impl Roster {
     }
 
     /// Restores a server of which only provider steps are known.
-    pub fn restore_only_steps(&mut self, host: Identity, ledger: Ledger, now: Instant) {
+    pub(crate) fn restore_only_steps(&mut self, host: Identity, ledger: Ledger, now: Instant) {
         if ledger.left().is_empty() {
             self.finished_steps.push(host);
             return;

@@ -76,7 +76,7 @@ impl Queue {
     }
 
     /// Records a reply to discovery. `position` is the server's position, if it is already waiting.
-    pub fn note_answer(&mut self, position: Option<QueuePosition>, now: Instant) {
+    pub(crate) fn note_answer(&mut self, position: Option<QueuePosition>, now: Instant) {
         if self.discovery.began.is_none_or(|began| now.saturating_duration_since(began) >= MAX_DISCOVERY_TIME)
         {
             self.discovery = LatestDiscovery { began: Some(now), first: self.next, answers: VecDeque::new() };
@@ -85,12 +85,12 @@ impl Queue {
     }
 
     /// Removes and returns the next server with an interrupted cycle.
-    pub fn take_unfinished(&mut self) -> Option<Identity> {
+    pub(crate) fn take_unfinished(&mut self) -> Option<Identity> {
         self.waiting.remove(&self.first(Priority::Unfinished)?)
     }
 
     /// Removes and returns the next server that goes before all others.
-    pub fn take_urgent(&mut self) -> Option<Identity> {
+    pub(crate) fn take_urgent(&mut self) -> Option<Identity> {
         self.take_unfinished().or_else(|| self.waiting.remove(&self.first(Priority::Returned)?))
     }
 

@@ -144,7 +144,7 @@ impl Roster {
     }
 
     /// Sets the first cycle number.
-    pub fn count_cycles_from(&mut self, next: u64) {
+    pub(crate) fn count_cycles_from(&mut self, next: u64) {
         self.next_cycle = self.next_cycle.max(next);
     }
 }

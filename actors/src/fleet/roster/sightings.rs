@@ -197,7 +197,7 @@ impl Roster {
     }
 
     /// Handles a running server that was told to return to provisioning mode.
-    pub fn called_back(&mut self, identity: &Identity, now: Instant) {
+    pub(crate) fn called_back(&mut self, identity: &Identity, now: Instant) {
         match self.hosts.get(identity).map(|entry| entry.state) {
             None => self.insert(identity, RosterEntry { answered: true, ..RosterEntry::new(now) }),
             Some(
@@ -214,7 +214,7 @@ impl Roster {
     }
 
     /// Handles a server that has left provisioning mode. Returns the time since the start of its cycle, if this is new.
-    pub fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
+    pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
         let must_undo = entry.must_undo();
         let began = match &mut entry.state {

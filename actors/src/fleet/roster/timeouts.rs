@@ -15,7 +15,7 @@ const JITTER: f64 = 0.25;
 impl Roster {
     /// Handles expired timeouts, up to `most` per call, so that the actor can process other messages in between.
     /// [`Self::take_events`] returns the results.
-    pub fn handle_timeouts(&mut self, now: Instant, most: usize) {
+    pub(crate) fn handle_timeouts(&mut self, now: Instant, most: usize) {
         for _ in 0..most {
             let Some((_, identity)) = self.due.first().filter(|(when, _)| *when <= now).cloned() else {
                 break;

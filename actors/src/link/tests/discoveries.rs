@@ -6,7 +6,8 @@ use tokio::time::Instant;
 
 use super::support::Rig;
 use crate::link::fake::reply_to;
-use crate::link::{EventSubscription, MAX_EVENT_BYTES, RawMessage, SinkFull};
+use crate::link::settings::MAX_EVENT_BYTES;
+use crate::link::{EventSubscription, RawMessage, SinkFull};
 use crate::model::LinkEvent;
 
 #[actix::test]

@@ -42,7 +42,10 @@ impl Rig {
         Self::with_credentials(FakeCredentials::new("choria=test"), change)
     }
 
-    pub fn with_credentials(credentials: FakeCredentials, change: impl FnOnce(&mut LinkSettings)) -> Self {
+    pub(crate) fn with_credentials(
+        credentials: FakeCredentials,
+        change: impl FnOnce(&mut LinkSettings),
+    ) -> Self {
         let mut settings = LinkSettings::new(
             Servers::List(vec![ServerAddress::new("broker.example.net", 4222)]),
             "provisioner.example.net",
@@ -94,11 +97,11 @@ impl Rig {
     }
 }
 
-pub fn jwt_call(conflict: &ConflictFlag) -> AgentCall {
+pub(crate) fn jwt_call(conflict: &ConflictFlag) -> AgentCall {
     call_to(HOST, conflict)
 }
 
-pub fn call_to(host: &str, conflict: &ConflictFlag) -> AgentCall {
+pub(crate) fn call_to(host: &str, conflict: &ConflictFlag) -> AgentCall {
     AgentCall {
         identity: Identity::parse(host).unwrap(),
         agent: "choria_provision",

@@ -171,6 +171,6 @@ impl Bench {
 }
 
 /// A configuration that ends provisioning mode.
-pub fn plain_config() -> Value {
+pub(crate) fn plain_config() -> Value {
     json!({"plugin.choria.server.provision": "false", "plugin.security.provider": "file", "collectives": "mcollective,eu"})
 }

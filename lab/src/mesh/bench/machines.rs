@@ -36,7 +36,7 @@ pub struct MeshBenchArgs {
 /// What was measured, the result, and the result without machines if it grows with their number.
 type Figure = (String, f64, Option<f64>);
 
-pub fn bench_mesh(args: &MeshBenchArgs) -> Exit {
+pub(crate) fn bench_mesh(args: &MeshBenchArgs) -> Exit {
     block_on(async {
         let nats = args.nats_server.find().await?;
         let (dir, _temporary) = work_dir(None)?;

@@ -4,7 +4,7 @@
 mod machines;
 mod setup;
 
-pub use machines::{MeshBenchArgs, bench_mesh};
+pub(crate) use machines::{MeshBenchArgs, bench_mesh};
 
 use std::collections::BTreeSet;
 use std::path::Path;

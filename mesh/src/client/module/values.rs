@@ -65,7 +65,7 @@ impl Values<'_> {
     }
 
     /// Like `complete`, for a single item.
-    pub fn complete_for(&self, filled: &ContentSource) -> Result<(), Blocked> {
+    pub(crate) fn complete_for(&self, filled: &ContentSource) -> Result<(), Blocked> {
         let mut gap = Gap::default();
         if let ContentSource::Template(_, meanings) = filled {
             for meaning in meanings {
@@ -181,7 +181,7 @@ impl Values<'_> {
         }
     }
 
-    pub fn fill_item(&self, collection: &str, filled: &ContentSource) -> Result<String, CheckError> {
+    pub(crate) fn fill_item(&self, collection: &str, filled: &ContentSource) -> Result<String, CheckError> {
         let content = self.fill(filled, &mut Skipped::new())?;
         String::from_utf8(content.to_vec()).map_err(|_| CheckError::Value {
             kind: "item".to_owned(),

@@ -61,7 +61,7 @@ pub(super) struct Touched {
 }
 
 impl Writing {
-    pub fn with_phase(phase: Duration) -> Self {
+    pub(crate) fn with_phase(phase: Duration) -> Self {
         Self { phase, ..Self::default() }
     }
 

@@ -116,13 +116,13 @@ impl Records {
         self.dirty.insert(module.to_owned());
     }
 
-    pub fn set_needs(&mut self, module: &str, needs: Vec<Need>) {
+    pub(crate) fn set_needs(&mut self, module: &str, needs: Vec<Need>) {
         self.change(module, |records| records.needs = Some(needs));
     }
 
     /// Sets the collections in which the module has items, and the items that are filled. An item that isn't filled at the moment stays
     /// as it is.
-    pub fn set_items(&mut self, module: &str, keep: BTreeSet<String>, filled: Vec<CollectionItem>) {
+    pub(crate) fn set_items(&mut self, module: &str, keep: BTreeSet<String>, filled: Vec<CollectionItem>) {
         let known = self.wanted.get(module).filter(|records| !records.is_gone);
         if let Some(ItemRecords { keep: kept, filled: known }) =
             known.and_then(|records| records.items.as_ref())
@@ -139,7 +139,7 @@ impl Records {
         });
     }
 
-    pub fn set_report(&mut self, module: &str, report: Arc<Report>) {
+    pub(crate) fn set_report(&mut self, module: &str, report: Arc<Report>) {
         self.change(module, |records| records.report = Some(report));
     }
 

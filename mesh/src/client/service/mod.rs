@@ -11,8 +11,9 @@ pub(super) use keys::DigestKey;
 pub use keys::{digest_of, machine_key, public_key};
 pub use metrics::NodeMetrics;
 pub(super) use status::Statuses;
-pub use status::{Missing, ModuleState, ModuleStatus, Status};
-pub use status_socket::ask_status;
+pub use status::{Missing, Status};
+pub(crate) use status::{ModuleState, ModuleStatus};
+pub(crate) use status_socket::ask_status;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::future::Future;
@@ -148,7 +149,7 @@ impl Running {
     }
 
     /// Updates the metrics that are only calculated when they are exported.
-    pub fn refresh_metrics(&self) {
+    pub(crate) fn refresh_metrics(&self) {
         self.node.metrics.count_modules(&self.node.statuses);
     }
 }

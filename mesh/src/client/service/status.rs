@@ -137,7 +137,7 @@ impl Statuses {
     }
 
     /// Sets the state together with its report, so that a status never contradicts itself.
-    pub fn set_report(&self, module: &str, state: ModuleState, report: &Arc<Report>) {
+    pub(crate) fn set_report(&self, module: &str, state: ModuleState, report: &Arc<Report>) {
         self.change(module, |progress| {
             progress.state = state;
             progress.report = Some(Arc::clone(report));

@@ -55,7 +55,7 @@ async fn send_status(mut stream: UnixStream, node: Arc<Node>, bus: Bus) {
 }
 
 /// Asks the client with this state folder for its status. Fails if no client responds.
-pub fn ask_status(state: &Path) -> Result<Status, NodeError> {
+pub(crate) fn ask_status(state: &Path) -> Result<Status, NodeError> {
     let path = state.join(STATUS_SOCKET);
     let ask = || {
         let mut stream = PlainStream::connect(&path)?;

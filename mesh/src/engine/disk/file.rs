@@ -12,7 +12,7 @@ use super::folder::system_error;
 use super::{FilePath, OpenFolder};
 use crate::wire::fill::{FileCode, FileFailure};
 
-pub const MAX_FILE_BYTES: usize = 8 * 1024 * 1024;
+pub(crate) const MAX_FILE_BYTES: usize = 8 * 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct FileAttributes {
@@ -100,7 +100,7 @@ impl ExistingFile {
     ///
     /// # Errors
     /// Like [`ExistingFile::read`].
-    pub fn has_content(self, name: &str, content: &[u8]) -> Result<bool, FileFailure> {
+    pub(crate) fn has_content(self, name: &str, content: &[u8]) -> Result<bool, FileFailure> {
         Ok(self.size == content.len() as u64 && self.read(name)?.as_slice() == content)
     }
 }
@@ -132,7 +132,7 @@ pub fn remove_file(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
 ///
 /// # Errors
 /// If a part of the path is a symbolic link or not a folder, or the folder can't be removed.
-pub fn remove_folder(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
+pub(crate) fn remove_folder(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
     let Some(parent) = OpenFolder::open(path)? else { return Ok(RemoveEffect::Absent) };
     match fs::unlinkat(&parent, path.name(), AtFlags::REMOVEDIR) {
         Ok(()) => Ok(RemoveEffect::Removed),

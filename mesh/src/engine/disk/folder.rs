@@ -51,7 +51,7 @@ impl OpenFolder {
     ///
     /// # Errors
     /// Like [`OpenFolder::open`], or if a folder can't be created.
-    pub fn open_or_make(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
+    pub(crate) fn open_or_make(path: &FilePath, new: FileAttributes) -> Result<Self, FileFailure> {
         if let Some(folder) = Self::open(path)? {
             return Ok(folder);
         }
@@ -166,7 +166,7 @@ impl FolderCache {
     }
 
     /// The folder that contains `path`. Creates missing folders with these attributes.
-    pub fn open_or_make(
+    pub(crate) fn open_or_make(
         &mut self,
         path: &FilePath,
         new: FileAttributes,

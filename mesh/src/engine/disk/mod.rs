@@ -6,11 +6,9 @@
 mod file;
 mod folder;
 
-pub use file::{
-    ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_file, remove_folder, sweep,
-    sync_all,
-};
-pub use folder::{FolderCache, OpenFolder};
+pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
+pub use file::{remove_file, sweep, sync_all};
+pub(crate) use folder::{FolderCache, OpenFolder};
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
@@ -69,12 +67,12 @@ impl FilePath {
     }
 
     /// The parts of the parent folder's path, starting at the root.
-    pub fn folder_parts(&self) -> Vec<&str> {
+    pub(crate) fn folder_parts(&self) -> Vec<&str> {
         self.folder().split('/').filter(|part| !part.is_empty()).collect()
     }
 
     /// True if the path is in this folder or one of its subfolders.
-    pub fn is_below(&self, folder: &str) -> bool {
+    pub(crate) fn is_below(&self, folder: &str) -> bool {
         self.0.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
     }
 
@@ -145,7 +143,7 @@ impl Accounts {
     }
 
     /// The primary group of a user, or `None` if `user` is not a known name.
-    pub fn group_of(&self, user: &str) -> Option<u32> {
+    pub(crate) fn group_of(&self, user: &str) -> Option<u32> {
         let text = fs::read_to_string(&self.users).ok()?;
         let line = text.lines().find(|line| line.split(':').next() == Some(user))?;
         line.split(':').nth(3)?.parse().ok()

@@ -8,8 +8,9 @@ mod sources;
 mod status;
 
 pub(crate) use run::run_unsupervised;
-pub use run::{DeclarationSource, EngineConfig, EngineError, EngineOptions, RunningEngine, STATE, run};
-pub use status::{EngineMetrics, EngineStatus, ModuleFiles};
+pub use run::{DeclarationSource, EngineConfig, EngineOptions, STATE, run};
+pub(crate) use run::{EngineError, RunningEngine};
+pub use status::{EngineMetrics, EngineStatus};
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

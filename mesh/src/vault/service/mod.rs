@@ -23,7 +23,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 use self::changes::{announce_changes, follow_assignments};
-pub use self::external::{ExternalStore, StoreReply};
+pub use self::external::ExternalStore;
+pub(crate) use self::external::StoreReply;
 use quartermaster_runtime::clock::Clock;
 
 use self::external::{check_location, poll_external};
@@ -51,7 +52,7 @@ const SOCKET_MODE: u32 = 0o600;
 const SEEN: &str = "seen.json";
 
 /// The default socket for operators.
-pub const SOCKET: &str = "/run/quartermaster-vault/admin.sock";
+pub(crate) const SOCKET: &str = "/run/quartermaster-vault/admin.sock";
 
 pub struct VaultConfig {
     pub store: PathBuf,
@@ -115,7 +116,7 @@ impl ServiceError {
 }
 
 /// Opens the store, or creates an empty one, with the key in `key_file`.
-pub fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
+pub(crate) fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
     let key = StoreKey::from_file(key_file)?;
     if let Some(folder) = store.parent() {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);

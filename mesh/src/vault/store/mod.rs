@@ -183,12 +183,12 @@ impl SecretStore {
     }
 
     /// The number of values that this version can't read.
-    pub fn count_unreadable(&self) -> usize {
+    pub(crate) fn count_unreadable(&self) -> usize {
         self.unreadable.len()
     }
 
     /// The highest change number of these names, including deletions.
-    pub fn version_among(&self, names: &[impl AsRef<str>]) -> u64 {
+    pub(crate) fn version_among(&self, names: &[impl AsRef<str>]) -> u64 {
         let states = names.iter().filter_map(|name| self.rows.get(name.as_ref()));
         states.map(|state| state.version).max().unwrap_or(0)
     }
@@ -200,7 +200,7 @@ impl SecretStore {
     /// The number for the next change: the time in milliseconds, but always higher than the last number.
     ///
     /// In a store restored from a backup, new changes therefore get higher numbers than those lost since the backup.
-    pub fn next_change(&self, now: WallClock) -> u64 {
+    pub(crate) fn next_change(&self, now: WallClock) -> u64 {
         next_serial(self.changes, now)
     }
 
@@ -211,7 +211,7 @@ impl SecretStore {
     }
 
     /// Like [`Self::list`], for the names with this prefix, which is removed.
-    pub fn list_below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+    pub(crate) fn list_below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
         let rows = self
             .rows
             .range(prefix.to_owned()..)
@@ -298,14 +298,14 @@ impl SecretStore {
     }
 
     /// The number of pending announcements.
-    pub fn count_unsent(&self) -> Result<u64, StorageError> {
+    pub(crate) fn count_unsent(&self) -> Result<u64, StorageError> {
         Ok(self.database.begin_read()?.open_table(OUTBOX)?.len()?)
     }
 
     /// Replaces the pending entry `subject` of a change with these announcements, in one transaction.
     ///
     /// An announcement is skipped if a newer one is already pending for its subject.
-    pub fn replace_unsent(
+    pub(crate) fn replace_unsent(
         &mut self,
         subject: &str,
         change: u64,
@@ -335,7 +335,7 @@ impl SecretStore {
     }
 
     /// Encrypts all rows with another key, in one transaction. Versions don't change.
-    pub fn rekey(&mut self, key: StoreKey) -> Result<(), StorageError> {
+    pub(crate) fn rekey(&mut self, key: StoreKey) -> Result<(), StorageError> {
         let transaction = self.database.begin_write()?;
         let mut table = transaction.open_table(VALUES)?;
         for (name, state) in &self.rows {

@@ -4,11 +4,13 @@ mod read;
 mod shape;
 mod write;
 
-pub use read::{ModuleFile, read_assignment, read_module_file};
+pub(crate) use read::ModuleFile;
+pub use read::{read_assignment, read_module_file};
 pub use shape::{
-    Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
-    MarkerPlace, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
+    Assignment, Attributes, Contents, Credential, FilePlan, Format, ItemPlan, Managed, Mode, OnChange,
+    Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
 };
+pub(crate) use shape::{CollectionPlan, MarkerPlace};
 
 #[cfg(test)]
 mod tests;

@@ -105,7 +105,7 @@ pub struct FilePlan {
 
 impl FilePlan {
     /// The required format of the filled template.
-    pub const fn filled_format(&self) -> Option<Format> {
+    pub(crate) const fn filled_format(&self) -> Option<Format> {
         if let WriteMode::Managed(managed) = &self.write { Some(managed.format) } else { self.format }
     }
 }
@@ -181,7 +181,7 @@ named_enum! {
 
 impl Format {
     /// The name used in plans for files and items that aren't managed.
-    pub const fn as_text_str(self) -> &'static str {
+    pub(crate) const fn as_text_str(self) -> &'static str {
         if let Self::Block = self { "lines" } else { self.name() }
     }
 }
@@ -218,7 +218,7 @@ impl Mode {
     }
 
     /// Whether users other than the owner and the group have any permission.
-    pub const fn is_open_to_others(self) -> bool {
+    pub(crate) const fn is_open_to_others(self) -> bool {
         self.0 & 0o007 != 0
     }
 }

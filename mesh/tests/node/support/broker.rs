@@ -5,14 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_nats::{Client, ConnectOptions};
 use nkeys::KeyPair;
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_testkit::broker::{Broker, BrokerOptions};
-use quartermaster_testkit::require;
-use rustix::process::Signal;
 
 /// The end of the list of users in the broker's configuration.
 const END: &str = "  ]\n}\n";

@@ -18,12 +18,12 @@ use crate::choria::token::shown;
 /// Maximum length of a token, in bytes.
 pub const MAX_TOKEN: usize = 64 * 1024;
 
-pub const PURPOSE_PROVISIONING: &str = "choria_provisioning";
-pub const PURPOSE_SERVER: &str = "choria_server";
-pub const PURPOSE_CLIENT: &str = "choria_client_id";
+pub(crate) const PURPOSE_PROVISIONING: &str = "choria_provisioning";
+pub(crate) const PURPOSE_SERVER: &str = "choria_server";
+pub(crate) const PURPOSE_CLIENT: &str = "choria_client_id";
 
 /// The organisation of tokens that don't name one.
-pub const DEFAULT_OU: &str = "choria";
+pub(crate) const DEFAULT_OU: &str = "choria";
 
 /// Limits for the claims of one token, checked before parsing.
 const LIMITS: Limits = Limits { max_bytes: MAX_TOKEN, max_depth: 32, max_items: 4_096 };

@@ -6,9 +6,8 @@
 mod claims;
 mod kinds;
 
-pub use claims::{
-    DEFAULT_OU, MAX_TOKEN, PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER, StandardClaims,
-};
+pub(crate) use claims::{DEFAULT_OU, PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER};
+pub use claims::{MAX_TOKEN, StandardClaims};
 pub use kinds::{
     ClientClaims, ClientPermissions, ProvisioningClaims, ServerClaims, ServerPermissions, SignedProvisioning,
     parse_client, parse_provisioning, parse_server, verify_provisioning, verify_server,

@@ -48,7 +48,7 @@ pub fn refused(error: &ProviderError, why: String) -> Verdict {
 }
 
 /// The verdict on what this host tolerates: warnings and other remarks.
-pub fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
+pub(crate) fn tolerated(warnings: &[Warning], remarks: Vec<String>) -> Verdict {
     let mut all: Vec<String> = Vec::new();
     for text in warnings.iter().map(ToString::to_string).chain(remarks) {
         if !all.contains(&text) {

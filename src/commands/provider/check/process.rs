@@ -163,7 +163,7 @@ impl TestedProcess {
         self.output.wrong_line.map_or(Ok(()), |what| Err(Verdict::StopsOrchard(format!("it wrote {what}"))))
     }
 
-    pub fn remarks(&self) -> &[String] {
+    pub(crate) fn remarks(&self) -> &[String] {
         &self.output.remarks
     }
 

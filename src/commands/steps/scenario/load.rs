@@ -42,7 +42,7 @@ pub struct Loaded {
 
 impl Loaded {
     /// Loads the scenario of `plan` or `apply`.
-    pub async fn from_args(args: &ScenarioArgs, secrets: &RunSecrets) -> Result<Self, StepsError> {
+    pub(crate) async fn from_args(args: &ScenarioArgs, secrets: &RunSecrets) -> Result<Self, StepsError> {
         let scenario = read_scenario(&args.file, args.scenario.as_deref())?;
         let mut faults = LineFaults::default();
         let variables = args.variables.resolve(&scenario, None, &mut faults)?;
@@ -87,16 +87,16 @@ impl Loaded {
 }
 
 /// The folder at which the relative paths in a file begin.
-pub fn folder_of(file: &Path) -> &Path {
+pub(crate) fn folder_of(file: &Path) -> &Path {
     file.parent().unwrap_or(Path::new("/"))
 }
 
-pub fn is_yaml(file: &Path) -> bool {
+pub(crate) fn is_yaml(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
 }
 
 /// Reads the scenario with this name, or the only one of the file. Prints its errors.
-pub fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario, StepsError> {
+pub(crate) fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario, StepsError> {
     let mut faults = LineFaults::default();
     let scenario = read(&read_text(file)?, name, &mut faults);
     let reported = faults.report(file, &RunSecrets::default());
@@ -110,7 +110,7 @@ pub fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario, StepsE
 }
 
 /// Reads a text file, which may contain secrets.
-pub fn read_text(file: &Path) -> Result<Zeroizing<String>, StepsError> {
+pub(crate) fn read_text(file: &Path) -> Result<Zeroizing<String>, StepsError> {
     let fail = |source| StepsError::Read(file.to_owned(), source);
     let invalid = |why: String| fail(io::Error::new(io::ErrorKind::InvalidData, why));
     let mut bytes = Zeroizing::new(Vec::new());

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use clap::{Subcommand, ValueEnum};
 
 pub(crate) use self::teardown::load_for_undo;
-pub use self::variables::VariableArgs;
+pub(crate) use self::variables::VariableArgs;
 use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::exit::Exit;
 

@@ -245,6 +245,6 @@ fn repeated(kind: &str, name: &str) -> String {
     format!("a second {kind} is called `{name}`: rename one of them")
 }
 
-pub fn not_required(name: &str) -> String {
+pub(crate) fn not_required(name: &str) -> String {
     format!("the provider `{name}` is not in `required_providers`: add it there")
 }

@@ -26,7 +26,7 @@ pub struct Evaluated {
 pub type EvaluatedAttrs = BTreeMap<String, Evaluated>;
 
 /// The attributes whose values are known. The secret ones are masked from now on.
-pub fn known_members(attrs: &EvaluatedAttrs, secrets: &RunSecrets) -> Members {
+pub(crate) fn known_members(attrs: &EvaluatedAttrs, secrets: &RunSecrets) -> Members {
     secrets.add(attrs.values().filter(|attr| attr.is_secret).filter_map(|attr| attr.value.known()));
     attrs.iter().filter_map(|(name, attr)| Some((name.clone(), attr.value.known()?.clone()))).collect()
 }
@@ -62,7 +62,12 @@ impl Values {
     }
 
     /// Sets the outputs of an action, or only their type if `outputs` isn't known yet.
-    pub fn insert_outputs(&mut self, name: String, declared: Option<&AttrSchema>, outputs: Option<Members>) {
+    pub(crate) fn insert_outputs(
+        &mut self,
+        name: String,
+        declared: Option<&AttrSchema>,
+        outputs: Option<Members>,
+    ) {
         let is_secret = declared.is_some_and(|declared| declared.sensitive);
         let known = outputs.map(|outputs| PartialValue::Known(outputs.into()));
         if let Some(value) =

@@ -13,7 +13,7 @@ use crate::commands::steps::output::{RunEvent, RunOutput, RunView};
 use crate::commands::steps::undo::NOTHING_TO_UNDO;
 
 /// Shown in place of a secret value.
-pub const SENSITIVE: &str = "(sensitive)";
+pub(crate) const SENSITIVE: &str = "(sensitive)";
 /// Each line has a status of `steps undo`, a tab, and the value that scripts expect from `undo --json` in its place.
 const UNDO_STATUSES: &str = include_str!("undo_statuses.tsv");
 
@@ -30,7 +30,7 @@ struct CurrentCall {
 }
 
 /// Shows an event with these members, or `text`.
-pub fn emit(output: &RunOutput, event: &str, members: &[(&str, Value)], text: &str) {
+pub(crate) fn emit(output: &RunOutput, event: &str, members: &[(&str, Value)], text: &str) {
     let mut json = format!("{{\"event\":\"{event}\"");
     for (name, value) in members {
         // Writing to a string can't fail.
@@ -40,7 +40,7 @@ pub fn emit(output: &RunOutput, event: &str, members: &[(&str, Value)], text: &s
 }
 
 /// Shows an event about a step. Its text is the label, the action and `rest`.
-pub fn emit_step(output: &RunOutput, event: &str, step: &str, members: &[(&str, Value)], rest: &str) {
+pub(crate) fn emit_step(output: &RunOutput, event: &str, step: &str, members: &[(&str, Value)], rest: &str) {
     let label = if event == "undo_failed" { "not undone" } else { event };
     emit(
         output,

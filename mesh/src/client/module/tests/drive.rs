@@ -62,7 +62,7 @@ impl ModuleDriver {
     }
 
     /// Like `new`, with this offset of the periodic writes.
-    pub async fn with_phase(phase: Duration) -> Self {
+    pub(crate) async fn with_phase(phase: Duration) -> Self {
         let mut drive = Self::without_registry();
         drive.phase = phase;
         drive.registry(|_| true).await;
@@ -72,7 +72,7 @@ impl ModuleDriver {
         drive
     }
 
-    pub fn without_registry() -> Self {
+    pub(crate) fn without_registry() -> Self {
         let (connects, connected) = watch::channel(1);
         let began = Instant::now();
         let clock = move || {
@@ -152,7 +152,7 @@ impl ModuleDriver {
         self.assign_raw(revision, &plan).await;
     }
 
-    pub async fn assign_raw(&mut self, revision: u64, plan: &str) {
+    pub(crate) async fn assign_raw(&mut self, revision: u64, plan: &str) {
         let text = format!(r#"{{"node":"web1","module":"forge","serial":{revision}{plan}}}"#);
         let (assignment, _) = read_assignment("web1.forge", text.as_bytes()).unwrap();
         if let Planned::Unreadable(fault) = &assignment.planned {
@@ -174,7 +174,7 @@ impl ModuleDriver {
     }
 
     /// Plans that are assigned from now on have another archive.
-    pub fn other_archive(&mut self) {
+    pub(crate) fn other_archive(&mut self) {
         self.digest = Digest::of(self.digest.to_string().as_bytes());
     }
 
@@ -189,7 +189,7 @@ impl ModuleDriver {
         self.work().await;
     }
 
-    pub fn news(&self, bucket: &Bucket, news: BucketEvent) {
+    pub(crate) fn news(&self, bucket: &Bucket, news: BucketEvent) {
         self.node.update_mirror(bucket, news);
     }
 
@@ -266,7 +266,7 @@ impl ModuleDriver {
         self.node.state().wants().any(|want| want == wanted)
     }
 
-    pub fn count_wants(&self) -> usize {
+    pub(crate) fn count_wants(&self) -> usize {
         self.node.state().wants().count()
     }
 
@@ -294,7 +294,7 @@ impl ModuleDriver {
     }
 
     /// Returns whether the tool runner is told that all values may have changed, and forgets it.
-    pub fn is_announced(&self) -> bool {
+    pub(crate) fn is_announced(&self) -> bool {
         std::mem::take(&mut self.node.state().announcements).contains(&("forge".to_owned(), None))
     }
 
@@ -324,11 +324,11 @@ impl ModuleDriver {
     }
 
     /// Responds that the engine did this with every file of the last request.
-    pub async fn engine_does(&mut self, action: Action) {
+    pub(crate) async fn engine_does(&mut self, action: Action) {
         self.engine_does_and_tells(action, vec![]).await;
     }
 
-    pub async fn engine_does_and_tells(&mut self, action: Action, programs: Vec<ProgramReport>) {
+    pub(crate) async fn engine_does_and_tells(&mut self, action: Action, programs: Vec<ProgramReport>) {
         let write = self.writes.last().expect("something was sent");
         let files = write.files.iter().map(|file| FileReply {
             path: file.path.clone(),
@@ -340,19 +340,19 @@ impl ModuleDriver {
         self.answer(EngineReply::Written(written)).await;
     }
 
-    pub async fn engine_refuses_file(&mut self, code: FileCode, reason: &str) {
+    pub(crate) async fn engine_refuses_file(&mut self, code: FileCode, reason: &str) {
         let path = self.writes.last().expect("something was sent").files[0].path.clone();
         let failure = Failure { code, reason: reason.to_owned() };
         let file = FileReply { path, action: None, sha256: None, err: Some(failure) };
         self.answer(EngineReply::Written(Written { files: vec![file], programs: vec![] })).await;
     }
 
-    pub async fn engine_fails(&mut self, code: RequestCode) {
+    pub(crate) async fn engine_fails(&mut self, code: RequestCode) {
         let failure = Failure { code, reason: "has revision 0".to_owned() };
         self.answer(EngineReply::Failed(failure)).await;
     }
 
-    pub async fn engine_is_away(&mut self) {
+    pub(crate) async fn engine_is_away(&mut self) {
         self.answer(EngineReply::Unavailable).await;
     }
 
