@@ -4,6 +4,7 @@
 mod control;
 mod fleet;
 mod helper_contract;
+mod helper_provider;
 mod helper_runner;
 mod helper_support;
 mod host;

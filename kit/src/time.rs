@@ -18,7 +18,7 @@ pub fn rounded(duration: Duration) -> String {
     match ms {
         1..1000 => format!("{ms} ms"),
         1000..10_000 if ms % 1000 >= 100 => format!("{}.{} s", ms / 1000, ms % 1000 / 100),
-        _ if seconds > 72 * 3600 => two(seconds / 86_400, "d", seconds / 3600 % 24, "h"),
+        _ if seconds >= 72 * 3600 => two(seconds / 86_400, "d", seconds / 3600 % 24, "h"),
         _ if seconds >= 3600 => two(seconds / 3600, "h", seconds / 60 % 60, "min"),
         _ if seconds > 600 || (seconds > 0 && seconds.is_multiple_of(60)) => format!("{} min", seconds / 60),
         _ => format!("{seconds} s"),

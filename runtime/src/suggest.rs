@@ -6,9 +6,18 @@ const LONGEST: usize = 256;
 /// Names that are further apart than a few edits must be this alike (Jaro-Winkler), as an abbreviation is.
 const ALIKE: f64 = 0.88;
 
-/// Returns the known name closest to `name`, if it is close enough. Case is ignored. Two edits are allowed (one if the name has
-/// at most four characters); without such a name, one that is much alike will do.
+/// Returns the known name closest to `name`: one that it [`misspells`], or else one that is much alike.
 pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    closest(name, known, ALIKE)
+}
+
+/// Returns the known name that is at most two edits away (one if `name` has at most four characters). Case is ignored. For names
+/// that may be valid although they are not known.
+pub fn misspells<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    closest(name, known, 1.0)
+}
+
+fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, alike: f64) -> Option<&'a str> {
     let lower = |name: &str| name.to_lowercase().chars().take(LONGEST).collect::<String>();
     let wanted = lower(name);
     let most = if wanted.chars().count() <= 4 { 1 } else { 2 };
@@ -16,7 +25,7 @@ pub fn near<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<
         let other = lower(known);
         let (edits, likeness) =
             (strsim::osa_distance(&wanted, &other), strsim::jaro_winkler(&wanted, &other));
-        let is_near = edits <= most || (likeness > ALIKE && wanted.len() > 3);
+        let is_near = edits <= most || (likeness > alike && wanted.len() > 3);
         is_near.then_some((edits.min(most + 1), likeness, known))
     };
     let scored = known.into_iter().filter(|known| *known != name).filter_map(score);

@@ -211,12 +211,7 @@ async fn the_late_end_of_an_abandoned_instance_is_ignored() {
 }
 
 async fn until_closed(addr: &actix::Addr<Worker>) {
-    let closed = async {
-        while addr.connected() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(SOON, closed).await.unwrap();
+    quartermaster_testkit::wait::eventually("the actor has ended", || !addr.connected()).await;
 }
 
 #[actix::test]

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use quartermaster_actors::vault::Security;
 use quartermaster_proto::choria::subject;
 use quartermaster_runtime::config::fault::Faults;
-use quartermaster_runtime::config::setting::SettingType;
 use quartermaster_runtime::section;
 
 use super::keys::Config;

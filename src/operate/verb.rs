@@ -216,7 +216,7 @@ impl Verb {
 
     fn unknown(&self, name: &str) -> Result<(), OperateError> {
         let names = self.fields.iter().map(|field| field.name.as_str());
-        let what = match near(name, names.clone()) {
+        let what = match near(name, names.clone().rev()) {
             Some(known) => format!("unknown field: did you mean `{known}`?"),
             None if self.fields.is_empty() => "unknown field: this request has no fields".to_owned(),
             None => format!("unknown field; known: {}", names.collect::<Vec<_>>().join(", ")),

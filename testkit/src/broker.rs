@@ -46,6 +46,12 @@ impl BrokerOptions {
         Self::default()
     }
 
+    /// Changes a part of the extra configuration, which must be there.
+    pub fn replace(&mut self, old: &str, new: &str) {
+        assert!(self.extra.contains(old), "the configuration does not contain {old}");
+        self.extra = self.extra.replace(old, new);
+    }
+
     /// Enables TLS with a certificate of this authority.
     #[must_use]
     pub fn tls(mut self, authority: &Authority) -> Self {

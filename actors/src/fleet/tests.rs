@@ -1,16 +1,11 @@
 //! Tests of the roster. Times are in seconds from the start.
 
-use std::time::{Duration, Instant};
-
-use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
-use super::{
-    AfterCycle, HostQuery, RetryPolicy, Roster, RosterEvent, RosterSettings, Sighting, SightingOutcome,
-};
-use crate::host::{Material, Resume};
-use crate::model::{CallFailure, CycleError, CycleOutcome, RetryRule, Step};
+use super::*;
+use crate::host::Material;
+use crate::model::{CallFailure, RetryRule, Step};
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
 

@@ -426,8 +426,11 @@ const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
     }
 }
 
-/// The delay after failed attempt `number`, with a jitter of ±50 %.
+/// The delay after failed attempt `number`: 0.75 s, 1 s, then 2 s, with a jitter of ±50 %.
 fn backoff(number: u32) -> Duration {
     const BACKOFF: Backoff = Backoff { first: Duration::from_millis(500), cap: Duration::from_secs(2) };
-    BACKOFF.delay(number.saturating_sub(1)).mul_f64(rand::rng().random_range(0.5..1.5))
+    BACKOFF
+        .delay(number.saturating_sub(1))
+        .max(Duration::from_millis(750))
+        .mul_f64(rand::rng().random_range(0.5..1.5))
 }

@@ -124,7 +124,7 @@ fn expired_and_future_tokens_cause_warnings() {
         ],
     );
     settings.jwt_signing_token = None;
-    check_at(&settings, WallClock::from_seconds(ISSUED - 60), &[(Warn, TOKEN, "will be valid in 60 s")]);
+    check_at(&settings, WallClock::from_seconds(ISSUED - 60), &[(Warn, TOKEN, "will be valid in 1 min")]);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn expired_and_future_certificates_cause_warnings() {
     check_at(
         &site.x509(),
         WallClock::from_seconds(1_262_304_000 - 3600),
-        &[(Warn, key, "will be valid in 60 min")],
+        &[(Warn, key, "will be valid in 1 h")],
     );
     site.put("certificate.pem", &certificate_until("provisioner.mcollective", &RSA[0], 2020));
     check_at(

@@ -1,7 +1,7 @@
 //! Resolves the placeholders of a plan: where the value of each comes from.
 
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_runtime::suggest::{hint, misspells};
 
 use crate::managed::ManagedError;
 use crate::template::{FilterError, Placeholder, TemplateError};
@@ -190,7 +190,7 @@ pub(super) fn similar_name(plan: &Plan, found: &Placeholder) -> Option<String> {
         }
         Some(_) => return None,
     };
-    near(&name, known.iter().map(String::as_str)).map(str::to_owned)
+    misspells(&name, known.iter().map(String::as_str)).map(str::to_owned)
 }
 
 /// Returns the vault's name of a secret or a credential in the plan.

@@ -1,7 +1,6 @@
 //! `quartermaster-mesh machine …`: the accounts of machines.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::cli::out::{Out, say};

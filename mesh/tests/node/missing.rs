@@ -217,12 +217,7 @@ async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
     assert!(line.contains("provisioner.web1") && line.contains(r#""level":"warning""#), "{line}");
 
     // The client may connect, but not read its machine's entries.
-    let config = site.at("broker/template.conf");
-    let text = fs::read_to_string(&config).unwrap();
-    let less =
-        text.replace("CREATE.*.provisioner:web1.$KV.*.web1.>", "CREATE.*.provisioner:web1.$KV.*.nobody.>");
-    assert_ne!(text, less);
-    fs::write(&config, less).unwrap();
+    site.broker.replace("CREATE.*.provisioner:web1.$KV.*.web1.>", "CREATE.*.provisioner:web1.$KV.*.nobody.>");
     site.broker.reload();
     fs::write(&credentials, good).unwrap();
     site.assign(&site.web1().module("forge").file("a", "${config:a}")).await;
@@ -240,7 +235,7 @@ async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
     })
     .await;
     site.config("web1", "forge", "a", "1").await;
-    fs::write(&config, text).unwrap();
+    site.broker.configure(site.accounts());
     site.broker.reload();
     site.web1().holds("a", "1").await;
 }

@@ -9,8 +9,6 @@ mod frames;
 #[cfg(test)]
 mod handshake;
 #[cfg(test)]
-mod helper;
-#[cfg(test)]
 mod limits;
 #[cfg(test)]
 mod probe;

@@ -113,19 +113,18 @@ macro_rules! section {
                 $key:ident $(as $written:literal)?: $type:ty = $default:expr $(, in $range:expr)? $(, example $example:literal)?;
             )+
         }
-        $( and { $( $(#[$note:meta])* $field:ident: $kind:ty = $value:expr; )+ } )?
+        $( and { $( $(#[doc = $note:literal])* $(#[cfg($when:meta)])? $field:ident: $kind:ty = $value:expr; )+ } )?
     ) => {
         $(#[$about])*
         #[derive(Clone)]
         pub struct $name {
             $( $(#[doc = $doc])+ pub $key: $type, )+
-            $( $( $(#[$note])* pub $field: $kind, )+ )?
+            $( $( $(#[doc = $note])* $(#[cfg($when)])? pub $field: $kind, )+ )?
         }
 
         impl Default for $name {
-            #[allow(unused_doc_comments, reason = "a field may have `cfg` beside its comment")]
             fn default() -> Self {
-                Self { $( $key: $default, )+ $( $( $(#[$note])* $field: $value, )+ )? }
+                Self { $( $key: $default, )+ $( $( $(#[cfg($when)])? $field: $value, )+ )? }
             }
         }
 

@@ -213,9 +213,12 @@ fn complete_instances(current: &OsStr) -> Vec<CompletionCandidate> {
 pub(super) async fn similar_host(name: &str, instances: &Instances<'_>) -> Option<String> {
     let prefix = name.split('.').next().unwrap_or(name);
     let replies = instances.ask("hosts", with_text(prefix)).await.ok()?;
-    let pages = replies.bodies().filter_map(|body| body.get("hosts")?.as_array());
-    let names = pages.flatten().filter_map(|host| host.get("identity")?.as_str());
-    near(name, names).map(|near| plain_text(near, false))
+    let pages: Vec<_> = replies.bodies().filter_map(|body| body.get("hosts")?.as_array()).collect();
+    let names = pages.into_iter().flatten().filter_map(|host| host.get("identity")?.as_str());
+    // All of them contain the first part of the name.
+    near(name, names.clone())
+        .or_else(|| names.min_by_key(|name| name.len()))
+        .map(|near| plain_text(near, false))
 }
 
 /// A request for hosts whose name contains this text.

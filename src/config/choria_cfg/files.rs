@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::config::fault::{Faults, Severity, TextPosition};
-use quartermaster_runtime::suggest::near;
+use quartermaster_runtime::suggest::misspells;
 
 use super::{ChoriaCfg, SETTINGS};
 use crate::account::how_to_read;
@@ -148,7 +148,7 @@ fn misspelt(key: &str) -> Option<&'static str> {
     if !key.starts_with("plugin.") || known.clone().any(|name| name == key) {
         return None;
     }
-    near(key, known)
+    misspells(key, known)
 }
 
 /// A line that is neither blank nor a comment.

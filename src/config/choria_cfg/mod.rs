@@ -12,9 +12,9 @@ use std::time::Duration;
 use serde_json::Value as Json;
 
 pub(crate) use self::files::default_path;
-#[cfg(test)]
-pub(crate) use self::files::parse_lines;
 pub use self::files::read;
+#[cfg(test)]
+pub(crate) use self::files::{CfgLine, parse_lines};
 use quartermaster_runtime::duration::{parse_cfg_duration, show_duration};
 
 use crate::config::SECRET_KEYS;

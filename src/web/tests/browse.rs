@@ -83,7 +83,7 @@ async fn the_fleet_is_told_at_a_glance() {
         "Waiting</a> <b>3</b>",
         "longest 4 min",
         "Provisioning</a> <b>2</b>",
-        "slowest <code>inventory</code> 12.4 s (try 2)",
+        "slowest <code>inventory</code> 12 s (try 2)",
         "Serving</a> <b>9</b>",
         "<rect class=\"serving\"",
         "<span class=\"cause\">helper</span></th><td class=\"many\">2</td><td class=\"time\">42 min ago</td>",

@@ -5,11 +5,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::support::{HOST, Rig, jwt_call};
+use crate::link::broker::ConnectFault;
 use crate::link::connecting::RepeatedMessages;
 use crate::link::fake::{FakeCredentials, reply_to};
 use crate::link::{
-    BrokerCredentialsError, ConflictFlag, ConnectFault, LinkError, LinkState, ServerAddress, Servers,
-    SrvTarget, retry_wait,
+    BrokerCredentialsError, ConflictFlag, LinkError, LinkState, ServerAddress, Servers, SrvTarget, retry_wait,
 };
 
 fn refusal() -> ConnectFault {

@@ -7,6 +7,8 @@ mod run;
 mod sources;
 mod status;
 
+#[cfg(test)]
+pub(crate) use self::status::ModuleFiles;
 pub(crate) use run::run_unsupervised;
 pub use run::{DeclarationSource, EngineConfig, EngineOptions, STATE, run};
 pub(crate) use run::{EngineError, RunningEngine};

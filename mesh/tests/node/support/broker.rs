@@ -82,6 +82,11 @@ impl MeshBroker {
         *self.options.lock().unwrap() = options(&self.dir, &self.tester, accounts);
     }
 
+    /// Changes a permission for the next start or reload.
+    pub fn replace(&self, old: &str, new: &str) {
+        self.options.lock().unwrap().replace(old, new);
+    }
+
     pub fn credentials(&self, account: &Account) -> PathBuf {
         self.dir.join(account.name())
     }
