@@ -1,7 +1,7 @@
 //! The node side of Quartermaster: a client that fills the files of every module on a node from NATS KV, and the programs around
 //! it. Secrets are encrypted to a key that exists only in memory.
 //!
-//! Reading order for the client: [`template`], [`archive`], [`check`] (validates a plan with its templates), and
+//! Reading order for the client: `template`, [`archive`], [`check`] (validates a plan with its templates), and
 //! `client::module`, whose `Module::reconcile` is what happens to a module.
 
 pub mod archive;

@@ -41,7 +41,7 @@ pub struct Findings {
     pub needs: Vec<(String, Vec<String>)>,
 }
 
-/// Reads a file of at most [`MAX_FETCHED`] bytes.
+/// Reads a file of at most `MAX_FETCHED` bytes.
 pub fn read_file(path: &Path) -> Result<Vec<u8>, OfflineError> {
     let fault = |source| OfflineError::Read { path: path.to_owned(), source };
     let limit = u64::try_from(MAX_FETCHED).unwrap_or(u64::MAX);

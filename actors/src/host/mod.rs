@@ -15,7 +15,9 @@ mod tests;
 pub use decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
-pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperAnswer, HelperPort};
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use ports::HelperAnswer;
+pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperPort};
 pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
 pub use progress::CycleProgress;
 pub use settings::{CycleSettings, FeatureKeys, SiteSteps};

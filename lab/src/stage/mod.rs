@@ -21,6 +21,7 @@ use crate::terminal::{complain, interrupted};
 
 #[cfg(feature = "mesh")]
 use quartermaster_mesh::client::service::NodeError;
+#[cfg(feature = "mesh")]
 use quartermaster_mesh::error::MeshError;
 
 /// Why a demo or measurement failed.

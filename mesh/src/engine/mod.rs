@@ -1,7 +1,7 @@
 //! The engine: the only program that writes a machine's managed files.
 //!
-//! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` allows; [`disk`],
-//! [`ledger`] and [`managed`] are its tools. [`service`] receives the requests and notifies programs ([`program`]).
+//! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` allows; `disk`,
+//! [`ledger`] and `crate::managed` are its tools. [`service`] receives the requests and notifies programs ([`program`]).
 
 mod declaration;
 mod removal;

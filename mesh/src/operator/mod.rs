@@ -3,7 +3,7 @@
 //! In reading order: the [`Site`], which is the operator's folder of keys, and the broker's [`configuration`], generated from
 //! them; creation of the buckets ([`prepare`]) and the registry ([`register`]); template archives ([`bundle`],
 //! [`publish_archive`]); assignments ([`assign()`]); [`set_config`] and [`bind`], which write values in place of their owners;
-//! and the state of the [`modules`]. A mesh with its [`OwnBroker`] also has [`members()`], and groups ([`DeclaredState`]).
+//! and the state of the [`modules`]. A mesh with its [`OwnBroker`] also has [`members()`], and groups (`DeclaredState`).
 
 mod archives;
 mod assign;

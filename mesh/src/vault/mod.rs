@@ -1,7 +1,7 @@
 //! The vault: stores the secrets of a mesh and sends each one only to the machines that need it, encrypted for the requester.
 //!
-//! A good reading order is [`StoreKey`], the encrypted [`SecretStore`], the site's [`Rules`], the policy based on all assignments
-//! ([`may_get`]), the [`AuditLog`], and [`Vault`], which combines them. [`service`] receives requests and answers them. Values can
+//! A good reading order is `StoreKey`, the encrypted `SecretStore`, the site's `Rules`, the policy based on all assignments
+//! (`may_get`), the `AuditLog`, and [`Vault`], which combines them. [`service`] receives requests and answers them. Values can
 //! also be kept in an external store ([`kv`]) instead of the vault's own file.
 
 mod audit;
@@ -101,7 +101,7 @@ pub struct FoundValue {
     pub version: u64,
 }
 
-/// Checks deposits, accesses the store and writes the audit log, without NATS or sockets. Callers authorize reads with [`may_get`].
+/// Checks deposits, accesses the store and writes the audit log, without NATS or sockets. Callers authorize reads with `may_get`.
 pub struct Vault {
     store: SecretStore,
     audit: AuditLog,

@@ -49,7 +49,7 @@ impl EngineStatus {
     /// Reads the status from an engine's state folder.
     ///
     /// # Errors
-    /// [`EngineError::File`].
+    /// `EngineError::File`.
     pub fn read(state: &Path) -> Result<Self, EngineError> {
         let path = state.join(FILE);
         let file = |source| EngineError::File { path: path.display().to_string(), source };
