@@ -197,6 +197,8 @@ pub struct Broker {
     dir: TempDir,
     port: u16,
     monitor: u16,
+    /// Both ports as its configuration has them; -1 lets it choose. It refuses a reload that changes them.
+    configured: (i32, i32),
     child: Option<Child>,
     starts: usize,
 }
@@ -204,8 +206,16 @@ pub struct Broker {
 impl Broker {
     fn start(program: &Path, options: BrokerOptions) -> Self {
         let dir = TempDir::new().unwrap();
-        let mut broker =
-            Self { program: program.to_owned(), options, dir, port: 0, monitor: 0, child: None, starts: 0 };
+        let mut broker = Self {
+            program: program.to_owned(),
+            options,
+            dir,
+            port: 0,
+            monitor: 0,
+            configured: (0, 0),
+            child: None,
+            starts: 0,
+        };
         // At the first start, the server takes free ports and writes them to a file.
         broker.spawn(-1, -1, &["--ports_file_dir"]);
         broker.read_ports();
@@ -254,7 +264,7 @@ impl Broker {
 
     /// Makes it use other options without a restart.
     pub fn reload_with(&self, options: &BrokerOptions) {
-        let config = options.config(self.dir.path(), self.port.into(), self.monitor.into());
+        let config = options.config(self.dir.path(), self.configured.0, self.configured.1);
         std::fs::write(self.dir.path().join("nats.conf"), config).unwrap();
         self.signal(Signal::HUP);
     }
@@ -306,6 +316,7 @@ impl Broker {
     }
 
     fn spawn(&mut self, port: i32, monitor: i32, ports_file: &[&str]) {
+        self.configured = (port, monitor);
         let dir = self.dir.path();
         let config = dir.join("nats.conf");
         std::fs::write(&config, self.options.config(dir, port, monitor)).unwrap();
