@@ -108,8 +108,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: 'Somebody answers {{ $labels.instance }} in the name of servers'
-          description: 'Two different valid replies to one request. The cycle was ended before anything was configured.'
+          summary: 'Two machines answer {{ $labels.instance }} under one name'
+          description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The cycle was ended before anything was configured.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterreplyconflict'
       - alert: QuartermasterDiscoveryFails
         expr: 'increase(choria_provisioner_discovery_errors[15m]) > 3'
@@ -139,7 +139,7 @@ groups:
           description: 'The status shows who paused it, when and why.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedforlong'
       - alert: QuartermasterNoLeader
-        expr: 'sum by (job, election) (choria_election_leader) == 0'
+        expr: 'sum by (job, site, election) (choria_election_leader * on (job, instance) group_left (site) group by (job, instance, site) (choria_provisioner_paused)) == 0'
         for: 2m
         labels:
           severity: critical
@@ -148,7 +148,7 @@ groups:
           description: 'No member of the cluster provisions. The bucket of the election may be missing or full.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternoleader'
       - alert: QuartermasterTwoLeaders
-        expr: 'sum by (job, election) (choria_election_leader) > 1'
+        expr: 'sum by (job, site, election) (choria_election_leader * on (job, instance) group_left (site) group by (job, instance, site) (choria_provisioner_paused)) > 1'
         for: 2m
         labels:
           severity: critical
@@ -208,7 +208,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} has paused because servers do not come up'
-          description: 'No server is configured until somebody corrects the cause and resumes. `quartermaster status` names the servers.'
+          description: 'No new server is configured. `quartermaster status` names the servers, and says how the pause ends.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedautomatically'
       - alert: QuartermasterRenewalIsLate
         expr: 'quartermaster_credentials_overdue > 0'
@@ -226,7 +226,7 @@ groups:
           severity: warning
         annotations:
           summary: 'The {{ $labels.what }} of {{ $labels.instance }} expires within 30 days'
-          description: 'Everything that it has signed expires with it. Replace it early enough to renew the whole fleet.'
+          description: 'A login is refused from then on, and what a signer or CA has signed expires with it. Replace it early enough to renew the whole fleet.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterissuerexpires'
       - alert: QuartermasterServersStranded
         expr: 'quartermaster_hosts_stranded > 0'
@@ -237,6 +237,42 @@ groups:
           summary: 'Servers of {{ $labels.instance }} are stranded'
           description: 'Their credentials have expired, or they are not serving since they were configured or called back.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
+      - alert: QuartermasterBlocked
+        expr: 'quartermaster_provisioning_blocked == 1'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} cannot provision or confirm servers'
+          description: 'The login fleet, JetStream or the signing token does not work. `quartermaster status` names the cause.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterblocked'
+      - alert: QuartermasterExpiryUnknown
+        expr: 'quartermaster_credentials_unknown > 0'
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} does not know when some running servers expire'
+          description: 'They are not renewed until they have been called back once.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
+      - alert: QuartermasterRenewalHeld
+        expr: 'quartermaster_renewal_held == 1'
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} has slowed down or stopped renewal'
+          description: 'Servers did not serve again after their call, or the helper fails. `quartermaster status` names the cause.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
+      - alert: QuartermasterDuplicates
+        expr: 'increase(quartermaster_duplicates_total[30m]) > 0'
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Two machines of {{ $labels.instance }} have the same name'
+          description: 'Another machine has the name of a running server. Most often it is a clone.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterduplicates'
       - alert: QuartermasterUnexpectedReturns
         expr: 'increase(quartermaster_unexpected_returns_total[30m]) > 3'
         for: 0m

@@ -333,8 +333,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Somebody answers prov1 in the name of servers'
-              description: 'Two different valid replies to one request. The cycle was ended before anything was configured.'
+              summary: 'Two machines answer prov1 under one name'
+              description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The cycle was ended before anything was configured.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterreplyconflict'
   - interval: 1m
     input_series:
@@ -405,11 +405,20 @@ tests:
       - eval_time: 250m
         alertname: QuartermasterPausedForLong
         exp_alerts: []
+  # In the next four cases, a healthy second site must neither hide nor cause an alert.
   - interval: 1m
     input_series:
       - series: 'choria_election_leader{instance="prov1", job="quartermaster", election="provisioner", identity="prov1"}'
         values: '0x10'
       - series: 'choria_election_leader{instance="prov2", job="quartermaster", election="provisioner", identity="prov2"}'
+        values: '0x10'
+      - series: 'choria_election_leader{instance="paris1", job="quartermaster", election="provisioner", identity="paris1"}'
+        values: '1x10'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="prov2", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="paris1", job="quartermaster", site="paris"}'
         values: '0x10'
     alert_rule_test:
       - eval_time: 5m
@@ -419,6 +428,7 @@ tests:
               severity: critical
               election: provisioner
               job: quartermaster
+              site: lab
             exp_annotations:
               summary: 'No instance leads the election provisioner'
               description: 'No member of the cluster provisions. The bucket of the election may be missing or full.'
@@ -429,6 +439,14 @@ tests:
         values: '0x10'
       - series: 'choria_election_leader{instance="prov2", job="quartermaster", election="provisioner", identity="prov2"}'
         values: '1x10'
+      - series: 'choria_election_leader{instance="paris1", job="quartermaster", election="provisioner", identity="paris1"}'
+        values: '1x10'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="prov2", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="paris1", job="quartermaster", site="paris"}'
+        values: '0x10'
     alert_rule_test:
       - eval_time: 5m
         alertname: QuartermasterNoLeader
@@ -439,6 +457,14 @@ tests:
         values: '1x10'
       - series: 'choria_election_leader{instance="prov2", job="quartermaster", election="provisioner", identity="prov2"}'
         values: '1x10'
+      - series: 'choria_election_leader{instance="paris1", job="quartermaster", election="provisioner", identity="paris1"}'
+        values: '1x10'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="prov2", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="paris1", job="quartermaster", site="paris"}'
+        values: '0x10'
     alert_rule_test:
       - eval_time: 5m
         alertname: QuartermasterTwoLeaders
@@ -447,6 +473,7 @@ tests:
               severity: critical
               election: provisioner
               job: quartermaster
+              site: lab
             exp_annotations:
               summary: '2 members lead the election provisioner'
               description: 'Members are connected to brokers that do not see each other, or one of them hangs.'
@@ -457,6 +484,14 @@ tests:
         values: '1x2 0x10'
       - series: 'choria_election_leader{instance="prov2", job="quartermaster", election="provisioner", identity="prov2"}'
         values: '0x2 1x10'
+      - series: 'choria_election_leader{instance="paris1", job="quartermaster", election="provisioner", identity="paris1"}'
+        values: '1x10'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="prov2", job="quartermaster", site="lab"}'
+        values: '0x10'
+      - series: 'choria_provisioner_paused{instance="paris1", job="quartermaster", site="paris"}'
+        values: '0x10'
     alert_rule_test:
       - eval_time: 5m
         alertname: QuartermasterTwoLeaders
@@ -600,7 +635,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'prov1 has paused because servers do not come up'
-              description: 'No server is configured until somebody corrects the cause and resumes. `quartermaster status` names the servers.'
+              description: 'No new server is configured. `quartermaster status` names the servers, and says how the pause ends.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedautomatically'
   - interval: 1m
     input_series:
@@ -641,7 +676,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'The signer of prov1 expires within 30 days'
-              description: 'Everything that it has signed expires with it. Replace it early enough to renew the whole fleet.'
+              description: 'A login is refused from then on, and what a signer or CA has signed expires with it. Replace it early enough to renew the whole fleet.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterissuerexpires'
   - interval: 1m
     input_series:
@@ -683,3 +718,83 @@ tests:
               summary: 'Servers return to prov1 without being called back'
               description: 'They were reinstalled, or somebody else calls `reprovision` or uses their names.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterunexpectedreturns'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_provisioning_blocked{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterBlocked
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterBlocked
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 cannot provision or confirm servers'
+              description: 'The login fleet, JetStream or the signing token does not work. `quartermaster status` names the cause.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterblocked'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_credentials_unknown{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 3x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterExpiryUnknown
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterExpiryUnknown
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 does not know when some running servers expire'
+              description: 'They are not renewed until they have been called back once.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_renewal_held{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterRenewalHeld
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterRenewalHeld
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 has slowed down or stopped renewal'
+              description: 'Servers did not serve again after their call, or the helper fails. `quartermaster status` names the cause.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_duplicates_total{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x70 1x40'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterDuplicates
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterDuplicates
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'Two machines of prov1 have the same name'
+              description: 'Another machine has the name of a running server. Most often it is a clone.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterduplicates'

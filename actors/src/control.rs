@@ -29,18 +29,42 @@ pub struct RunState {
     pub draining: bool,
     /// Set when the time for running cycles is over: no more helpers are started.
     pub ending: bool,
+    /// Set while servers that were called back are not configured yet. Helpers then run for them even during a pause.
+    pub has_called: bool,
 }
 
 impl RunState {
     /// The state of a single instance that works normally.
     pub const fn working() -> Self {
-        Self { paused: None, leading: true, leading_until: None, draining: false, ending: false }
+        Self {
+            paused: None,
+            leading: true,
+            leading_until: None,
+            draining: false,
+            ending: false,
+            has_called: false,
+        }
     }
 
-    /// Whether the instance is paused, or another one is the leader. Then no helper, remote call or
-    /// discovery may start. (The Choria Provisioner calls both "paused", and so does the gauge `choria_provisioner_paused`.)
+    /// Whether an operator has paused the instance, or another one is the leader. Then no discovery may start, and no cycle but
+    /// that of a server that was called back. An automatic pause only withholds the slots of new machines.
     pub fn is_paused(&self) -> bool {
-        self.paused.is_some() || !self.leading || self.has_lapsed()
+        (self.paused.is_some() && !self.is_paused_automatically()) || !self.is_responsible()
+    }
+
+    /// Whether a cycle that has not configured its server must end. A call is a commitment, like `configure`.
+    pub(crate) fn stops_cycle(&self, is_called: bool) -> bool {
+        if is_called { !self.is_responsible() } else { self.is_paused() }
+    }
+
+    /// The gauge `choria_provisioner_paused`. The Choria Provisioner also calls an instance on standby "paused".
+    fn shows_paused(&self) -> bool {
+        self.paused.is_some() || !self.is_responsible()
+    }
+
+    /// Whether no other instance is the leader.
+    pub(crate) fn is_responsible(&self) -> bool {
+        self.leading && !self.has_lapsed()
     }
 
     pub(crate) fn is_paused_automatically(&self) -> bool {
@@ -55,13 +79,13 @@ impl RunState {
 
     /// Whether helpers may be started.
     pub(crate) fn starts_helpers(&self) -> bool {
-        !self.is_paused() && !self.ending
+        (!self.is_paused() || (self.has_called && self.is_responsible())) && !self.ending
     }
 
     /// Whether a host that is between configure and restart may be finished. This is permitted while a pause is in
     /// force.
     pub(crate) fn finishes(&self) -> bool {
-        self.leading && !self.has_lapsed() && !self.draining
+        self.is_responsible() && !self.draining
     }
 
     /// Whether new hosts may be accepted.
@@ -129,7 +153,7 @@ pub struct ControlHandle {
 impl ControlHandle {
     /// A pause is stored in `journal`, so that it survives a restart of the process.
     pub fn new(state: Arc<watch::Sender<RunState>>, recorder: Recorder, journal: JournalHandle) -> Self {
-        recorder.paused(state.borrow().is_paused());
+        recorder.paused(state.borrow().shows_paused());
         Self { state, recorder, journal }
     }
 
@@ -144,10 +168,10 @@ impl ControlHandle {
 
     fn change(&self, change: impl FnOnce(&mut RunState)) {
         self.state.send_if_modified(|state| {
-            let (before, was_paused) = (state.clone(), state.is_paused());
+            let (before, was_paused) = (state.clone(), state.shows_paused());
             change(state);
             // While the state is locked, so that the metric always shows the last change.
-            if state.is_paused() != was_paused {
+            if state.shows_paused() != was_paused {
                 self.recorder.paused(!was_paused);
             }
             *state != before
@@ -155,27 +179,43 @@ impl ControlHandle {
     }
 
     /// Pauses the instance: no new cycles start, and running ones end at their next safe point. `now` is the Unix time in seconds.
-    /// Takes effect immediately; returns when the pause is also stored on disk.
-    pub async fn pause(&self, who: String, why: String, now: i64) {
-        self.set_pause(Some(PausedBy { who, why, since: now, automatic: false })).await;
+    /// Takes effect immediately. Returns true when the pause is also on disk, and false if it can't be stored.
+    pub async fn pause(&self, who: String, why: String, now: i64) -> bool {
+        self.set_pause(Some(PausedBy { who, why, since: now, automatic: false })).await
     }
 
-    /// Like [`Self::pause`], because too many servers don't come up.
-    pub(crate) async fn pause_automatically(&self, why: String, now: i64) {
-        let who = "staged provisioning".to_owned();
-        self.set_pause(Some(PausedBy { who, why, since: now, automatic: true })).await;
+    /// Shows why new machines are held back, or that they no longer are. An operator's pause stays. It is not stored, because it
+    /// follows from the servers' records.
+    pub(crate) fn pause_automatically(&self, why: Option<String>, since: i64) {
+        let pause =
+            why.map(|why| PausedBy { who: "staged provisioning".to_owned(), why, since, automatic: true });
+        self.change(|state| {
+            if state.paused.is_none() || state.is_paused_automatically() {
+                state.paused = pause.map(Arc::new);
+            }
+        });
     }
 
-    pub async fn resume(&self) {
-        self.set_pause(None).await;
+    pub(crate) fn finish_called(&self, has_called: bool) {
+        // Nobody is woken: helpers read it when they start.
+        self.state.send_if_modified(|state| {
+            state.has_called = has_called;
+            false
+        });
     }
 
-    async fn set_pause(&self, pause: Option<PausedBy>) {
+    pub async fn resume(&self) -> bool {
+        self.set_pause(None).await
+    }
+
+    async fn set_pause(&self, pause: Option<PausedBy>) -> bool {
         self.change(|state| state.paused = pause.clone().map(Arc::new));
         let what = if pause.is_some() { "the pause" } else { "the resume" };
-        if !timeout(STORE_LIMIT, self.journal.pause(pause)).await.unwrap_or(false) {
+        let is_saved = timeout(STORE_LIMIT, self.journal.pause(pause)).await.unwrap_or(false);
+        if !is_saved {
             tracing::warn!("{what} is not saved on disk and will be lost at a restart");
         }
+        is_saved
     }
 
     /// Sets whether this instance is the leader.

@@ -1,5 +1,5 @@
-//! The format of the values that the instances of a cluster share on the broker: claims, the state of staging and the records of
-//! credentials. Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave it out,
+//! The format of the values that the instances of a cluster share on the broker: claims, the operators' orders and the records of
+//! servers. Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave it out,
 //! so a value without it has today's format.
 
 use serde::de::DeserializeOwned;

@@ -97,27 +97,37 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let fleet_slot: Slot<FleetKeeper> = Slot::new("fleet", MAX_ASKS);
     let fleet = FleetHandle::new(fleet_slot.clone(), published);
     let mut service = ControlService::build(config, &link);
-    let over_control = config.cluster.connection == ClaimsConnection::Control;
-    let claims_link = if over_control { &service.link } else { &link };
+    let mut fleet_login = Vec::new();
+    let links =
+        rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
+    LinkHandle::leave_together(&links.iter().chain([&link]).collect::<Vec<_>>());
+    let claims_link = &match config.cluster.connection {
+        ClaimsConnection::Provisioning => &link,
+        ClaimsConnection::Control => &service.link,
+        ClaimsConnection::Fleet => links.first().unwrap_or(&link),
+    }
+    .clone();
     let elect = |until| cluster::election(config, &link, &control, until, recorder.clone());
     let cluster = ClusterActors {
         election: leading_until.map(elect),
         claims: cluster::claims(config, claims_link, &control, &fleet, recorder.clone()),
     };
 
-    let mut fleet_login = Vec::new();
-    let links =
-        rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
     let instance = rollout::Instance {
         identity: config.identity.clone(),
         vault: vault.clone(),
         digest: rollout::RevisionDigest::new(config),
+        logins: rollout::logins(config),
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
     };
     let rollout = Rollout::new(RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
+        identity: config.identity.clone(),
+        duplicates: config.duplicates,
+        issues_credentials: config.cycle.features.ed25519 || config.cycle.features.pki,
+        is_partial: config.cluster.mode != ClusterMode::Off && !config.staging.shared,
         token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
         instance: Arc::new(instance),
         shared: config
@@ -125,7 +135,12 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
             .shared
             .then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link))),
         servers: config.fleet.is_some().then(|| {
-            Arc::new(FleetLogin { links, vault: vault.clone(), token: config.cycle.token.clone() }) as _
+            Arc::new(FleetLogin {
+                links,
+                provisioning: link.clone(),
+                vault: vault.clone(),
+                token: config.cycle.token.clone(),
+            }) as _
         }),
         fleet: Arc::new(fleet.clone()),
         control: control.clone(),

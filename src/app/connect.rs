@@ -13,7 +13,7 @@ use quartermaster_runtime::supervise::{
 
 use super::build::build_link;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
-use crate::config::{Config, ControlConfig};
+use crate::config::{ClaimsConnection, Config, ControlConfig};
 
 /// Timeout for a login.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
@@ -71,6 +71,14 @@ async fn log_in(
         connected(link, settings::fleet_hints(config, fleet))
             .await
             .map_err(|error| ConnectError { what: format!("login `fleet`: {}", error.what), ..error })?;
+    }
+    let store = fleet.or(Some(link).filter(|_| config.cluster.connection == ClaimsConnection::Provisioning));
+    if let Some(link) = store.filter(|_| config.staging.shared) {
+        rollout::shared_store(config, link).check().await.map_err(|what| ConnectError {
+            key: "staging.shared",
+            what: format!("no server could be configured: {what}"),
+            help: "see docs/renewal.md#several-instances".to_owned(),
+        })?;
     }
     if let Some(control) = control {
         let hints = if config.control.has_login() {

@@ -98,7 +98,10 @@ impl ControlResponder {
 
     async fn respond(&self, request: EndpointRequest) -> EndpointReply {
         let body = match (self.operator.get(), find_verb(request.endpoint), read_fields(&request.payload)) {
-            (Some(operator), Some(verb), Ok(fields)) => verb.run(operator, fields, Via::Message).await,
+            (Some(operator), Some(verb), Ok(fields)) => {
+                verb.run(operator, fields, if request.is_for_all { Via::Broadcast } else { Via::Message })
+                    .await
+            }
             (Some(_), _, Err(error)) => Err(error),
             _ => Err(OperateError::Busy),
         };

@@ -1,5 +1,6 @@
 //! Creates staged provisioning, renewal and the login `fleet`.
 
+use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,8 +9,9 @@ use std::time::Duration;
 use aws_lc_rs::digest::{Context, SHA256};
 use futures::future::BoxFuture;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle, LinkParts};
+use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{InstancePort, SharedStore};
-use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
+use quartermaster_actors::vault::{LoginFile, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
 
@@ -51,6 +53,7 @@ pub(super) struct Instance {
     pub identity: String,
     pub vault: VaultHandle,
     pub digest: RevisionDigest,
+    pub logins: Vec<LoginFile>,
     pub cluster: ClusterActors,
     /// Those that a cycle needs.
     pub connections: [LinkHandle; 2],
@@ -61,6 +64,10 @@ impl InstancePort for Instance {
         Box::pin(async { self.vault.signer_expires().await.map_err(|error| chain(&error)) })
     }
 
+    fn logins(&self) -> Vec<OwnCredential> {
+        self.logins.iter().filter_map(LoginFile::read).collect()
+    }
+
     fn digest(&self) -> String {
         self.digest.current()
     }
@@ -69,9 +76,22 @@ impl InstancePort for Instance {
         self.cluster.is_first(&self.identity)
     }
 
-    fn is_connected(&self) -> bool {
+    fn can_provision(&self) -> bool {
+        let claims = self.cluster.view().claims;
         self.connections.iter().all(LinkHandle::is_connected)
+            && claims.is_none_or(|claims| claims.trouble.is_none())
     }
+}
+
+/// The files with the tokens and certificates of all logins.
+pub(super) fn logins(config: &Config) -> Vec<LoginFile> {
+    let mut files = LoginFile::all(&settings::vault(config));
+    let fleet = config.fleet.as_ref().and_then(|fleet| fleet.token_file.clone());
+    files.extend(fleet.map(|path| LoginFile::token("fleet.token_file", path)));
+    if config.control.has_login() {
+        files.extend(LoginFile::all(&settings::control_vault(config)));
+    }
+    files
 }
 
 pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
@@ -99,11 +119,12 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
 /// Inode, size and time of the last change of a file.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 
-/// The digest of the configuration and the helper's file, which is read again when it changes.
+/// The digest of the configuration and the files that decide what servers get, which are read again when they change.
 pub(super) struct RevisionDigest {
     base: Context,
-    file: PathBuf,
-    last: Mutex<Option<(FileStamp, String)>>,
+    /// The helper, and `jwt_verify_cert` if it is a file.
+    files: Vec<PathBuf>,
+    last: Mutex<Option<(Vec<FileStamp>, String)>>,
 }
 
 impl RevisionDigest {
@@ -126,27 +147,35 @@ impl RevisionDigest {
         }
         let mut base = Context::new(&SHA256);
         base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
-        Self { base, file: helper_file(&config.helper), last: Mutex::new(None) }
+        let key = config.vault.jwt_verify_cert.iter().map(PathBuf::from).filter(|path| path.is_file());
+        Self {
+            base,
+            files: std::iter::once(helper_file(&config.helper)).chain(key).collect(),
+            last: Mutex::new(None),
+        }
     }
 
     fn current(&self) -> String {
-        let Self { base, file, last } = self;
-        let meta = std::fs::metadata(file).ok();
-        let stamp = meta.as_ref().map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()));
+        let Self { base, files, last } = self;
+        let metas: Vec<_> = files.iter().map(|file| std::fs::metadata(file).ok()).collect();
+        let stamp = |meta: &Option<Metadata>| {
+            meta.as_ref().map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()))
+        };
+        let stamps: Vec<_> = metas.iter().map(stamp).collect();
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take_if(|(seen, _)| *seen != stamp);
+        last.take_if(|(seen, _)| *seen != stamps);
         let (_, digest) = last.get_or_insert_with(|| {
             let mut digest = base.clone();
-            match meta {
-                Some(meta) if meta.len() > MAX_HASHED => {
-                    digest.update(format!("{} {}", meta.len(), meta.mtime()).as_bytes());
-                }
-                // A helper that only another user may read is recognized by its metadata.
-                _ => {
-                    digest.update(&std::fs::read(file).unwrap_or_else(|_| format!("{stamp:?}").into_bytes()));
-                }
+            for (file, meta) in files.iter().zip(&metas) {
+                digest.update(&match meta {
+                    Some(meta) if meta.len() > MAX_HASHED => {
+                        format!("{} {}", meta.len(), meta.mtime()).into_bytes()
+                    }
+                    // A helper that only another user may read is recognized by its metadata.
+                    _ => std::fs::read(file).unwrap_or_else(|_| format!("{:?}", stamp(meta)).into_bytes()),
+                });
             }
-            (stamp, hex::encode(digest.finish()).chars().take(8).collect::<String>())
+            (stamps, hex::encode(digest.finish()).chars().take(8).collect::<String>())
         });
         digest.clone()
     }

@@ -97,6 +97,7 @@ pub(super) fn log_changes(component: &'static str) -> LinkObserver {
 pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Arc<Operator> {
     let (link, cluster) = (parts.link.clone(), parts.cluster.clone());
     let (discovery, service) = (parts.slots.discovery.clone(), parts.service.handle.clone());
+    let journal = config.state_dir.is_some().then(|| parts.journal.clone());
     Arc::new(Operator {
         instance: config.identity.clone(),
         site: config.site.clone(),
@@ -112,7 +113,9 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         overseer: overseer.clone(),
         warnings: Arc::new(move || {
             let open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
-            open.then(|| OPEN_TO_ALL.to_owned()).into_iter().collect()
+            let unsaved = journal.as_ref().is_some_and(|journal| !journal.is_durable());
+            let unsaved = unsaved.then_some("the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`");
+            open.then_some(OPEN_TO_ALL).into_iter().chain(unsaved).map(str::to_owned).collect()
         }),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
         started: Instant::now(),

@@ -115,7 +115,7 @@ pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> Lin
     // A whole fleet answers a discovery here, with pauses between the replies.
     settings.discovery_window = settings.discovery_timeout;
     // Servers accept a copy of a request for as long as it is valid.
-    settings.ttl = if settings.generation == Generation::V1 { 30 } else { 10 };
+    settings.action_ttl = Some(if settings.generation == Generation::V1 { 30 } else { 10 });
     settings
 }
 

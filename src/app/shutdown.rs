@@ -15,6 +15,8 @@ use crate::operate::Operator;
 
 /// After a signal, running cycles have this long to finish; then they end at their next safe point.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
+/// Time to write changed records to the bucket.
+const SHARE_WITHIN: Duration = Duration::from_secs(2);
 /// Time between two log lines about an operator's drain.
 const DRAIN_LOG_EVERY: Duration = Duration::from_secs(30);
 
@@ -56,6 +58,10 @@ impl Shutdown<'_> {
             failed = self.failed() => failed,
         };
         notify::stopping();
+        if matches!(mode, ShutdownMode::Orderly(_)) {
+            // Each record was written before its `configure`, so other instances can do without the latest changes.
+            drop(tokio::time::timeout(SHARE_WITHIN, self.parts.rollout.write_records()).await);
+        }
         mode
     }
 
@@ -76,10 +82,17 @@ impl Shutdown<'_> {
     }
 
     async fn idle(&self) {
-        let mut snapshots = self.parts.fleet.subscribe();
-        while tokio::time::timeout(DRAIN_LOG_EVERY, snapshots.wait_for(is_idle)).await.is_err() {
-            let in_flight = self.parts.fleet.snapshot().counts.provisioning;
+        while tokio::time::timeout(DRAIN_LOG_EVERY, self.done()).await.is_err() {
+            let in_flight = self.parts.fleet.snapshot().counts.provisioning + self.parts.rollout.called();
             tracing::info!(component = "control", in_flight, "Draining: {in_flight} servers in progress");
+        }
+    }
+
+    /// Waits until no cycle is running, and all servers that were called back have returned.
+    async fn done(&self) {
+        let mut snapshots = self.parts.fleet.subscribe();
+        while snapshots.wait_for(is_idle).await.is_ok() && self.parts.rollout.called() > 0 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
@@ -103,7 +116,7 @@ impl Shutdown<'_> {
         let AppParts { control, fleet, .. } = self.parts;
         control.drain();
         let mut snapshots = fleet.subscribe();
-        if tokio::time::timeout(FINISH_WITHIN, snapshots.wait_for(is_idle)).await.is_ok() {
+        if tokio::time::timeout(FINISH_WITHIN, self.done()).await.is_ok() {
             return;
         }
         tracing::info!(

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
-use quartermaster_actors::rollout::{RenewalSettings, StagingSettings};
+use quartermaster_actors::rollout::{DuplicatePolicy, RenewalSettings, StagingSettings};
 use quartermaster_actors::vault::{Security, VaultSettings};
 use quartermaster_providers::provider::{AllowedPrograms, ProviderSettings};
 use quartermaster_providers::steps::StepsConfig;
@@ -74,6 +74,9 @@ section! {
         fleet: Option<FleetConfig> = None;
         /// (+) New tokens and certificates for running servers.
         renewal: RenewalSettings = RenewalSettings::default();
+        /// (+) What happens to a machine in provisioning mode whose name is serving already, such as a clone: `allow` warns and
+        /// provisions it, `wait` holds it back, and `shutdown` shuts it down. Needs `fleet`.
+        duplicates: DuplicatePolicy = DuplicatePolicy::Allow;
 
         /// The keys that verify and sign tokens.
         vault as "": VaultSettings = VaultSettings::default();

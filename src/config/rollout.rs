@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
+use quartermaster_actors::rollout::DuplicatePolicy;
 use quartermaster_actors::vault::Security;
 use quartermaster_proto::choria::subject;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::section;
 
 use super::keys::Config;
-use super::sections::{Brokers, ClusterMode};
+use super::sections::{Brokers, ClaimsConnection, ClusterMode};
 
 /// Each collective needs a connection.
 const MAX_COLLECTIVES: usize = 16;
@@ -54,6 +55,22 @@ impl Config {
                 let help = "add the section `fleet`, see docs/renewal.md";
                 faults.error("renewal.enabled", "it requires a login that reaches running servers", help);
             }
+            if self.duplicates != DuplicatePolicy::Allow {
+                let help = "add the section `fleet`, see docs/renewal.md";
+                faults.error(
+                    "duplicates",
+                    "they go unnoticed without a login that reaches running servers",
+                    help,
+                );
+            }
+            if self.cluster.connection == ClaimsConnection::Fleet {
+                faults.error(
+                    "cluster.connection",
+                    "there is no login `fleet`",
+                    "add the section `fleet`, or use provisioning",
+                );
+            }
+            self.staging.only_warns = !faults.is_set("staging");
             return;
         };
         self.staging.shared |= self.cluster.mode != ClusterMode::Off;

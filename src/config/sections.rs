@@ -43,7 +43,7 @@ choices! {
         "shared" => Shared,
     }
     /// The connection over which servers are claimed.
-    pub enum ClaimsConnection { "provisioning" => Provisioning, "control" => Control }
+    pub enum ClaimsConnection { "provisioning" => Provisioning, "control" => Control, "fleet" => Fleet }
     /// How Quartermaster talks to the helper.
     pub enum HelperProtocol {
         /// One process per server with JSON on standard input and output.

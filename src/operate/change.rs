@@ -32,8 +32,10 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How a change was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
-    /// Through the control service.
+    /// Through the control service, from this instance alone.
     Message,
+    /// Through the control service, from every instance.
+    Broadcast,
     Web,
 }
 
@@ -41,7 +43,7 @@ impl Via {
     /// The name in the audit log.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Message => "message",
+            Self::Message | Self::Broadcast => "message",
             Self::Web => "web",
         }
     }
@@ -56,12 +58,19 @@ pub struct Reason {
     /// Reason for the change, in one line. Logged and audited.
     #[schema(min_length = 1, max_length = 1000)]
     pub why: String,
+    /// Whether every instance was asked.
+    #[schema(ignore)]
+    pub is_for_all: bool,
 }
 
 impl Reason {
     /// Removes its fields from a request. Fails if one is missing or contains a control character. The schema limits their length.
-    pub(crate) fn take_from(fields: &mut RequestFields) -> Result<Self, OperateError> {
-        Ok(Self { who: take_line(fields, "who")?, why: take_line(fields, "why")? })
+    pub(crate) fn take_from(fields: &mut RequestFields, via: Via) -> Result<Self, OperateError> {
+        Ok(Self {
+            who: take_line(fields, "who")?,
+            why: take_line(fields, "why")?,
+            is_for_all: via == Via::Broadcast,
+        })
     }
 }
 
@@ -83,6 +92,8 @@ pub struct ChangeEffect {
     pub changed: bool,
     pub retried: Option<RetriedHosts>,
     pub reprovision: Option<ReprovisionPlan>,
+    pub forgotten: Option<usize>,
+    pub warning: Option<String>,
 }
 
 impl From<bool> for ChangeEffect {
@@ -107,6 +118,12 @@ pub struct ChangeReport {
     /// Result of `reprovision`. Missing for other changes, and if another instance calls the hosts back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reprovision: Option<ReprovisionPlan>,
+    /// Number of hosts that `forget` has removed by a pattern or a filter. Missing for other changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forgotten: Option<usize>,
+    /// Why the change may not last. Missing if it is stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// False if there was nothing to do, for example because the instance was already paused.
     pub changed: bool,
     /// Run state after the change.
@@ -122,7 +139,7 @@ impl Operator {
         &self,
         verb: &'static str,
         fields: &RequestFields,
-        Reason { who, why }: Reason,
+        Reason { who, why, .. }: Reason,
         via: Via,
         changing: impl Future<Output = Result<impl Into<ChangeEffect>, OperateError>>,
     ) -> Result<ChangeReport, OperateError> {
@@ -170,13 +187,15 @@ impl Operator {
             run_state,
         };
         self.audit.record(&record).await;
-        let ChangeEffect { changed, retried, reprovision } = done?;
+        let ChangeEffect { changed, retried, reprovision, forgotten, warning } = done?;
         Ok(ChangeReport {
             instance: record.instance,
             verb: verb.to_owned(),
             host: record.host,
             retried,
             reprovision,
+            forgotten,
+            warning,
             changed,
             run_state: run_state_view(&self.control.state()),
             in_flight: self.fleet.snapshot().counts.provisioning,
@@ -190,7 +209,7 @@ fn selected_hosts(fields: &RequestFields) -> [Option<String>; 2] {
     let names = fields.get("names").and_then(Value::as_array);
     let names = names.map(|names| names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "));
     let expiry = text("expires_within").map(|time| format!("expires within {}", time.escape_debug()));
-    [text("name").or(names), text("cause").or(expiry)]
+    [text("name").or(names), text("cause").or(expiry).or_else(|| text("state"))]
 }
 
 /// Describes the result of retrying all servers that fail with one cause, without a final period.

@@ -79,9 +79,13 @@ impl Operator {
         HealthView { live: reasons.is_empty(), reasons }
     }
 
-    /// Ready means live, connected to the broker and not draining. An instance can be ready as leader, on standby or paused.
+    /// Ready means live, connected to the broker, able to provision and not draining. An instance can be ready as leader, on standby or paused.
     pub fn ready(&self) -> ReadyView {
-        report::readiness(&self.health(), &self.control.state(), &(self.link)().state, (self.cluster)())
+        let mut view =
+            report::readiness(&self.health(), &self.control.state(), &(self.link)().state, (self.cluster)());
+        view.reasons.extend(self.rollout.obstacles());
+        view.ready &= view.reasons.is_empty();
+        view
     }
 
     /// The complete status, taken from published snapshots without waiting for an actor.

@@ -150,7 +150,7 @@ impl Verb {
     {
         let run = move |operator: Arc<Operator>, mut fields: RequestFields, via| -> VerbFuture {
             Box::pin(async move {
-                let reason = Reason::take_from(&mut fields)?;
+                let reason = Reason::take_from(&mut fields, via)?;
                 let changing = run(Arc::clone(&operator), typed(fields.clone())?, reason.clone());
                 encoded(&operator.run_change(name, &fields, reason, via, changing).await?)
             })

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostView};
+use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::AttemptRecord;
+use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -103,7 +104,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             )
         },
         Verb {
-            one_of: &["names", "expires_within", "cancel"],
+            one_of: &["names", "expires_within", "expiry_unknown", "cancel"],
             ..Verb::change(
                 "reprovision",
                 "Call running servers back and provision them again, at the rate of `renewal.rate`",
@@ -113,8 +114,15 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             )
         },
         Verb::change(
+            "reject",
+            "Shut down the machine in provisioning mode that has the name of a running server",
+            &["/hosts/{name}/reject"],
+            None,
+            reject,
+        ),
+        Verb::change(
             "forget",
-            "Forget one host and its history",
+            "Forget a host and its history, or all hosts that match a pattern, a state and a cause",
             &["/hosts/{name}/forget"],
             Some(Button {
                 place: ButtonPlace::Host {
@@ -145,6 +153,20 @@ struct HostName {
     name: String,
 }
 
+/// At least one of the fields. All that are given have to match.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ForgetRequest {
+    /// Name of the host. `*` stands for any text.
+    #[schema(max_length = 255)]
+    name: Option<String>,
+    /// Only hosts in this state, such as `absent`.
+    state: Option<HostState>,
+    /// Only hosts that are retrying or failed with this cause.
+    #[schema(max_length = 255)]
+    cause: Option<String>,
+}
+
 /// Either `name` or `cause`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -155,7 +177,7 @@ struct RetryRequest {
     cause: Option<String>,
 }
 
-/// One of `names`, `expires_within` and `cancel`.
+/// One of `names`, `expires_within`, `expiry_unknown` and `cancel`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 struct ReprovisionRequest {
@@ -164,6 +186,8 @@ struct ReprovisionRequest {
     /// All hosts whose token or certificate expires within this time, such as `7d`.
     #[schema(max_length = 40)]
     expires_within: Option<String>,
+    /// All running hosts whose expiry date is unknown, such as those of another provisioner.
+    expiry_unknown: bool,
     /// Only show how many hosts would be called back, how long it takes, and which are left out.
     dry_run: bool,
     /// Cancel earlier requests for all hosts that have not been called yet.
@@ -296,24 +320,36 @@ fn identity(name: &str) -> Result<Identity, OperateError> {
 
 /// Starts no new hosts, helpers or discoveries; cycles end at their next safe point. Pausing a paused instance replaces the name and
 /// the reason.
-async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<bool, OperateError> {
-    let Reason { who, why } = reason;
-    if operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why) {
-        return Ok(false);
+async fn pause(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
+    let Reason { who, why, is_for_all } = reason;
+    let changed = !operator.control.state().paused.is_some_and(|by| by.who == who && by.why == why);
+    let mut warning = None;
+    if changed {
+        let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
+        warning = (!is_saved)
+            .then(|| "the pause is not saved on disk and ends when this instance restarts".to_owned());
     }
-    operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
-    Ok(true)
+    let pause = operator.control.state().paused.as_deref().cloned();
+    if is_for_all && let Err(error) = operator.rollout.pause_all(pause).await {
+        warning = Some(format!("instances that start later may not learn of the pause: {error}"));
+    }
+    Ok(ChangeEffect { warning, ..changed.into() })
 }
 
-async fn resume(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
-    let paused = operator.control.state().paused.is_some();
-    let resumed = operator.rollout.resume().await;
-    resumed.map_err(|error| OperateError::NotNow { state: format!("unable to use JetStream: {error}") })?;
+async fn resume(operator: Arc<Operator>, _: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
+    let was_paused = operator.control.state().paused.is_some();
+    let was_braked = operator.rollout.is_braked();
     operator.control.resume().await;
-    Ok(paused)
+    let stored = operator.rollout.resume(reason.is_for_all).await;
+    let warning = stored
+        .err()
+        .map(|error| format!("other instances only learn of this when JetStream can be used: {error}"));
+    Ok(ChangeEffect { warning, ..(was_paused || was_braked).into() })
 }
 
-async fn flip(operator: Arc<Operator>, none: NoFields, reason: Reason) -> Result<bool, OperateError> {
+async fn flip(operator: Arc<Operator>, none: NoFields, reason: Reason) -> Result<ChangeEffect, OperateError> {
+    // Instances may flip in different directions.
+    let reason = Reason { is_for_all: false, ..reason };
     if operator.control.state().paused.is_some() {
         resume(operator, none, reason).await
     } else {
@@ -371,16 +407,22 @@ async fn reprovision(
     request: ReprovisionRequest,
     _: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    let ReprovisionRequest { names, expires_within, dry_run, cancel } = request;
+    let ReprovisionRequest { names, expires_within, expiry_unknown, dry_run, cancel } = request;
     let rollout = &operator.rollout;
-    let hosts = match (names.is_empty(), expires_within, cancel) {
-        (false, None, false) => {
+    let hosts = match (names.is_empty(), expires_within, expiry_unknown, cancel) {
+        (false, None, false, false) => {
             let hosts: Result<_, _> = names.iter().map(|name| Identity::parse(name)).collect();
             hosts.or_else(|error| bad("/names", error.to_string()))?
         }
-        (true, Some(time), false) => expiring(&operator, &time)?,
-        (true, None, true) => return Ok((!dry_run && rollout.cancel_requests()).into()),
-        _ => return bad("/names", "give exactly one of `names`, `expires_within` and `cancel`"),
+        (true, None, true, false) => rollout.with_unknown_expiry(),
+        (true, Some(time), false, false) => expiring(&operator, &time)?,
+        (true, None, false, true) => return Ok((!dry_run && rollout.cancel_requests()).into()),
+        _ => {
+            return bad(
+                "/names",
+                "give exactly one of `names`, `expires_within`, `expiry_unknown` and `cancel`",
+            );
+        }
     };
     let reprovision =
         rollout.reprovision(hosts, dry_run).await.map_err(|state| OperateError::NotNow { state })?;
@@ -388,14 +430,35 @@ async fn reprovision(
     Ok(ChangeEffect { reprovision, ..changed.into() })
 }
 
-async fn forget(
+async fn reject(
     operator: Arc<Operator>,
     HostName { name }: HostName,
     _: Reason,
 ) -> Result<bool, OperateError> {
-    match operator.fleet.forget(identity(&name)?).await? {
-        ForgetOutcome::Forgotten => Ok(true),
-        ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
-        ForgetOutcome::Committed => Err(OperateError::Committed { name }),
+    let rejected = operator.rollout.reject(&identity(&name)?).await;
+    rejected.map_err(|error| OperateError::NotNow { state: error.to_string() })
+}
+
+async fn forget(
+    operator: Arc<Operator>,
+    request: ForgetRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    match request {
+        ForgetRequest { name: None, state: None, cause: None } => {
+            bad("/name", "it is missing: name a host, or give a `state` or a `cause`")
+        }
+        ForgetRequest { name: Some(name), state: None, cause: None } if !name.contains('*') => {
+            match operator.fleet.forget(identity(&name)?).await? {
+                ForgetOutcome::Forgotten => Ok(true.into()),
+                ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
+                ForgetOutcome::Committed => Err(OperateError::Committed { name }),
+            }
+        }
+        ForgetRequest { name, state, cause } => {
+            let query = HostQuery { state, cause, pattern: name, ..HostQuery::default() };
+            let forgotten = operator.fleet.forget_all(query).await?;
+            Ok(ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() })
+        }
     }
 }

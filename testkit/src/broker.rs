@@ -25,6 +25,7 @@ pub struct BrokerOptions {
     jetstream: bool,
     store: Option<PathBuf>,
     cluster: Option<(u16, Vec<u16>)>,
+    is_cut_off: bool,
     extra: String,
 }
 
@@ -116,6 +117,13 @@ impl BrokerOptions {
         self
     }
 
+    /// Keeps a member of a cluster from reaching its peers, and from being reached.
+    #[must_use]
+    pub const fn cut_off(mut self) -> Self {
+        self.is_cut_off = true;
+        self
+    }
+
     /// Adds lines to the nats-server configuration, for example `accounts { … }`.
     #[must_use]
     pub fn extra(mut self, lines: &str) -> Self {
@@ -145,6 +153,11 @@ impl BrokerOptions {
             "listen: \"127.0.0.1:{port}\"\nhttp: \"127.0.0.1:{monitor}\"\nserver_name: test{number}\n"
         );
         if let Some((port, others)) = &self.cluster {
+            let (port, others) = if self.is_cut_off {
+                (-1, std::slice::from_ref(port))
+            } else {
+                (i32::from(*port), &others[..])
+            };
             let routes: Vec<String> =
                 others.iter().map(|port| format!("\"nats://127.0.0.1:{port}\"")).collect();
             let _ = writeln!(

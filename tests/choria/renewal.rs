@@ -276,20 +276,28 @@ fn a_call_by_somebody_else_is_no_failure_without_the_fleet_login() {
 #[test]
 fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     let mut network = network(Kind::Issuer, "10m", CALLERS);
-    network.start_server(WEB);
-    let shared =
-        |token| start(&network, |yaml| yaml + login(&network, token).as_str() + "staging: {shared: true}");
+    let shared = |token| {
+        let login = login(&network, token);
+        move |yaml: String| yaml + login.as_str() + "staging: {shared: true}"
+    };
     // The first login creates the governor and the bucket.
-    let mut provisioner = shared("fleet-admin.jwt");
-    provisioner.shows(CONFIRMED, 1.0);
-    wait_until_slots_are_free(&network);
-    provisioner.stop();
+    Provisioner::configure(&network, "admin.yaml", shared("fleet-admin.jwt"));
+    let mut check = std::process::Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+    check.args(["check", "--connect", "--config"]).arg(network.file("admin.yaml"));
+    let checked = check
+        .arg("--choria-config")
+        .arg(network.file("choria.cfg"))
+        .env("SSL_CERT_FILE", "/dev/null")
+        .output()
+        .unwrap();
+    assert!(checked.status.success(), "{checked:?}");
 
-    let mut provisioner = shared("fleet-cluster.jwt");
-    provisioner.says(&["The control service listens"]);
+    let mut provisioner = start(&network, shared("fleet-cluster.jwt"));
+    network.start_server(WEB);
+    provisioner.shows(CONFIRMED, 1.0);
+    network.tap().wait("its slot", 1, |heard| heard.subject == "choria.governor.quartermaster");
     assert_eq!(reprovision(&network, &[WEB])["hosts"], 1);
     provisioner.shows(&renewals("renewed"), 1.0);
-    network.tap().wait("the second slot", 2, |heard| heard.subject == "choria.governor.quartermaster");
     wait_until_slots_are_free(&network);
     let log = std::fs::read_to_string(network.file("broker.log")).unwrap();
     // Every connection tries once whether it may send a message to itself.

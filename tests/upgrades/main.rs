@@ -4,6 +4,7 @@
 mod interface;
 mod journal;
 mod providers;
+mod records;
 mod runs;
 mod scenarios;
 

@@ -27,6 +27,8 @@ const ROUND: Duration = Duration::from_secs(1);
 const REOPEN: Duration = Duration::from_secs(2);
 /// How long to read the keys of other instances after opening the bucket before claiming any host.
 const SETTLE: Duration = Duration::from_secs(1);
+/// So many failed writes in a row are reported.
+const MAX_FAILURES: u64 = 2;
 /// Maximum number of concurrent renewals.
 const MAX_RENEWALS: usize = 64;
 /// The shortest usable TTL of the bucket.
@@ -146,7 +148,8 @@ impl ClaimWorker {
 
     /// Keeps the key of this instance up to date: present, or absent while it is paused or stopping.
     async fn announce(&self, ttl: Duration) {
-        let ClaimSettings { identity, run_state, .. } = &self.shared.settings;
+        let ClaimSettings { identity, run_state, bucket, .. } = &self.shared.settings;
+        let mut failures = 0_u64;
         let mut announced: Option<(RecordState, Instant)> = None;
         let mut rounds = rounds();
         loop {
@@ -154,11 +157,16 @@ impl ClaimWorker {
             let works = run_state.borrow().admits();
             let state = if works { RecordState::Member } else { RecordState::Free };
             let now = Instant::now();
-            if announced.is_some_and(|(last, at)| last == state && (!works || now < at + ttl / 4)) {
+            if announced.is_some_and(|(last, at)| last == state && now < at + ttl / 4) {
                 continue;
             }
             let overwrite = if announced.is_none() { Overwrite::Unfinished } else { Overwrite::Own };
-            match self.write_member(state, overwrite).await {
+            let written = self.write_member(state, overwrite).await;
+            if !matches!(written, ClaimWritten::Failed(_)) {
+                failures = 0;
+                self.report(None);
+            }
+            match written {
                 ClaimWritten::Yes => announced = Some((state, now)),
                 ClaimWritten::Other(record, _) => {
                     if record.is_some_and(|record| record.by == *identity) {
@@ -168,7 +176,12 @@ impl ClaimWorker {
                     announced = None;
                 }
                 ClaimWritten::Failed(why) => {
-                    tracing::debug!(component = "claim", "could not announce this instance: {why}");
+                    // The broker may have lost the bucket with its disk.
+                    let trouble = self.open_bucket().await.err();
+                    failures += 1;
+                    if failures >= MAX_FAILURES {
+                        self.report(trouble.or_else(|| Some(format!("bucket {}: {why}", bucket.name))));
+                    }
                 }
             }
         }
@@ -183,7 +196,7 @@ impl ClaimWorker {
 
     async fn renew_claims(&self, ttl: Duration) {
         let renew = |lease: Arc<Lease>| async move {
-            if !lease.renew(&self.shared, ttl).await {
+            if !lease.renew(&self.shared, ttl).await && lease.note_loss() {
                 self.shared.settings.recorder.claim_lost(lease.host.as_str());
             }
         };

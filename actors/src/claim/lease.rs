@@ -105,6 +105,7 @@ pub(super) struct Lease {
     round: AtomicU64,
     until: LeadingUntil,
     lost: AtomicBool,
+    is_loss_noted: AtomicBool,
     committed: AtomicBool,
 }
 
@@ -117,6 +118,7 @@ impl Lease {
             round: AtomicU64::new(0),
             until: LeadingUntil::new(),
             lost: AtomicBool::new(false),
+            is_loss_noted: AtomicBool::new(true),
             committed: AtomicBool::new(false),
         }
     }
@@ -138,6 +140,7 @@ impl Lease {
         let sent = Instant::now();
         let written = shared.write(host_key(&self.host), RecordState::Working, overwrite, &mut seq).await;
         if written == ClaimWritten::Yes {
+            self.is_loss_noted.store(false, Ordering::SeqCst);
             self.until.extend(sent + ttl * 3 / 4);
         }
         written
@@ -189,6 +192,11 @@ impl Lease {
     /// Whether the claim is valid, so that no other instance can claim the host.
     pub(super) fn holds(&self) -> bool {
         !self.lost.load(Ordering::SeqCst) && !self.has_expired()
+    }
+
+    /// Returns true once for each claim that was held.
+    pub(super) fn note_loss(&self) -> bool {
+        !self.is_loss_noted.swap(true, Ordering::SeqCst)
     }
 
     /// Whether the claim may have expired.

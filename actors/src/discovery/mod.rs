@@ -41,6 +41,8 @@ pub enum SeenHost {
     Elsewhere(Identity),
     /// The host was told to return to provisioning mode.
     CalledBack(Identity),
+    /// The host was called back or has updated itself, and has answered a ping in provisioning mode.
+    Returned(Identity),
 }
 
 /// Receives what is seen of servers: the fleet, or in a cluster that shares the work, first the claims.

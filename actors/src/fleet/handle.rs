@@ -111,6 +111,29 @@ impl FleetHandle {
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| keeper.forget(&identity, ctx)).await
     }
+
+    /// Forgets the servers that match, except those between `configure` and the restart. Returns their number.
+    pub async fn forget_all(&self, mut query: HostQuery) -> Result<usize, AskError> {
+        let mut forgotten = 0;
+        query.most = RETRY_BATCH;
+        loop {
+            let asked = query.clone();
+            let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
+                let HostPage { hosts, next, .. } = keeper.hosts(&asked);
+                (
+                    hosts
+                        .iter()
+                        .filter(|host| keeper.forget(&host.identity, ctx) == ForgetOutcome::Forgotten)
+                        .count(),
+                    next,
+                )
+            };
+            let (count, next) = self.call(forget).await?;
+            forgotten += count;
+            let Some(next) = next else { return Ok(forgotten) };
+            query.after = Some(next.to_string());
+        }
+    }
 }
 
 impl SeenPort for FleetHandle {

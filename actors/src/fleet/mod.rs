@@ -10,6 +10,7 @@ mod operator_tests;
 #[cfg(test)]
 mod provider_steps_tests;
 mod queries;
+mod recorded;
 #[cfg(test)]
 mod restore_tests;
 mod roster;
@@ -36,6 +37,7 @@ use rand::RngExt;
 use tokio::sync::watch;
 
 use self::cycles::HostThread;
+use self::recorded::Recount;
 use crate::discovery::SeenHost;
 use crate::host::{CommitPort, CycleContext, CycleProgress, HostProvisioner, Resume, StopCycle};
 use crate::journal::{Clocks, RestoredState};
@@ -47,6 +49,8 @@ const MAILBOX: usize = 65_536;
 pub const HOST_PING_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of roster entries handled per timer event.
 const TIMEOUT_BATCH: usize = 1000;
+/// Longer than an election takes with the settings of a Choria broker.
+const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 
 /// Parameters of a [`FleetKeeper`].
 #[derive(Clone)]
@@ -136,6 +140,8 @@ pub struct FleetKeeper {
     was_leading: bool,
     /// Whether the journal has room for the entries of new cycles.
     room: watch::Receiver<bool>,
+    /// The last count of the whole fleet. `None` if the roster alone counts.
+    recount: Option<Recount>,
     _notice: ExitNotice,
 }
 
@@ -153,6 +159,7 @@ impl FleetKeeper {
             timer: None,
             was_leading,
             room,
+            recount: None,
             _notice: notice,
         }
     }
@@ -170,10 +177,11 @@ impl FleetKeeper {
             None
         } else if state.admits() {
             roster.admit(now)
-        } else if state.finishes() {
-            roster.admit_unfinished(now)
         } else {
-            None
+            let unfinished = state.finishes().then(|| roster.admit_unfinished(now)).flatten();
+            unfinished.or_else(|| {
+                (state.has_called && state.starts_helpers()).then(|| roster.admit_returned(now)).flatten()
+            })
         }
     }
 
@@ -209,7 +217,7 @@ impl FleetKeeper {
     }
 
     fn publish(&self) {
-        let counts = self.roster().counts();
+        let counts = self.counts(&self.roster());
         let sees_restarts = self.roster().sees_restarts();
         let changed = self.settings.publish.send_if_modified(|snapshot| {
             let changed = (snapshot.counts, snapshot.sees_restarts) != (counts, sees_restarts);
@@ -291,17 +299,29 @@ impl FleetKeeper {
         let now = now();
         let recorder = &self.settings.cycles.recorder;
         let rollout = self.settings.cycles.rollout.as_deref();
-        if let SeenHost::CalledBack(host) | SeenHost::Answered(host) | SeenHost::Started(host, ..) = &seen
-            && rollout.is_some_and(|rollout| rollout.expects(host))
-        {
-            self.roster().called_back(host, now);
-        }
+        let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
+        let is_called = |host| is_responsible && rollout.is_some_and(|rollout| rollout.expects(host));
+        let is_expected = match &seen {
+            SeenHost::Returned(host) if is_called(host) => {
+                self.roster().returned(host, now);
+                return self.roster_changed(ctx);
+            }
+            SeenHost::CalledBack(host) | SeenHost::Answered(host) | SeenHost::Started(host, ..)
+                if is_called(host) =>
+            {
+                self.roster().called_back(host, now);
+                true
+            }
+            _ => false,
+        };
         let (identity, sighting) = match seen {
             SeenHost::CalledBack(identity) => {
                 self.save_server(&identity);
                 return self.roster_changed(ctx);
             }
-            SeenHost::Serves(identity) if rollout.is_some_and(|rollout| rollout.verifies(&identity)) => {
+            SeenHost::Serves(identity)
+                if rollout.is_some_and(|rollout| rollout.ping_if_awaited(&identity)) =>
+            {
                 return;
             }
             SeenHost::Serves(identity) => {
@@ -309,16 +329,19 @@ impl FleetKeeper {
                 if let Some(took) = took {
                     self.save_server(&identity);
                     recorder.host_confirmed(identity.as_str(), took);
-                    self.roster_changed(ctx);
+                } else if self.waits_in_vain(&identity) {
+                    self.provisioned_elsewhere(&identity);
+                } else {
+                    return;
                 }
-                return;
-            }
-            SeenHost::Elsewhere(identity) => {
-                self.roster().provisioned_elsewhere(&identity);
                 return self.roster_changed(ctx);
             }
-            _ if !self.settings.cycles.run_state.borrow().admits() => return,
-            SeenHost::Answered(identity) => (identity, Sighting::Answered),
+            SeenHost::Elsewhere(identity) => {
+                self.provisioned_elsewhere(&identity);
+                return self.roster_changed(ctx);
+            }
+            _ if !is_expected && !self.settings.cycles.run_state.borrow().admits() => return,
+            SeenHost::Answered(identity) | SeenHost::Returned(identity) => (identity, Sighting::Answered),
             SeenHost::Started(identity, event, stamp) => {
                 let now = (self.settings.cycles.wall_ms)().div_euclid(1000);
                 (identity, Sighting::Started { event, stamp, now })
@@ -381,6 +404,16 @@ impl Actor for FleetKeeper {
             journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
         }
         ctx.run_interval(self.settings.host_ping_every, Self::ping_hosts);
+        if self.records().is_some() {
+            self.keep_counting(ctx);
+        }
+        // What a standby has restored from its journal is only of use if it leads soon.
+        ctx.run_later(STANDBY_MEMORY, |me, ctx| {
+            if !me.was_leading {
+                me.forget_idle();
+                me.roster_changed(ctx);
+            }
+        });
         self.watch(ctx);
         self.roster_changed(ctx);
     }

@@ -29,6 +29,16 @@ fn check_page(query: &HostQuery, expected: &[&str], expected_total: usize) {
     assert_eq!((names.as_slice(), total), (expected, expected_total));
 }
 
+impl Roster {
+    pub(super) fn page(&self, query: &HostQuery) -> (Vec<super::Identity>, usize) {
+        query.select(|each| {
+            for (host, entry) in self.entries() {
+                each(host, entry.state.name(), entry.failing().map(|failure| &*failure.cause));
+            }
+        })
+    }
+}
+
 #[test]
 fn a_page_is_ordered_by_name() {
     check_page(&HostQuery { most: 10, ..HostQuery::default() }, &["db1", "web1", "web2", "web3"], 4);

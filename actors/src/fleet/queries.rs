@@ -14,7 +14,7 @@ use super::{
 };
 use crate::host::StopCycle;
 use crate::journal::{AttemptFailure, AttemptRecord, Clocks, LastCommand};
-use crate::model::HostState;
+use crate::rollout::RecordView;
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
@@ -46,7 +46,7 @@ impl FleetKeeper {
             },
             first_seen_ms: since(entry.history.first_seen),
             last_seen_ms: since(entry.history.last_seen),
-            credential: rollout.and_then(|rollout| rollout.credential(identity)),
+            credential: rollout.and_then(|rollout| rollout.record(identity)?.credential),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
@@ -120,13 +120,8 @@ impl FleetKeeper {
     }
 
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
-        let now = now();
-        let roster = self.roster();
-        let (names, total) = roster.page(query);
-        let hosts: Vec<_> = names
-            .iter()
-            .filter_map(|identity| Some(self.view(identity, roster.get(identity)?, now)))
-            .collect();
+        let (first, total) = query.select(|each| self.for_each_host(&self.roster(), each));
+        let hosts = first.iter().filter_map(|host| self.host(host)).collect();
         page(hosts, total, query)
     }
 
@@ -146,29 +141,28 @@ impl FleetKeeper {
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
         let Clocks { now, wall_ms } = self.clocks();
-        if let Some(entry) = self.roster().get(identity) {
-            return Some(self.view(identity, entry, now));
-        }
-        // After a day, only the credential is known of a server.
-        let view = self.view(identity, &RosterEntry::new(now), now);
-        let credential = view.credential.as_ref()?;
-        let age = u64::try_from(wall_ms.saturating_sub(credential.issued.saturating_mul(1000))).unwrap_or(0);
-        let is_serving = !credential.stranded && self.settings.publish.borrow().sees_restarts;
-        Some(HostView {
-            state: if is_serving { HostState::Serving } else { HostState::Unconfirmed },
-            note: Some("only its credentials are known; it is not monitored".to_owned()),
-            in_state_ms: age,
-            first_seen_ms: age,
-            last_seen_ms: age,
-            ..view
-        })
+        let record = self.settings.cycles.rollout.as_ref().and_then(|rollout| rollout.record(identity));
+        let own = self
+            .roster()
+            .get(identity)
+            .map(|entry| (self.view(identity, entry, now), self.yields_to_record(entry)));
+        let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
+        let (view, RecordView { state, since, seen, note, .. }) = match (own, record) {
+            (Some((view, true)), Some(record)) if view.state != record.state => (view, record),
+            (Some((view, _)), _) => return Some(view),
+            (None, record) => {
+                let (view, record) = (self.view(identity, &RosterEntry::new(now), now), record?);
+                (HostView { first_seen_ms: age(record.since.min(record.seen)), ..view }, record)
+            }
+        };
+        Some(HostView { state, note, in_state_ms: age(since), last_seen_ms: age(seen), ..view })
     }
 
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
         let roster = self.roster();
         FleetOverview {
-            counts: roster.counts(),
+            counts: self.counts(&roster),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
                 waited_ms: whole_ms(now.saturating_duration_since(since)),

@@ -1,5 +1,7 @@
 //! The states of servers, and the queries for servers with their results, as published by the API and all other interfaces.
 
+use std::collections::BTreeSet;
+
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -24,6 +26,9 @@ pub struct HostQuery {
     /// Only hosts in one of these states.
     #[serde(skip)]
     pub any_of: Option<&'static [HostState]>,
+    /// Only hosts whose name matches this, where `*` stands for any text.
+    #[serde(skip)]
+    pub pattern: Option<String>,
     /// Only hosts that are retrying or failed with this cause.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
@@ -46,6 +51,7 @@ impl Default for HostQuery {
         Self {
             state: None,
             any_of: None,
+            pattern: None,
             cause: None,
             text: None,
             expires_within: None,
@@ -60,13 +66,44 @@ impl HostQuery {
         self.most.clamp(1, MAX_PAGE)
     }
 
+    /// The names on the page, and the number of all matches. `list` has to pass every server with its state and cause.
+    pub(super) fn select(
+        &self,
+        list: impl FnOnce(&mut dyn FnMut(&Identity, HostState, Option<&str>)),
+    ) -> (Vec<Identity>, usize) {
+        let (mut first, mut total) = (BTreeSet::new(), 0);
+        list(&mut |host, state, cause| {
+            if !self.matches(host, state, cause) {
+                return;
+            }
+            total += 1;
+            let has_room = first.len() < self.page_size() || first.last().is_some_and(|last| host < last);
+            if has_room && Some(host.as_str()) > self.after.as_deref() {
+                first.insert(host.clone());
+                if first.len() > self.page_size() {
+                    first.pop_last();
+                }
+            }
+        });
+        (first.into_iter().collect(), total)
+    }
+
     /// `cause`: why the server is failing.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, cause: Option<&str>) -> bool {
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().is_none_or(|wanted| Some(wanted) == cause)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
+            && self.pattern.as_ref().is_none_or(|pattern| fits(pattern, identity.as_str()))
     }
+}
+
+/// Whether the name matches the pattern, in which `*` stands for any text.
+fn fits(pattern: &str, name: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some_and(|rest| rest.ends_with(last))
 }
 
 /// One page of hosts.

@@ -39,6 +39,16 @@ const NOT_PROVISIONING: &str = "not in provisioning mode";
 /// server's log.
 const WRONG_TOKEN: &str = "Incorrect provision token";
 
+/// Whether the server may be configured. From then on, neither a pause nor a stop ends the cycle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Commitment {
+    None,
+    /// If the cycle ends now, the next one starts over.
+    Made,
+    /// The next one has to finish it: `configure` has had no reply, or the server hasn't confirmed its restart.
+    Unfinished,
+}
+
 /// The state of one server's cycle.
 pub(super) struct Cycle {
     pub(super) identity: Identity,
@@ -61,13 +71,11 @@ pub(super) struct Cycle {
     pub(super) resume: Option<Resume>,
     pub(super) server: ServerData,
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// Set when the first `configure` is sent. From then on the server may be configured, so it must be restarted too.
-    pub(super) committed: bool,
+    /// We have called the server back, so a pause doesn't stop the cycle.
+    pub(super) is_called: bool,
+    pub(super) commitment: Commitment,
     /// True if providers may have done something that must be undone if the cycle fails.
     pub(super) steps_open: bool,
-    /// Whether the next cycle has to finish something: a request that changes the server may have reached it without a
-    /// reply, or the server is configured and hasn't confirmed its restart.
-    pub(super) reply_lost: bool,
     /// Reports the server as silent unless it answers soon. `None` once it has answered.
     contact_timer: Option<AbortHandle>,
 }
@@ -128,8 +136,12 @@ impl Cycle {
             start;
         steps.give_to(number);
         Self {
+            is_called: context.rollout.as_ref().is_some_and(|rollout| rollout.expects(&identity)),
             steps_open: !steps.look(Ledger::is_empty),
-            committed: resume.as_ref().is_some_and(|resume| *resume != Resume::Undo),
+            commitment: match resume {
+                None | Some(Resume::Undo) => Commitment::None,
+                Some(_) => Commitment::Made,
+            },
             conflict: ConflictFlag::of_cycle(span),
             nonce: hex::encode(rand::rng().random::<[u8; 16]>()),
             identity,
@@ -144,7 +156,6 @@ impl Cycle {
             stop,
             claim: None,
             server: ServerData::default(),
-            reply_lost: false,
             contact_timer: None,
         }
     }
@@ -152,7 +163,7 @@ impl Cycle {
     /// Runs the cycle and reports its end, unless the roster has replaced it.
     pub(super) async fn run(mut self) {
         if let Some(claims) = self.context.claims.clone() {
-            let claim = claims.take(self.identity.clone(), self.resume.is_some());
+            let claim = claims.take(self.identity.clone(), self.resume.is_some() || self.is_called);
             match self.unless_stopped(claim).await {
                 Ok(Some(claim)) => self.claim = Some(claim),
                 // Don't undo anything: another instance may be working on the server.
@@ -185,6 +196,11 @@ impl Cycle {
         if let CycleOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
+        if let Some(rollout) =
+            self.context.rollout.as_ref().filter(|_| self.commitment == Commitment::Unfinished)
+        {
+            rollout.may_serve_soon(&self.identity);
+        }
         // Once the claim has expired, another instance may have started over, so nothing is left to finish.
         let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());
         if let Some(claim) = self.claim {
@@ -194,7 +210,11 @@ impl Cycle {
         // new ones.
         let Features { pki, ed25519, .. } = *self.context.settings.features;
         let decision = self.decision.filter(|_| outcome == CycleOutcome::Busy && !pki && !ed25519);
-        let end = CycleEnd { outcome, unfinished: self.reply_lost && !has_expired, decision };
+        let end = CycleEnd {
+            outcome,
+            unfinished: self.commitment == Commitment::Unfinished && !has_expired,
+            decision,
+        };
         self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Ended(end) });
     }
 
@@ -219,6 +239,16 @@ impl Cycle {
         }
     }
 
+    pub(super) fn is_committed(&self) -> bool {
+        self.commitment != Commitment::None
+    }
+
+    pub(super) fn set_unfinished(&mut self, is_unfinished: bool) {
+        if self.is_committed() {
+            self.commitment = if is_unfinished { Commitment::Unfinished } else { Commitment::Made };
+        }
+    }
+
     /// True if this instance must not even finish what it started, because another one may be working on the server.
     pub(super) fn has_lost_authority(&self) -> bool {
         self.context.run_state.borrow().has_lapsed()
@@ -226,7 +256,7 @@ impl Cycle {
     }
 
     fn check_authority(&self) -> Result<(), CycleStop> {
-        match (self.has_lost_authority(), self.committed) {
+        match (self.has_lost_authority(), self.is_committed()) {
             (false, _) => Ok(()),
             (true, true) => Err(CycleError::AuthorityLost.into()),
             (true, false) => Err(CycleOutcome::Interrupted.into()),
@@ -235,18 +265,18 @@ impl Cycle {
 
     fn is_paused(&self) -> bool {
         let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
-        self.stop.is_cancelled() || self.context.run_state.borrow().is_paused() || !may_begin
+        self.stop.is_cancelled() || self.context.run_state.borrow().stops_cycle(self.is_called) || !may_begin
     }
 
     /// Starts a step, if the cycle may continue.
     pub(super) fn enter(&mut self, step: Step) -> Result<(), CycleStop> {
-        self.reply_lost = step == Step::Restart;
+        self.set_unfinished(step == Step::Restart);
         self.enter_try(step, 1, None)
     }
 
     fn enter_try(&self, step: Step, number: u32, error: Option<&str>) -> Result<(), CycleStop> {
         self.check_authority()?;
-        if !self.committed {
+        if !self.is_committed() {
             if self.conflict.is_raised() {
                 return Err(CycleError::Conflict.into());
             }
@@ -263,7 +293,7 @@ impl Cycle {
 
     /// Waits for work that does not change the server, or until the cycle is stopped.
     pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, CycleStop> {
-        if self.committed {
+        if self.is_committed() {
             return Ok(work.await);
         }
         tokio::select! {
@@ -282,7 +312,7 @@ impl Cycle {
         unfinished: Option<Resume>,
     ) -> Result<T, CycleStop> {
         let RemoteAction { step, tries, .. } = action;
-        self.reply_lost = step == Step::Restart;
+        self.set_unfinished(step == Step::Restart);
         let mut last_error: Option<String> = None;
         let (mut number, mut was_sent) = (0, false);
         loop {
@@ -290,8 +320,10 @@ impl Cycle {
             self.enter_try(step, number, last_error.as_deref())?;
             if number == 1 {
                 // A new key invalidates the token of a configured server.
-                let changes_server = action.changes_server || (step == Step::Gen25519 && self.committed);
-                self.committed |= step == Step::Configure;
+                let changes_server = action.changes_server || (step == Step::Gen25519 && self.is_committed());
+                if step == Step::Configure {
+                    self.commitment = Commitment::Made;
+                }
                 if changes_server {
                     self.record_intent(step, unfinished.as_ref()).await?;
                 }
@@ -302,7 +334,9 @@ impl Cycle {
                     Err(failed) => failed,
                 };
             // An earlier attempt may have reached the server, even if a later one was not sent.
-            self.reply_lost |= may_have_arrived && action.changes_server;
+            if may_have_arrived && action.changes_server {
+                self.set_unfinished(true);
+            }
             // A reply that is an error or invalid also shows that the request was sent.
             was_sent |= may_have_arrived || kind != CallFailure::Disconnected;
             if kind == CallFailure::NoReply && action.may_be_gone {
@@ -382,7 +416,7 @@ impl Cycle {
             Ok(payload) => payload,
             Err(failed) => return Ok(Err(failed)),
         };
-        self.reply_lost = false;
+        self.set_unfinished(false);
         if let Some(timer) = self.contact_timer.take() {
             timer.abort();
             self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Answered });
@@ -400,7 +434,7 @@ impl Cycle {
         }
         let (kind, reason, can_retry) = match error {
             RpcError::Refused { message, .. }
-                if message.contains(NOT_PROVISIONING) && (action.may_be_gone || !self.committed) =>
+                if message.contains(NOT_PROVISIONING) && (action.may_be_gone || !self.is_committed()) =>
             {
                 return Err(CycleOutcome::AlreadyServing.into());
             }

@@ -14,7 +14,7 @@ use secrecy::ExposeSecret as _;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
-use super::cycle::{Cycle, CycleStop};
+use super::cycle::{Commitment, Cycle, CycleStop};
 use crate::model::{CycleError, CycleOutcome, Step};
 
 /// Number of attempts for each undo call per cycle.
@@ -51,7 +51,7 @@ impl Cycle {
         match context.run(&specs, known).instrument(info_span!("step", step = place.name())).await {
             None => Err(CycleStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
-            Some(StepsOutcome::Stopped) if self.committed => Err(CycleError::AuthorityLost.into()),
+            Some(StepsOutcome::Stopped) if self.is_committed() => Err(CycleError::AuthorityLost.into()),
             Some(StepsOutcome::Stopped) => Err(CycleOutcome::Interrupted.into()),
             Some(StepsOutcome::Failed { step, error, unknown: false }) => {
                 Err(CycleError::ProviderStep { step, error }.into())
@@ -74,9 +74,9 @@ impl Cycle {
         if self.key_is_replaced() {
             // The server was configured with a token for the old key, so a restart alone is not enough in the next
             // cycle.
-            self.reply_lost = false;
+            self.set_unfinished(false);
         }
-        let continues = self.reply_lost && self.committed && outcome.error().is_some();
+        let continues = self.commitment == Commitment::Unfinished && outcome.error().is_some();
         if !self.steps_open || continues || self.has_lost_authority() || outcome == CycleOutcome::Provisioned
         {
             return Some(outcome);
@@ -138,13 +138,14 @@ impl Cycle {
     fn stops(&self, forward: bool) -> StopCheck {
         let (run_state, claim, stop) =
             (self.context.run_state.clone(), self.claim.clone(), self.stop.clone());
-        let may_pause = forward && !self.committed;
+        let (may_pause, is_called) = (forward && !self.is_committed(), self.is_called);
         let may_stop = !forward || may_pause;
         Arc::new(move || {
             let (state, claim) = (run_state.borrow(), claim.as_deref());
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
-            let paused = may_pause && (state.is_paused() || claim.is_some_and(|claim| !claim.holds()));
+            let paused =
+                may_pause && (state.stops_cycle(is_called) || claim.is_some_and(|claim| !claim.holds()));
             lost_authority || paused || (may_stop && stop.is_cancelled())
         })
     }

@@ -12,8 +12,8 @@ use quartermaster_proto::choria::agents::{
 };
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::csr::{self, CheckedCsr};
-use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_proto::choria::{Identity, sign};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
@@ -29,7 +29,7 @@ use crate::model::{
     CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
 };
-use crate::rollout::{PlannedChange, ServerCredential};
+use crate::rollout::{DuplicateAction, DuplicateCheck, PlannedChange, ServerCredential};
 use crate::vault::SealedKey;
 
 /// Maximum length of the helper's message, in characters.
@@ -69,6 +69,7 @@ impl Cycle {
             Some(Resume::Restart { sent }) => return self.finish_configured(sent).await,
         }
         let features = self.context.settings.features;
+        let duplicate = self.context.rollout.as_ref().map(|rollout| rollout.check_duplicate(&self.identity));
         // The verified token remains valid if only the key must be replaced.
         if features.jwt && self.server.claims.is_none() {
             self.jwt().await?;
@@ -80,10 +81,11 @@ impl Cycle {
         if features.pki {
             self.gencsr().await?;
         }
+        self.refuse_duplicate(duplicate).await?;
         let digest = self.context.rollout.as_ref().map(|rollout| rollout.digest()).unwrap_or_default();
         let decision = self.ask_helper().await?;
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
-            return self.shutdown(&decision).await;
+            return self.shutdown(&decision.msg).await;
         }
         let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
         let key = match &decision.key {
@@ -216,13 +218,28 @@ impl Cycle {
         })
     }
 
-    /// Shuts the server down at the helper's request.
-    async fn shutdown(&mut self, decision: &HelperReply) -> Result<CycleOutcome, CycleStop> {
+    /// Ends the cycle if a running server has the same name, unless the site allows that.
+    async fn refuse_duplicate(&mut self, check: Option<DuplicateCheck>) -> Result<(), CycleStop> {
+        let Some(check) = check else { return Ok(()) };
+        match self.unless_stopped(check.action()).await? {
+            DuplicateAction::Provision => Ok(()),
+            DuplicateAction::Wait => Err(CycleError::Duplicate.into()),
+            DuplicateAction::Unknown => {
+                let reason = "`fleet` cannot ask whether a running server has the same name".to_owned();
+                Err(CycleError::Connection { step: Step::Helper, reason, may_have_arrived: false }.into())
+            }
+            DuplicateAction::ShutDown => {
+                Err(self.shutdown("a running server has the same name").await?.into())
+            }
+        }
+    }
+
+    async fn shutdown(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
         let input = ShutdownInput { token: self.token().into() }.to_json();
         match self.call::<MessageReply>(SHUTDOWN, &input, None).await {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it again.
             Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
-                Ok(CycleOutcome::ShutDown { message: escape_bounded(&decision.msg, MAX_MESSAGE) })
+                Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
             }
             Err(stop) => Err(stop),
         }
@@ -272,8 +289,8 @@ impl Cycle {
         }
         let token = token.map(SecretString::expose_secret);
         let credential = ServerCredential::new(decision, token, self.server.claims.as_deref());
-        let change =
-            PlannedChange { revision, credential, token: token.filter(|_| decision.signs_replies()) };
+        let mut change = PlannedChange::new(revision, credential, token.filter(|_| decision.signs_replies()));
+        change.serves_as = decision.configuration.get("identity").and_then(|name| Identity::parse(name).ok());
         let host = self.identity.clone();
         let mut slot = Box::pin(rollout.take_slot(&host, change));
         let is_granted =
@@ -354,6 +371,7 @@ impl Cycle {
     /// restart already.
     async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
         let input = restart_request(self.token()).to_json();
+        self.context.rollout.iter().for_each(|rollout| rollout.may_serve_soon(&self.identity));
         // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and won't reply.
         // If it still is, discovery finds it again.
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };

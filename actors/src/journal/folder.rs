@@ -139,7 +139,7 @@ impl StateFolder {
     /// Lets `change` work on a copy of the journal, which then replaces it.
     pub(super) fn replace_by_copy(
         &self,
-        change: fn(&Path) -> Result<(), StoreError>,
+        change: impl FnOnce(&Path) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.replace(|mut copy, path| {
             let copied = File::open(self.path.join(FILE)).and_then(|mut old| io::copy(&mut old, &mut copy));
@@ -184,18 +184,28 @@ impl StateFolder {
         let aside = self.path.join(format!("{ASIDE}{}", stamp(now_ms)));
         std::fs::rename(&file, &aside)?;
         self.sync()?;
-        let mut kept: Vec<_> = std::fs::read_dir(&self.path)?
-            .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-            .filter(|path| {
-                path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with(ASIDE))
-            })
-            .collect();
-        kept.sort();
+        let kept = self.files_aside()?;
         let too_many = kept.len().saturating_sub(MAX_ASIDE);
         for oldest in kept.into_iter().take(too_many) {
             std::fs::remove_file(oldest)?;
         }
         Ok(Some(aside))
+    }
+
+    /// The files that were set aside, oldest first.
+    fn files_aside(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = std::fs::read_dir(&self.path)?.flatten();
+        let aside =
+            entries.filter(|entry| entry.file_name().to_str().is_some_and(|name| name.starts_with(ASIDE)));
+        let mut files: Vec<_> = aside.map(|entry| entry.path()).collect();
+        files.sort();
+        Ok(files)
+    }
+
+    /// The last file that was set aside, if no new one could be written since.
+    pub(super) fn outdated(&self) -> Option<JournalFile> {
+        let last = self.files_aside().ok()?.pop().filter(|_| !self.path.join(FILE).exists())?;
+        JournalFile::open(&last).ok()
     }
 
     /// A rename is durable only after the folder is synced.

@@ -2,6 +2,7 @@
 //!
 //! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A file that both have used
 //! has rows of both formats, so each row is recognized by its shape. A row of neither shape stays as it is.
+//! Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
 //!
 //! A copy of the file is converted and then renamed, so a crash leaves either the old journal or the complete new one.
 
@@ -13,24 +14,26 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::folder::StateFolder;
-use super::store::{ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, open_database};
-
-/// The number in the journals that are converted.
-pub(super) const OLD_FORMAT: u64 = 1;
+use super::store::{
+    ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
+};
 
 /// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
-pub(super) fn convert(folder: &StateFolder) -> Result<(), StoreError> {
-    folder.replace_by_copy(convert_file)?;
+pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> {
+    folder.replace_by_copy(|path| convert_file(path, old))?;
     tracing::info!(path = %folder.path.display(), "converted the journal to format {FORMAT}");
     Ok(())
 }
 
-fn convert_file(path: &Path) -> Result<(), StoreError> {
+fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
     open_database(|builder| {
         let database = builder.open(path)?;
         let transaction = database.begin_write()?;
-        drop_overtaken_cycles(&transaction)?;
-        convert_rows(&transaction)?;
+        if old == 1 {
+            drop_overtaken_cycles(&transaction)?;
+            convert_rows(&transaction)?;
+        }
+        merge_pending(&transaction)?;
         transaction.open_table(META)?.insert("format", FORMAT)?;
         Ok(transaction.commit()?)
     })
@@ -51,6 +54,45 @@ fn convert_rows(transaction: &WriteTransaction) -> Result<(), redb::Error> {
         attempts.insert(cycle, (host.as_str(), text.as_str()))?;
     }
     Ok(())
+}
+
+fn merge_pending(transaction: &WriteTransaction) -> Result<(), redb::Error> {
+    let mut values = transaction.open_table(VALUES)?;
+    let mut records = Vec::new();
+    for row in values.range("pending."..)? {
+        let (key, text) = row?;
+        let Some(host) = key.value().strip_prefix("pending.") else { break };
+        let known = values.get(format!("credential.{host}").as_str())?;
+        let known = known
+            .and_then(|known| serde_json::from_str::<Value>(known.value()).ok()?.get("version")?.as_i64());
+        let record = converted(text.value(), |pending| pending_record(pending, known.unwrap_or(0)));
+        records.extend(record.map(|record| (host.to_owned(), record)));
+    }
+    for (host, record) in records {
+        values.insert(format!("credential.{host}").as_str(), record.as_str())?;
+        values.remove(format!("pending.{host}").as_str())?;
+    }
+    Ok(())
+}
+
+/// `known` is the version of the record that it replaces.
+fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
+    let mut record = pending.get("credential")?.as_object()?.clone();
+    let started = record.get("version")?.as_i64()?;
+    let phase = match pending.get("phase")?.as_str()? {
+        "returning" => "called",
+        "undecided" => "returned",
+        "lost" => "lost",
+        _ => "restarting",
+    };
+    let change = json!({"started": started, "revision": pending.get("revision")?, "is_renewal": pending.get("is_renewal")?});
+    let added = json!({
+        "version": started.max(known).saturating_add(1), "phase": phase, "since": started, "seen": started, "change": change,
+        "token": pending.get("token"),
+    });
+    record.extend(added.as_object()?.clone());
+    *pending = record.into();
+    Some(())
 }
 
 /// Changes a row of format 1 to format 2. Returns `None` if the row has to stay as it is.
@@ -74,7 +116,7 @@ fn convert_table<K: redb::Key + 'static>(
 }
 
 /// The new text of a row; `None` if it stays as it is.
-fn converted(text: &str, conversion: Conversion) -> Option<String> {
+fn converted(text: &str, conversion: impl FnOnce(&mut Value) -> Option<()>) -> Option<String> {
     let old: Value = serde_json::from_str(text).ok()?;
     let mut new = old.clone();
     conversion(&mut new)?;

@@ -117,8 +117,8 @@ impl JournalHandle {
     ) -> Result<(Self, RestoredState), StateDirError> {
         let folder = StateFolder::take(path)?;
         let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
-        if journal_format(path)? == Some(migrate::OLD_FORMAT) {
-            migrate::convert(&folder).map_err(not_converted)?;
+        if let Some(old) = journal_format(path)?.filter(|format| *format < FORMAT) {
+            migrate::convert(&folder, old).map_err(not_converted)?;
         }
         if folder.seal.is_none() {
             tracing::error!(
@@ -126,7 +126,7 @@ impl JournalHandle {
                 path.display()
             );
         }
-        let mut journal = Journal::new(limits);
+        let (mut journal, outdated) = (Journal::new(limits), folder.outdated());
         let file = match read(&folder, &mut journal) {
             Ok(file) => Some(file),
             // The file could not be inspected, but is not damaged.
@@ -139,6 +139,15 @@ impl JournalHandle {
                 start_over(&folder, &error, now_ms)
             }
         };
+        // Its cycles and provider steps may have ended since, but expiry dates and a pause are better than none.
+        let mut old = Journal::new(limits);
+        if outdated.is_some_and(|file| file.read(&mut old).is_ok()) {
+            tracing::warn!(
+                "the journal could not be written before the last stop; expiry dates and a pause are taken from its last file"
+            );
+            old.values.into_iter().for_each(|(key, text)| journal.set_value(key, Some(text)));
+            journal.pause(old.paused);
+        }
         let in_doubt = journal.hosts_in_doubt();
         let mut interrupted = journal.interrupt_cycles(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));

@@ -11,7 +11,7 @@ use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
 
 /// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
-pub(super) const FORMAT: u64 = 2;
+pub(super) const FORMAT: u64 = 3;
 /// Size of the database's page cache, in bytes. A small one is enough, because everything is read only once.
 const CACHE_BYTES: usize = 8 << 20;
 /// Minimum file size for compacting the file when it is opened, in bytes.
@@ -24,7 +24,7 @@ pub(super) const ATTEMPTS: TableDefinition<'_, u64, (&str, &str)> = TableDefinit
 const MATERIALS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("materials");
 /// Records of provider steps, by host and position.
 pub(super) const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
-const VALUES: TableDefinition<'_, &str, &str> = TableDefinition::new("values");
+pub(super) const VALUES: TableDefinition<'_, &str, &str> = TableDefinition::new("values");
 const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
 /// Copies of rows that can't be read, by table and key. They are kept even if the original row is overwritten.
 pub(super) const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");

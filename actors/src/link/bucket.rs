@@ -150,6 +150,9 @@ pub(super) const EXPECTED: &str = "Nats-Expected-Last-Subject-Sequence";
 /// Error codes for a failed compare-and-set: "wrong last sequence", and its variant for replicated streams.
 const CONFLICTS: [u64; 2] = [10_071, 10_164];
 
+/// Error code for "JetStream system temporarily unavailable".
+const NO_QUORUM: u64 = 10_008;
+
 /// Error code for "no message found".
 const NO_MESSAGE: u64 = 10_037;
 
@@ -316,6 +319,20 @@ impl LinkHandle {
         tokio::time::timeout(limit, sent).await.unwrap_or(false)
     }
 
+    /// Removes the values of a key up to this sequence number, without leaving a marker.
+    pub(crate) async fn purge_key(
+        &self,
+        bucket: &str,
+        key: &str,
+        up_to: u64,
+        limit: Duration,
+    ) -> Result<(), CasFault> {
+        let request =
+            serde_json::json!({"filter": format!("$KV.{bucket}.{key}"), "seq": up_to + 1}).to_string();
+        let subject = format!("$JS.API.STREAM.PURGE.KV_{bucket}");
+        self.ask_broker::<serde::de::IgnoredAny>(subject, None, request.into(), bucket, limit).await.map(drop)
+    }
+
     pub(super) async fn ask_broker<T: DeserializeOwned>(
         &self,
         subject: String,
@@ -332,7 +349,10 @@ impl LinkHandle {
         }
         // The library's timeout covers only the reply; sending can block too.
         let asked = tokio::time::timeout(limit + limit / 2, client.send_request(subject, request)).await;
-        match asked {
+        let is_timeout = asked.as_ref().map_or(true, |asked| {
+            asked.as_ref().is_err_and(|error| error.kind() == RequestErrorKind::TimedOut)
+        });
+        let reply: Result<ApiReply<T>, _> = match asked {
             Ok(Ok(message)) if message.payload.len() > MAX_ANSWER => {
                 Err(CasFault::Other("the broker's response is too large".to_owned()))
             }
@@ -342,7 +362,14 @@ impl LinkHandle {
             }
             Ok(Err(error)) => Err(CasFault::Other(printable(&error.to_string()))),
             Err(_) => Err(CasFault::Other(format!("no answer within {}", rounded(limit)))),
+        };
+        let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
+        if is_timeout || has_no_quorum {
+            self.shared.jetstream_failed(has_no_quorum, client.server_info().cluster.is_some());
+        } else if reply.is_ok() {
+            self.shared.jetstream_answered();
         }
+        reply
     }
 }
 

@@ -11,6 +11,7 @@ use futures::stream::{BoxStream, SelectAll};
 use quartermaster_proto::choria::subject;
 use tokio::time::Instant;
 
+use super::JetStreamHealth;
 use super::broker::{Attempt, ConnectFault, CredentialsFuture, PublishFault, RawMessage, Session, printable};
 use super::instance::{Connected, LinkInstance};
 use super::messages::LinkState;
@@ -86,13 +87,14 @@ impl LinkInstance {
     pub(super) async fn stay_connected(self: Rc<Self>) {
         self.close_predecessor().await;
         let mut failed: usize = 0;
-        let mut advertised = Vec::new();
+        let (mut advertised, mut left) = (Vec::new(), None);
         while self.shared.is_current(self.number) {
-            match self.round(&advertised).await {
+            match self.round(&advertised, left.as_deref()).await {
                 Ok(connected) => {
                     let began = Instant::now();
                     advertised = connected.session.advertised();
                     let end = self.serve(&connected).await;
+                    left = self.shared.has_left(&connected.server).then(|| connected.server.clone());
                     self.lost();
                     let Err(detail) = end else { return connected.session.close().await };
                     self.shared.session.send_replace(None);
@@ -125,10 +127,11 @@ impl LinkInstance {
         }
     }
 
-    /// Tries every broker once. Returns the first connection, or the most informative error.
+    /// Tries every broker once, and the one that was `left` last. Returns the first connection, or the most informative error.
     async fn round(
         &self,
         advertised: &[ServerAddress],
+        left: Option<&str>,
     ) -> Result<Connected, (Option<ServerAddress>, ConnectFault)> {
         let caller = load(self.parts.credentials.caller()).await.map_err(|fault| (None, fault))?;
         let found =
@@ -140,6 +143,7 @@ impl LinkInstance {
         let unknown: Vec<_> =
             advertised.iter().filter(|address| !addresses.contains(address)).cloned().collect();
         addresses.extend(unknown);
+        addresses.sort_by_key(|address| Some(address.to_string().as_str()) == left);
         for address in &addresses {
             self.settings.reserved_names.add(address.host());
         }
@@ -193,8 +197,12 @@ impl LinkInstance {
         if self.settings.inbox == Inbox::Calls {
             self.send_echo(connected).await;
         }
+        let mut jetstream = self.shared.jetstream.subscribe();
         loop {
             tokio::select! {
+                _ = jetstream.wait_for(|health| *health == JetStreamHealth::Lost) => {
+                    return Err(format!("leaving {}, because its JetStream does not answer", connected.server));
+                }
                 arrived = arriving.next() => match arrived.inspect(|_| self.note_arrival()) {
                     Some(Arrived::Reply(message)) => self.handle_reply(&message, &prefix),
                     Some(Arrived::Event(index, message)) => self.event(index, message),

@@ -1,6 +1,6 @@
 //! Broadcast discovery: sends the request, checks the replies and decides when it ends.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ impl LinkInstance {
     pub(super) async fn discover(self: Rc<Self>, sink: IdentitySink) -> Result<Discovered, LinkError> {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
-        let (id, bytes) = self.request(&connected, discovery::AGENT, "choria_provision", ping).await?;
+        let (id, bytes) = self.request(&connected, discovery::AGENT, "choria_provision", ping, 0).await?;
         let window =
             Window::new(Instant::now(), self.settings.discovery_window, self.settings.discovery_timeout);
         let first_reply = Rc::new(Notify::new());
@@ -56,7 +56,7 @@ impl LinkInstance {
         }
         let Some(run) = self.discoveries.borrow_mut().remove(&id) else { return Err(LinkError::Down) };
         let took = run.window.started.elapsed();
-        Ok(Discovered { found: run.window.found(), dropped: run.dropped, took })
+        Ok(Discovered { found: run.window.found(), dropped: run.dropped, twice: run.window.twice, took })
     }
 
     /// Handles a reply to a broadcast.
@@ -113,12 +113,21 @@ struct Window {
     last: Option<Instant>,
     replies: usize,
     found: HashSet<Identity>,
+    twice: BTreeSet<Identity>,
 }
 
 impl Window {
     /// Starts a discovery that ends after `quiet` without a reply, and after `limit` at the latest.
     fn new(now: Instant, quiet: Duration, limit: Duration) -> Self {
-        Self { quiet, limit: now + limit, started: now, last: None, replies: 0, found: HashSet::new() }
+        Self {
+            quiet,
+            limit: now + limit,
+            started: now,
+            last: None,
+            replies: 0,
+            found: HashSet::new(),
+            twice: BTreeSet::new(),
+        }
     }
 
     /// Records a reply from `identity`. Returns true if it is the host's first one and within the limit.
@@ -128,7 +137,9 @@ impl Window {
         }
         self.replies += 1;
         self.last = Some(now);
-        self.found.insert(identity.clone())
+        let is_first = self.found.insert(identity.clone());
+        self.twice.extend((!is_first).then(|| identity.clone()));
+        is_first
     }
 
     /// When the discovery ends if no further reply arrives.

@@ -138,7 +138,11 @@ impl LinkInstance {
     }
 
     /// Sends a request to one host and waits for the reply.
-    pub(super) async fn call(self: Rc<Self>, call: AgentCall) -> Result<AgentReply, LinkError> {
+    pub(super) async fn call(
+        self: Rc<Self>,
+        call: AgentCall,
+        clock_offset: i64,
+    ) -> Result<AgentReply, LinkError> {
         let deadline = self.settings.deadline(call.agent);
         let connected = self.connection(self.settings.reconnect_grace.min(deadline)).await?;
         let payload = if call.agent == discovery::AGENT {
@@ -147,7 +151,7 @@ impl LinkInstance {
             rpc::encode_request(call.agent, call.action, &call.data)
                 .map_err(|error| LinkError::Sign { reason: error.to_string() })?
         };
-        let (id, bytes) = self.request(&connected, call.agent, call.agent, payload).await?;
+        let (id, bytes) = self.request(&connected, call.agent, call.agent, payload, clock_offset).await?;
 
         let (waiter, answer) = oneshot::channel();
         let target = subject::node(&self.settings.collective, &call.identity);
@@ -194,10 +198,11 @@ impl LinkInstance {
         agent: &str,
         only: &str,
         payload: Zeroizing<Vec<u8>>,
+        clock_offset: i64,
     ) -> Result<(String, Vec<u8>), LinkError> {
         let failed = |error: &dyn std::fmt::Display| LinkError::Sign { reason: error.to_string() };
-        let LinkSettings { generation, identity, collective, ttl, .. } = self.settings.as_ref();
-        let time = (self.parts.clock)();
+        let LinkSettings { generation, identity, collective, ttl, action_ttl, .. } = self.settings.as_ref();
+        let time = (self.parts.clock)().plus_seconds(clock_offset);
         let request = envelope::Request {
             id: match generation {
                 Generation::V1 => envelope::v1_id(rand::random()),
@@ -207,7 +212,7 @@ impl LinkInstance {
             caller: connected.caller.clone(),
             collective: collective.clone(),
             agent: agent.to_owned(),
-            ttl: *ttl,
+            ttl: action_ttl.filter(|_| agent != discovery::AGENT).unwrap_or(*ttl),
             time,
             filter: Filter::for_agent(only),
             payload,

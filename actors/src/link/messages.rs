@@ -116,6 +116,8 @@ pub struct AgentReply {
     pub payload: Vec<u8>,
     /// The server token whose key has signed the reply.
     pub token: Option<String>,
+    /// When it was sent, by the host's clock.
+    pub time: quartermaster_kit::time::WallClock,
     /// Time from sending the request to the reply.
     pub took: Duration,
 }
@@ -181,12 +183,14 @@ pub type LinkObserver = Arc<dyn Fn(LinkEvent) + Send + Sync>;
 pub type IdentitySink = Arc<dyn Fn(Identity, Option<String>) -> Result<(), super::SinkFull> + Send + Sync>;
 
 /// Result of a broadcast discovery.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Discovered {
     /// Number of different hosts that replied.
     pub found: usize,
     /// Number of these that the sink rejected because it was full.
     pub dropped: usize,
+    /// The names that replied more than once.
+    pub twice: std::collections::BTreeSet<Identity>,
     pub took: Duration,
 }
 

@@ -8,6 +8,7 @@ mod connecting;
 mod discovery;
 mod governor;
 mod instance;
+mod isolation;
 mod messages;
 mod nats;
 mod pending;
@@ -42,7 +43,7 @@ pub use crate::vault::Login;
 
 use std::fmt;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use actix::{
@@ -56,6 +57,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::instance::LinkInstance;
+use self::isolation::JetStreamHealth;
 use crate::model::LinkEvent;
 
 /// Added to the operation's own deadline when waiting for the actor.
@@ -98,6 +100,9 @@ struct LinkShared {
     session: watch::Sender<Option<Arc<dyn Session>>>,
     /// Number of the current instance of the actor.
     instance: watch::Sender<u64>,
+    jetstream: watch::Sender<JetStreamHealth>,
+    /// The links that leave a broker together with this one.
+    companions: OnceLock<Vec<Weak<Self>>>,
 }
 
 impl LinkShared {
@@ -140,6 +145,8 @@ impl LinkHandle {
             status: watch::Sender::new((LinkSnapshot::default(), Instant::now())),
             session: watch::Sender::new(None),
             instance: watch::Sender::new(0),
+            jetstream: watch::Sender::new(JetStreamHealth::Unused),
+            companions: OnceLock::new(),
         };
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
     }
@@ -185,8 +192,23 @@ impl LinkHandle {
 
     /// Calls one action on one host and waits for the reply, at most until the agent's deadline.
     pub async fn call(&self, call: AgentCall) -> Result<AgentReply, LinkError> {
+        self.call_with_offset(call, 0).await
+    }
+
+    /// Like [`Self::call`], for a host whose clock is this many seconds ahead.
+    pub(crate) async fn call_with_offset(
+        &self,
+        call: AgentCall,
+        seconds: i64,
+    ) -> Result<AgentReply, LinkError> {
         let limit = self.settings.deadline(call.agent);
-        self.ask(limit, move |link| Box::pin(link.call(call))).await
+        self.ask(limit, move |link| Box::pin(link.call(call, seconds))).await
+    }
+
+    /// How many seconds the clock of the host is ahead that has just sent this reply. At most `ttl`, or it would not have.
+    pub(crate) fn clock_offset(&self, reply: &AgentReply) -> i64 {
+        let most = i64::from(self.settings.ttl);
+        reply.time.seconds().saturating_sub((self.parts.clock)().seconds()).clamp(-most, most)
     }
 
     /// Broadcasts a discovery request. Each host that replies is passed to the sink once, as soon as its reply arrives.

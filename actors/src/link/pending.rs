@@ -185,7 +185,7 @@ impl<T> PendingRequests<T> {
     }
 
     fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyVerdict<T> {
-        let (payload, token) = (open.reply.payload, open.token);
+        let (payload, time, token) = (open.reply.payload, open.reply.time, open.token);
         let Some(waiting) = self.waiting.remove(id) else { return ReplyVerdict::Late };
         self.deadlines.remove(&waiting.key);
         self.forget(SWEEP, now);
@@ -193,7 +193,7 @@ impl<T> PendingRequests<T> {
         let took = now.saturating_duration_since(waiting.sent);
         ReplyVerdict::Answered {
             waiter: waiting.expected.waiter,
-            answer: AgentReply { payload, token, took },
+            answer: AgentReply { payload, token, time, took },
         }
     }
 

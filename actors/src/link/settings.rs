@@ -86,6 +86,8 @@ pub struct LinkSettings {
     pub generation: Generation,
     /// Time to live of a request, in seconds; at least 30 in protocol 1.
     pub ttl: u32,
+    /// A shorter one for requests other than pings.
+    pub action_ttl: Option<u32>,
     /// Timeout of one attempt to connect to one broker.
     pub connect_timeout: Duration,
     /// Added to each agent's timeout. Also the maximum duration of a broadcast discovery.
@@ -122,6 +124,7 @@ impl LinkSettings {
             collective: "provisioning".to_owned(),
             generation,
             ttl: 60,
+            action_ttl: None,
             connect_timeout: Duration::from_secs(2),
             discovery_timeout: Duration::from_secs(2),
             discovery_window: Duration::from_millis(300),

@@ -124,7 +124,7 @@ impl Recorder {
             }
             LinkEvent::ReplyConflict { host, agent, action } => {
                 metrics.reply_conflicts.inc();
-                log_event!(self, error, host; "Received two different replies from {host} to {agent}#{action}");
+                log_event!(self, error, host; "Received two different replies from {host} to {agent}#{action}: two machines have this name, such as clones, or one reply is forged");
             }
             LinkEvent::EventRejected { error } => self.event_rejected(error),
             LinkEvent::SightingDropped { stage } => self.sighting_dropped(stage),

@@ -19,8 +19,16 @@ metric_group! {
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
         /// Hosts whose credentials have expired, or that are not serving since they were configured or called back
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
-        /// Seconds until the signing token (signer) or the CA (ca) expires. +Inf if there is none
+        /// Seconds until the signing token (signer), the CA (ca) or the file of a login (its configuration key) expires. +Inf if there is none
         issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),
+        /// Running hosts that are not renewed, because their expiry date or their provisioning.jwt is unknown
+        expiry_unknown: IntGauge = gauge("quartermaster_credentials_unknown"),
+        /// 1 while renewal is slowed down or stopped
+        renewal_held: IntGauge = gauge("quartermaster_renewal_held"),
+        /// 1 while no host can be provisioned or confirmed because of a connection, JetStream or the signing token
+        blocked: IntGauge = gauge("quartermaster_provisioning_blocked"),
+        /// Times that another machine, running or in provisioning mode, had the name of a running host
+        duplicates: IntCounter = counter("quartermaster_duplicates_total"),
         /// Attempts to call a host back and provision it again, by result
         renewals: IntCounterVec =
             counters("quartermaster_renewals_total", ["result"], RenewalResult::ALL.map(|result| [result.name()])),
@@ -36,6 +44,8 @@ impl RolloutMetrics {
         set(&self.limit, view.limit.unwrap_or(0));
         set(&self.overdue, credentials.overdue);
         set(&self.stranded, credentials.stranded);
+        set(&self.expiry_unknown, credentials.expiry_unknown + credentials.token_unknown);
+        self.renewal_held.set(view.renewal_held.is_some().into());
         let is_automatic = pause.is_some_and(|pause| pause.automatic);
         for (cause, is_paused) in [("staging", is_automatic), ("operator", pause.is_some() && !is_automatic)]
         {
@@ -45,7 +55,10 @@ impl RolloutMetrics {
             let count = credentials.expiring.get(index).copied().unwrap_or(0);
             set(&self.expiring.with_label_values(&[format!("{days}d")]), count);
         }
-        for (what, expires) in [("signer", credentials.signer_expires), ("ca", credentials.ca_expires)] {
+        let logins = credentials.logins.iter().map(|login| (login.key.as_str(), Some(login.expires)));
+        for (what, expires) in
+            logins.chain([("signer", credentials.signer_expires), ("ca", credentials.ca_expires)])
+        {
             let left = expires.and_then(|expires| i32::try_from(expires.saturating_sub(now)).ok());
             self.issuer_expires.with_label_values(&[what]).set(left.map_or(f64::INFINITY, f64::from));
         }
@@ -54,7 +67,14 @@ impl RolloutMetrics {
 
 impl Recorder {
     /// `now` is Unix time in seconds.
-    pub(crate) fn rollout_counted(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
+    pub(crate) fn rollout_counted(
+        &self,
+        view: &RolloutView,
+        pause: Option<&PausedBy>,
+        is_blocked: bool,
+        now: i64,
+    ) {
+        self.metrics.rollout.blocked.set(is_blocked.into());
         self.metrics.rollout.count(view, pause, now);
     }
 
@@ -97,5 +117,36 @@ impl Recorder {
     pub(crate) fn returned_unexpectedly(&self, host: &str) {
         self.metrics.rollout.unexpected_returns.inc();
         log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
+    }
+
+    pub(crate) fn resumed_automatically(&self) {
+        log_event!(self, info, "staging"; "The automatic pause has ended");
+    }
+
+    pub(crate) fn host_absent(&self, host: &str) {
+        log_event!(self, info, host; "{host} has not answered for long and counts as absent");
+    }
+
+    pub(crate) fn absent_dropped(&self, host: &str) {
+        log_event!(self, info, host; "Forgetting {host}, which has been absent since before its credentials expired");
+    }
+
+    pub(crate) fn duplicate_found(&self, host: &str, is_allowed: bool) {
+        self.metrics.rollout.duplicates.inc();
+        let effect = if is_allowed {
+            "is provisioned too; `duplicates: wait` prevents that"
+        } else {
+            "is not provisioned"
+        };
+        log_event!(self, warn, host; "{host} is running, and another machine with its name is in provisioning mode. That one {effect}");
+    }
+
+    pub(crate) fn names_shared(&self, host: &str, names: usize) {
+        self.metrics.rollout.duplicates.inc_by(names as u64);
+        log_event!(self, warn, host; "Several running machines answer to the name {host}, such as clones of one disk"; names);
+    }
+
+    pub(crate) fn duplicate_rejected(&self, host: &str) {
+        log_event!(self, warn, host; "Shutting down the machine in provisioning mode that has the name of {host}");
     }
 }

@@ -14,7 +14,7 @@ pub use outcome::{CycleError, CycleOutcome, RetryRule};
 pub use pause::PausedBy;
 pub use result::AttemptResult;
 pub(crate) use rollout::EXPIRY_DAYS;
-pub use rollout::{CredentialView, RolloutView};
+pub use rollout::{CredentialView, OwnCredential, RolloutView};
 pub(crate) use rollout::{CredentialsView, RenewalResult};
 pub use states::{Counts, HostState};
 pub(crate) use steps::RemoteAction;

@@ -191,8 +191,15 @@ pub enum CycleError {
     #[error("this instance lost leadership or its claim before it could restart the server")]
     AuthorityLost,
     /// A request got two different replies.
-    #[error("received two different replies to one request; one of them is forged")]
+    #[error(
+        "received two different replies to one request: two machines have this name, such as clones, or one reply is forged"
+    )]
     Conflict,
+    /// A running server has the same name.
+    #[error(
+        "a running server has the same name; rename one of them, or shut this one down with `quartermaster reject`"
+    )]
+    Duplicate,
     /// The server was provisioned, but did not leave provisioning mode.
     #[error("it is still in provisioning mode after its restart")]
     CameBack,
@@ -211,7 +218,8 @@ fn attempts(count: u32) -> String {
 
 impl CycleError {
     /// All values of [`Self::cause`] that aren't names of steps.
-    const CAUSES: [&str; 11] = [
+    const CAUSES: [&str; 12] = [
+        "duplicate",
         "connection",
         "token",
         "key_proof",
@@ -244,6 +252,7 @@ impl CycleError {
             // As for a lost reply to the restart: the server may still start with its new configuration.
             Self::AuthorityLost | Self::RestartLost => Step::Restart.name(),
             Self::Conflict => "conflict",
+            Self::Duplicate => "duplicate",
             Self::CameBack => "came_back",
             Self::ActorEnded(_) => "actor",
             Self::ActorStuck => "stuck",
@@ -266,6 +275,7 @@ impl CycleError {
             | Self::NotUndone { asks_operator: false, .. }
             | Self::AuthorityLost
             | Self::Conflict
+            | Self::Duplicate
             | Self::CameBack => RetryRule::Backoff,
             Self::Helper { retry, .. } => *retry,
             Self::Connection { .. } => RetryRule::NotItsFault,
@@ -274,6 +284,14 @@ impl CycleError {
                 RetryRule::Operator
             }
         }
+    }
+
+    /// Whether the helper or our own keys are the cause, so that other servers would fail too.
+    pub(crate) const fn is_ours(&self) -> bool {
+        matches!(
+            self,
+            Self::Helper { .. } | Self::EmptyConfiguration | Self::ServerToken(_) | Self::SealKey(_)
+        )
     }
 
     /// Servers refuse to restart if their new configuration is invalid.

@@ -20,6 +20,12 @@ pub struct RolloutView {
     pub not_serving: Vec<String>,
     /// Number of hosts that are still to be called back at an operator's request.
     pub requested: usize,
+    /// Why renewal is slowed down or stopped. Null if it is not.
+    #[serde(default)]
+    pub renewal_held: Option<String>,
+    /// True if other instances provision hosts too, and this one knows only its own.
+    #[serde(default)]
+    pub is_partial: bool,
     /// Expiry of the hosts' tokens and certificates.
     pub credentials: CredentialsView,
 }
@@ -43,6 +49,24 @@ pub struct CredentialsView {
     pub signer_expires: Option<i64>,
     /// Expiry of the CA that the helper returned last. Null if there is none.
     pub ca_expires: Option<i64>,
+    /// Number of running hosts whose expiry date is unknown.
+    #[serde(default)]
+    pub expiry_unknown: usize,
+    /// Number of hosts that are not renewed because the expiry of their provisioning.jwt is unknown.
+    #[serde(default)]
+    pub token_unknown: usize,
+    /// The tokens and certificates with which the instance logs in.
+    #[serde(default)]
+    pub logins: Vec<OwnCredential>,
+}
+
+/// A token or certificate of the instance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OwnCredential {
+    /// The configuration key that names its file.
+    pub key: String,
+    /// Its expiry, Unix time in seconds.
+    pub expires: i64,
 }
 
 /// The token or certificate of a host. Dates are Unix time in seconds.

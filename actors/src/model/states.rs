@@ -25,6 +25,8 @@ named_enum! {
         Deferred = "deferred",
         /// Failed, and not retried until an operator requests it or the host sends a new startup event.
         Failed = "failed",
+        /// Was serving, and has been silent for long although nothing was changed.
+        Absent = "absent",
     }
 }
 
@@ -49,6 +51,9 @@ pub struct Counts {
     pub deferred: usize,
     /// Hosts that failed and are not retried until an operator requests it or they send a new startup event.
     pub failed: usize,
+    /// Hosts that were serving, and have been silent for long although nothing was changed.
+    #[serde(default)]
+    pub absent: usize,
     /// Hosts whose provider steps still have to be undone after a failed or deferred attempt.
     pub pending_undo: usize,
     /// Hosts included in `pending_undo` that need an operator's decision.
@@ -70,6 +75,7 @@ impl Counts {
             HostState::Retrying => &mut self.retrying,
             HostState::Deferred => &mut self.deferred,
             HostState::Failed => &mut self.failed,
+            HostState::Absent => &mut self.absent,
         }
     }
 }

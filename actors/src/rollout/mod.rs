@@ -1,29 +1,43 @@
-//! Staged provisioning and renewal. Both follow one rule: only a limited number of servers is unconfirmed at any time,
-//! that is, called back or configured and not yet seen serving.
+//! Follows every server from its `configure` on, and renews its credentials.
 //!
-//! Each of these servers holds a *slot*. `slots.rs` hands them out, `stages.rs` decides how many there are and when to
-//! pause, and `confirm.rs` frees them. `credentials.rs` decides which server is renewed next, and `renew.rs` calls it
-//! back. In a cluster, `shared.rs` keeps slots and state in JetStream.
+//! Each server has one record (`record.rs`), and [`Rollout::apply`] is the one place that changes it. Everything else follows
+//! from the records (`records.rs`): how many new machines may be unconfirmed (`brake.rs`), how many servers may be called back
+//! (`pace.rs`) and which are due (`schedule.rs`). So instances that share the records (`store.rs`, `bucket.rs`) agree without
+//! further talk, and any of them can finish what another began.
+//!
+//! `slots.rs` lets cycles go on, `confirm.rs` waits for their servers, `census.rs` compares the records with what is running,
+//! `renew.rs` calls servers back, and `duplicates.rs` handles two machines with one name.
 
+mod brake;
+mod bucket;
+mod census;
 mod confirm;
-mod credentials;
+mod duplicates;
+mod pace;
+mod record;
+mod records;
 mod renew;
 mod report;
+mod requests;
+mod results;
+mod schedule;
 mod servers;
 mod settings;
-mod shared;
+#[cfg(any(test, feature = "testing"))]
+mod single;
 mod slots;
-mod stages;
+mod store;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use credentials::ServerCredential;
-pub use renew::ReprovisionPlan;
-pub use servers::FleetLogin;
-pub(crate) use servers::RunningServers;
-pub use settings::{Percent, RenewalSettings, StagingSettings};
-pub use shared::SharedStore;
-pub(crate) use slots::PlannedChange;
+pub use bucket::SharedStore;
+pub use duplicates::RejectError;
+pub(crate) use duplicates::{DuplicateAction, DuplicateCheck};
+pub(crate) use record::{PlannedChange, ServerCredential};
+pub(crate) use report::RecordView;
+pub use requests::ReprovisionPlan;
+pub use servers::{FleetLogin, RunningServers};
+pub use settings::{DuplicatePolicy, Percent, RenewalSettings, StagingSettings};
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,76 +48,51 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use self::confirm::{ChangePhase, PendingChange};
-use self::credentials::FleetCredentials;
+use self::brake::Brakes;
+use self::bucket::BucketState;
+use self::record::{Phase, RecordEvent, ServerRecord};
+use self::records::Records;
+use self::schedule::RenewalSchedule;
 use self::slots::SlotRequest;
-use self::stages::{ServerResult, Stages};
+use self::store::OperatorOrders;
 use crate::control::ControlHandle;
-use crate::discovery::SeenPort;
+use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::CredentialsView;
-
-/// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
-const STAGES: &str = "staging";
-const CREDENTIAL: &str = "credential.";
-const PENDING: &str = "pending.";
-const REQUESTED: &str = "requested.";
+use crate::model::{CredentialsView, OwnCredential};
 
 /// What the rollout needs to know about this instance.
 pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
+    /// The tokens and certificates with which this instance logs in.
+    fn logins(&self) -> Vec<OwnCredential>;
     /// The current digest of helper and configuration.
     fn digest(&self) -> String;
     /// Whether this instance calls servers back. Only one of those that share the work does.
     fn renews(&self) -> bool;
     /// Whether a server that returns now could be provisioned.
-    fn is_connected(&self) -> bool;
-}
-
-#[cfg(any(test, feature = "testing"))]
-struct SingleInstance;
-
-#[cfg(any(test, feature = "testing"))]
-impl InstancePort for SingleInstance {
-    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
-        Box::pin(async { Ok(None) })
-    }
-
-    fn digest(&self) -> String {
-        "4f2a".to_owned()
-    }
-
-    fn renews(&self) -> bool {
-        true
-    }
-
-    fn is_connected(&self) -> bool {
-        true
-    }
-}
-
-#[cfg(any(test, feature = "testing"))]
-impl SeenPort for SingleInstance {
-    fn noticed(
-        &self,
-        _: crate::discovery::SeenHost,
-    ) -> Result<(), quartermaster_runtime::supervise::SendRefused> {
-        Ok(())
-    }
+    fn can_provision(&self) -> bool;
 }
 
 pub struct RolloutSettings {
+    /// The name of this instance.
+    pub identity: String,
     pub staging: StagingSettings,
     pub renewal: RenewalSettings,
+    pub duplicates: DuplicatePolicy,
     /// `server_jwt_validity`; `None` if no tokens are issued.
     pub token_validity: Option<Duration>,
+    /// Whether servers get a token or a certificate.
+    pub issues_credentials: bool,
+    /// Other instances provision servers too, and the records are not shared with them.
+    pub is_partial: bool,
     pub instance: Arc<dyn InstancePort>,
     /// `None` without the login `fleet`.
     pub servers: Option<Arc<dyn RunningServers>>,
-    /// `None` if this instance counts on its own.
+    /// `None` if the records are in the journal.
     pub shared: Option<SharedStore>,
     /// Tells the fleet about confirmed servers and those that were called back.
     pub fleet: Arc<dyn SeenPort>,
@@ -113,54 +102,33 @@ pub struct RolloutSettings {
     pub clock: Clock,
 }
 
-#[cfg(any(test, feature = "testing"))]
-impl RolloutSettings {
-    /// The defaults of a single instance without the login `fleet`, whose clock stands still.
-    pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
-        Self {
-            staging: StagingSettings::default(),
-            renewal: RenewalSettings::default(),
-            token_validity: None,
-            instance: Arc::new(SingleInstance),
-            servers: None,
-            shared: None,
-            fleet: Arc::new(SingleInstance),
-            control,
-            journal,
-            recorder,
-            clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
-        }
-    }
-}
-
 /// Survives restarts of the task.
 #[derive(Default)]
 struct RolloutState {
-    stages: Stages,
-    /// Without the login `fleet`: the latest results, which turn bad if their servers come back.
-    unverified: VecDeque<ServerResult>,
-    wants_resume: bool,
-    /// At most one for each cycle, and one for renewal.
+    records: Records,
+    orders: OperatorOrders,
+    /// The reason of an automatic pause that an earlier release has stored.
+    inherited_pause: Option<String>,
+    bucket: BucketState,
+    /// At most one for each cycle.
     waiting: VecDeque<SlotRequest>,
-    /// Slots in use by all instances.
-    used: usize,
-    last_slot: u64,
-    /// Not yet recorded in `stages`.
-    results: Vec<ServerResult>,
-    /// Slots to free once the results are recorded.
-    finished: Vec<u64>,
-    pending: HashMap<Identity, PendingChange>,
-    credentials: FleetCredentials,
-    /// Servers whose credential is not yet written to JetStream.
-    unshared: BTreeSet<Identity>,
+    /// When a request that a pause holds was last sent back to the helper.
+    last_refresh: Option<Instant>,
     /// Servers that an operator wants called back, and since when, in Unix seconds.
     requested: BTreeMap<Identity, i64>,
-    /// The first server that was called back although its provisioning.jwt is unknown. Others wait for its return.
-    probe: Option<Identity>,
-    /// Why JetStream can't be used.
-    jetstream_error: Option<String>,
-    /// The last summary of `credentials`; `None` after a change.
-    summary: Option<CredentialsView>,
+    /// One of them has returned although its provisioning.jwt was unknown.
+    has_unknown_returned: bool,
+    /// Servers that have not answered the latest censuses, and since when, in Unix milliseconds.
+    silent: HashMap<Identity, i64>,
+    /// The names that several machines have answered to in the last census.
+    cloned: BTreeSet<Identity>,
+    /// Why the last census failed.
+    census_error: Option<String>,
+    /// Why no token can be issued.
+    signer_error: Option<String>,
+    logins: Vec<OwnCredential>,
+    /// The last summary of the records, and their generation.
+    summary: Option<(u64, CredentialsView)>,
 }
 
 /// Staged provisioning and renewal for one instance.
@@ -168,48 +136,31 @@ pub struct Rollout {
     settings: RolloutSettings,
     state: Mutex<RolloutState>,
     slots_changed: Notify,
-    pending_changed: Notify,
+    awaited_changed: Notify,
     schedule_changed: Notify,
+    unwritten_changed: Notify,
 }
 
 impl Rollout {
-    /// Continues with the state in the journal. The owner has to supervise [`Self::child`].
+    /// Continues with the records in the journal. The owner has to supervise [`Self::child`].
     pub fn new(settings: RolloutSettings) -> Arc<Self> {
-        let RolloutSettings { journal, staging, renewal, token_validity, .. } = &settings;
-        let mut credentials =
-            FleetCredentials::new(*renewal, token_validity.map(seconds), seconds(staging.confirm_within));
-        for (host, credential) in by_host(journal, CREDENTIAL) {
-            credentials.insert(&host, &credential);
-        }
-        let mut pending: HashMap<Identity, PendingChange> =
-            by_host(journal, PENDING).filter(|_| settings.servers.is_some()).collect();
-        for change in pending.values_mut().filter(|change| change.phase == ChangePhase::Configuring) {
-            (change.phase, change.is_interrupted) = (ChangePhase::Restarting, true);
-        }
-        let stages: Stages = journal.values(STAGES).pop().map(|(_, stages)| stages).unwrap_or_default();
-        let slots = pending.values().filter_map(|change| Some(change.credential.slot?.number));
-        let is_probe = |known: &ServerCredential| known.called_back && known.provisioning_expires.is_none();
+        let RolloutSettings { staging, renewal, token_validity, .. } = &settings;
+        let schedule =
+            RenewalSchedule::new(*renewal, token_validity.map(seconds), seconds(staging.confirm_within));
         let state = RolloutState {
-            used: slots.clone().count(),
-            last_slot: slots.fold(stages.last_slot(), u64::max),
-            unshared: credentials.servers.keys().filter(|_| settings.shared.is_some()).cloned().collect(),
-            requested: by_host(journal, REQUESTED).collect(),
-            probe: pending
-                .iter()
-                .find(|(_, change)| is_probe(&change.credential))
-                .map(|(host, _)| host.clone()),
-            stages,
-            pending,
-            credentials,
+            records: Records::new(Brakes::new(*staging), schedule),
             ..RolloutState::default()
         };
-        Arc::new(Self {
+        let rollout = Self {
             settings,
             state: Mutex::new(state),
             slots_changed: Notify::new(),
-            pending_changed: Notify::new(),
+            awaited_changed: Notify::new(),
             schedule_changed: Notify::new(),
-        })
+            unwritten_changed: Notify::new(),
+        };
+        rollout.read_journal();
+        Arc::new(rollout)
     }
 
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
@@ -221,8 +172,8 @@ impl Rollout {
                     rollout.manage_slots(),
                     rollout.confirm_servers(),
                     rollout.renew_servers(),
-                    rollout.discover_credentials(),
-                    rollout.share_credentials(),
+                    rollout.take_censuses(),
+                    rollout.share_records(),
                     rollout.report(),
                 );
                 Ok(())
@@ -249,44 +200,66 @@ impl Rollout {
         self.settings.instance.digest()
     }
 
-    /// Stores a server's credential, unless a newer one is known.
-    fn save_credential(&self, state: &mut RolloutState, host: &Identity, credential: &ServerCredential) {
-        let is_useful = credential.expires.is_some() || self.settings.servers.is_some();
-        if is_useful && state.credentials.insert(host, credential) {
-            self.settings.journal.put(format!("{CREDENTIAL}{host}"), credential);
-            self.credential_changed(state, host);
-        }
+    /// Changes a server's record, and stores it.
+    fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
+        let record = match state.records.get(host) {
+            Some(record) => record.after(event, self.now_ms()),
+            None => ServerRecord::default().after(event, self.now_ms()),
+        };
+        self.replace(state, host, record);
     }
 
-    fn credential_changed(&self, state: &mut RolloutState, host: &Identity) {
-        state.summary = None;
+    /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
+    fn replace(&self, state: &mut RolloutState, host: &Identity, record: Option<ServerRecord>) {
+        let slot = record.as_ref().and_then(|record| record.slot);
+        let old = self.adopt(state, host, record);
         if self.settings.shared.is_some() {
-            state.unshared.insert(host.clone());
+            let freed = old.as_ref().and_then(|old| old.slot).filter(|old| Some(*old) != slot);
+            state.bucket.free_slots.extend(freed.map(|slot| slot.number));
         }
-        self.schedule_changed.notify_one();
+        self.store(state, host, old.as_ref());
+    }
+
+    /// Takes over a record, from wherever it comes, and wakes those whom it concerns. Returns the previous one.
+    fn adopt(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        record: Option<ServerRecord>,
+    ) -> Option<ServerRecord> {
+        let old = state.records.set(host, record);
+        state.silent.remove(host);
+        let was_awaited =
+            old.as_ref().is_some_and(|old| old.phase().is_pending() || old.phase().is_stranded());
+        if was_awaited && state.records.phase(host) == Some(Phase::Serving) {
+            self.tell_fleet(SeenHost::Serves(host.clone()));
+        }
+        for notify in [&self.slots_changed, &self.awaited_changed, &self.schedule_changed] {
+            notify.notify_one();
+        }
+        old
+    }
+
+    fn tell_fleet(&self, seen: SeenHost) {
+        if self.settings.fleet.noticed(seen).is_err() {
+            self.settings.recorder.sighting_dropped("events");
+        }
     }
 
     /// Removes a server and frees its slot. Returns false if it is unknown.
     pub fn forget(&self, host: &Identity) -> bool {
         let state = &mut *self.lock();
-        self.abandon(state, host);
         self.drop_request(state, host);
-        let is_known = state.credentials.servers.remove(host).is_some();
-        if is_known {
-            self.settings.journal.delete(&format!("{CREDENTIAL}{host}"));
-            self.credential_changed(state, host);
-        }
+        let is_known = state.records.get(host).is_some();
+        self.replace(state, host, None);
         is_known
     }
 }
 
-fn by_host<T: serde::de::DeserializeOwned>(
-    journal: &JournalHandle,
-    prefix: &str,
-) -> impl Iterator<Item = (Identity, T)> {
-    journal.values(prefix).into_iter().filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
-}
-
 fn seconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_secs()).unwrap_or(i64::MAX)
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

@@ -1,189 +1,36 @@
 //! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use utoipa::ToSchema;
 
-use super::confirm::{ChangePhase, PendingChange};
-use super::credentials::{RenewalObstacle, ServerCredential};
+use super::pace::Urgency;
+use super::record::{RecordEvent, ServerChange};
 use super::servers::{PingResult, RunningServers};
-use super::{REQUESTED, Rollout, RolloutState, seconds};
+use super::{Rollout, RolloutState};
 use crate::discovery::SeenHost;
 use crate::model::RenewalResult;
 
-/// A server waits up to 11 s after the call. If `canary` servers take longer than this, no more are called back, so a
-/// broken helper takes few servers out of service.
-const USUAL_RETURN: Duration = Duration::from_secs(30);
-/// Time between two discoveries of running servers, and after a failed one.
-const DISCOVER_EVERY: Duration = Duration::from_hours(1);
-const DISCOVER_RETRY: Duration = Duration::from_secs(10);
 /// How long requests wait for this instance to become responsible again. They must not surprise anybody months later.
 const KEEP_REQUESTS: Duration = Duration::from_mins(10);
-const EXAMPLES: usize = 5;
-
-/// Hosts that `reprovision` calls back.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ReprovisionPlan {
-    /// True if nothing was changed.
-    pub dry_run: bool,
-    /// Number of hosts.
-    pub hosts: usize,
-    /// Number of these whose provisioning.jwt is unknown. One of them goes first, and the others follow if it returns.
-    pub unknown: usize,
-    /// Time that the calls take at least, in seconds.
-    pub seconds: u64,
-    /// Hosts that are not called back, grouped by reason.
-    pub left_out: Vec<LeftOut>,
-}
-
-/// Hosts that are not called back for the same reason.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LeftOut {
-    /// The reason, and what to do about it.
-    pub reason: String,
-    /// Number of hosts.
-    pub hosts: usize,
-    /// Names of some of the hosts.
-    pub examples: Vec<String>,
-}
-
-impl RolloutState {
-    pub(crate) fn slow_renewals(&self) -> usize {
-        let is_slow = |change: &&PendingChange| {
-            change.phase == ChangePhase::Undecided || change.since.elapsed() > USUAL_RETURN
-        };
-        self.pending.values().filter(|change| change.is_renewal).filter(is_slow).count()
-    }
-
-    fn obstacle(&self, host: &Identity, requested: bool, now: i64) -> Option<RenewalObstacle> {
-        if self.is_in_progress(host) {
-            return Some(RenewalObstacle::InProgress);
-        }
-        let unknown = ServerCredential::default();
-        self.credentials.obstacle(self.credentials.servers.get(host).unwrap_or(&unknown), requested, now)
-    }
-
-    fn has_unknown_token(&self, host: &Identity) -> bool {
-        self.credentials.servers.get(host).is_none_or(|known| known.provisioning_expires.is_none())
-    }
-
-    fn waits_for_probe(&self, host: &Identity) -> bool {
-        self.has_unknown_token(host) && self.probe.as_ref().is_some_and(|probe| self.is_in_progress(probe))
-    }
-}
+/// Candidates that have waited this long are chosen and checked again.
+const RECHECK_AFTER: Duration = Duration::from_secs(20);
+/// So many servers are checked together at least, so that those that are switched off don't delay the others.
+const MIN_CANDIDATES: usize = 64;
+const POLL: Duration = Duration::from_secs(1);
 
 impl Rollout {
-    /// Calls these servers back, after those requested earlier that expire sooner. Returns `None` if another instance is
-    /// responsible. The error completes "this instance is …".
-    pub async fn reprovision(
-        &self,
-        hosts: BTreeSet<Identity>,
-        dry_run: bool,
-    ) -> Result<Option<ReprovisionPlan>, String> {
-        if self.settings.servers.is_none() {
-            return Err("without a login for running servers: add `fleet` to its configuration".to_owned());
-        }
-        if !self.settings.staging.enabled {
-            return Err(
-                "without staging, which stops the calls if servers don't return: set `staging.enabled`"
-                    .to_owned(),
-            );
-        }
-        if !self.is_responsible() {
-            return Ok(None);
-        }
-        self.read_signer().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
-        let mut plan = ReprovisionPlan { dry_run, ..ReprovisionPlan::default() };
-        let mut left_out = BTreeMap::<_, LeftOut>::new();
-        {
-            let (state, now) = (&mut *self.lock(), self.now());
-            for host in hosts {
-                if let Some(obstacle) = state.obstacle(&host, true, now) {
-                    let group = left_out.entry(obstacle).or_default();
-                    group.hosts += 1;
-                    group.examples.extend((group.hosts <= EXAMPLES).then(|| host.to_string()));
-                    continue;
-                }
-                plan.hosts += 1;
-                plan.unknown += usize::from(state.has_unknown_token(&host));
-                if !dry_run {
-                    self.settings.journal.put(format!("{REQUESTED}{host}"), &now);
-                    state.requested.insert(host, now);
-                }
-            }
-            state.probe = state.probe.take().filter(|probe| dry_run || state.is_in_progress(probe));
-        }
-        self.schedule_changed.notify_one();
-        self.settings.journal.flushed().await;
-        plan.seconds = (plan.hosts as u64 * 60).div_ceil(self.settings.renewal.rate.max(1).into());
-        plan.left_out =
-            left_out.into_iter().map(|(why, group)| LeftOut { reason: why.to_string(), ..group }).collect();
-        Ok(Some(plan))
-    }
-
-    /// Drops the requests for all servers that have not been called yet. Returns false if there were none.
-    pub fn cancel_requests(&self) -> bool {
-        self.drop_requests(&mut self.lock(), |_, _| true) > 0
-    }
-
-    pub(super) fn cancel_if_probe(&self, state: &mut RolloutState, lost: &Identity) {
-        if state.probe.take_if(|probe| probe == lost).is_some() {
-            let others = self.drop_requests(state, RolloutState::has_unknown_token);
-            self.settings.recorder.probe_lost(lost.as_str(), others);
-        }
-    }
-
-    fn drop_requests(
-        &self,
-        state: &mut RolloutState,
-        select: impl Fn(&RolloutState, &Identity) -> bool,
-    ) -> usize {
-        let hosts: Vec<_> = state.requested.keys().filter(|host| select(state, host)).cloned().collect();
-        for host in &hosts {
-            self.drop_request(state, host);
-        }
-        hosts.len()
-    }
-
-    pub(super) fn drop_request(&self, state: &mut RolloutState, host: &Identity) {
-        if state.requested.remove(host).is_some() {
-            self.settings.journal.delete(&format!("{REQUESTED}{host}"));
-        }
-    }
-
-    /// Whether this or another instance has just called the server back.
-    pub fn expects(&self, host: &Identity) -> bool {
-        let state = self.lock();
-        state.credentials.servers.get(host).is_some_and(|known| {
-            self.is_returning(known)
-                || (known.called_back && state.phase(host) == Some(ChangePhase::Returning))
-        })
-    }
-
-    pub(super) fn is_returning(&self, credential: &ServerCredential) -> bool {
-        let called = credential.version / 1000;
-        credential.called_back
-            && self.now().saturating_sub(called) <= seconds(self.settings.staging.confirm_within)
-    }
-
-    pub(super) async fn read_signer(&self) -> Result<(), String> {
-        let expires = self.settings.instance.signer_expires().await?;
-        self.lock().credentials.signer_expires = expires;
-        Ok(())
-    }
-
     pub(super) async fn renew_servers(self: &Arc<Self>) {
         let Some(servers) = &self.settings.servers else { return };
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
         let gap = Duration::from_mins(1) / self.settings.renewal.rate.max(1);
-        let mut next_call = Instant::now() + gap;
-        let mut responsible_at = Instant::now();
+        let (mut next_call, mut responsible_at) = (Instant::now() + gap, Instant::now());
+        let (mut chosen_at, mut checked_at) = (Instant::now(), None::<Instant>);
+        let mut candidates = VecDeque::new();
         loop {
             sleep_until(next_call).await;
             if self.is_responsible() {
@@ -194,140 +41,232 @@ impl Rollout {
                 );
             }
             if !self.may_call() || servers.problem().is_some() || self.read_signer().await.is_err() {
-                sleep(Duration::from_secs(1)).await;
+                self.lock().records.pace.be_careful(self.now_ms());
+                checked_at = None;
+                sleep(POLL).await;
                 continue;
             }
-            let batch = self.next_batch();
-            if batch.is_empty() {
-                let _ = timeout(self.idle_time(), self.schedule_changed.notified()).await;
+            checked_at.take_if(|at| candidates.is_empty() || at.elapsed() > RECHECK_AFTER);
+            let is_stale = checked_at.is_none();
+            if is_stale && (candidates.is_empty() || chosen_at.elapsed() > RECHECK_AFTER) {
+                self.choose_candidates(&mut candidates);
+                chosen_at = Instant::now();
             }
-            // A server that is switched off must not count as lost.
-            let pings = join_all(batch.iter().map(|host| servers.ping(host))).await;
-            for (host, ping) in batch.into_iter().zip(pings) {
-                let collective = match ping {
-                    PingResult::Answered { collective, .. } => collective,
-                    PingResult::Silent => {
-                        let state = &mut *self.lock();
-                        self.call_failed(state, &host, RenewalResult::Unreachable, "it does not answer");
-                        continue;
-                    }
-                    PingResult::Unknown => {
-                        next_call = Instant::now() + gap;
-                        continue;
-                    }
-                };
-                sleep_until(next_call).await;
-                if self.record_call(&host).await {
+            let Some(first) = candidates.front() else {
+                let _ = timeout(self.idle_time(), self.schedule_changed.notified()).await;
+                continue;
+            };
+            if !self.is_permitted(first, candidates.len()) {
+                let _ = timeout(POLL, self.schedule_changed.notified()).await;
+            } else if is_stale {
+                let checks =
+                    join_all(candidates.drain(..).map(|host| self.check_candidate(servers, host))).await;
+                (candidates, checked_at) = (checks.into_iter().flatten().collect(), Some(Instant::now()));
+                if candidates.is_empty() {
                     next_call = Instant::now() + gap;
-                    tokio::spawn(Arc::clone(self).call_back(Arc::clone(servers), host, collective));
                 }
+            } else if let Some(host) = candidates.pop_front()
+                && self.call_back(servers, host).await
+            {
+                next_call = Instant::now() + gap;
             }
         }
     }
 
-    fn is_responsible(&self) -> bool {
+    pub(super) fn is_responsible(&self) -> bool {
         self.settings.control.state().leading && self.settings.instance.renews()
     }
 
     fn may_call(&self) -> bool {
-        let slow = self.lock().slow_renewals();
-        slow < self.settings.staging.canary
+        let is_stored = self.settings.shared.is_none() || {
+            let state = self.lock();
+            state.bucket.is_read
+                && state.bucket.bucket_error.is_none()
+                && state.bucket.followed_pause >= state.orders.pause_changed
+        };
+        is_stored
             && self.settings.control.state().admits()
             && self.is_responsible()
-            && self.settings.instance.is_connected()
+            && self.settings.instance.can_provision()
+    }
+
+    pub(super) async fn read_signer(&self) -> Result<(), String> {
+        let expires = self.settings.instance.signer_expires().await;
+        let state = &mut *self.lock();
+        state.signer_error = expires.clone().err();
+        state.records.schedule.signer_expires = expires?;
+        Ok(())
     }
 
     fn idle_time(&self) -> Duration {
         let state = self.lock();
-        let until_due = state.credentials.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.now()));
+        let until_due =
+            state.records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.now()));
         Duration::from_secs(
             until_due.clamp(1, if state.requested.is_empty() { 300 } else { 1 }).unsigned_abs(),
         )
     }
 
-    /// The servers for the next ten seconds: first those that are due, then those that an operator requested.
-    fn next_batch(&self) -> Vec<Identity> {
-        let size = self.settings.renewal.rate.div_ceil(6) as usize;
+    /// Adds servers that are due or requested, and sorts them by expiry.
+    fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
+        let size = (self.settings.renewal.rate.div_ceil(6) as usize).max(MIN_CANDIDATES);
         let (state, now) = (&mut *self.lock(), self.now());
-        let mut batch: Vec<_> = std::iter::from_fn(|| state.credentials.take_due(now)).take(size).collect();
-        batch.retain(|host| !state.is_in_progress(host) && !state.requested.contains_key(host));
         // These were provisioned since the request.
         self.drop_requests(state, |state, host| {
-            state.credentials.servers.get(host).map(|known| &known.issued) > state.requested.get(host)
+            state.records.get(host).map(|known| &known.credential.issued) > state.requested.get(host)
         });
-        let is_ready = |host: &&Identity| !state.waits_for_probe(host) && !state.is_in_progress(host);
-        let mut requested: Vec<_> = state.requested.keys().filter(is_ready).collect();
-        requested.sort_by_cached_key(|host| state.credentials.servers.get(*host).map(|known| known.expires));
-        batch.extend(requested.into_iter().take(size).cloned());
-        batch
+        let mut all: Vec<_> =
+            candidates.drain(..).filter(|host| self.urgency(state, host).is_some()).collect();
+        let room = size.saturating_sub(all.len());
+        all.extend(std::iter::from_fn(|| state.records.take_due(now)).take(room));
+        let expiry = |host: &Identity| {
+            (state.records.get(host).and_then(|known| known.credential.expires), host.clone())
+        };
+        let mut requested: Vec<_> =
+            state.requested.keys().filter(|host| self.urgency(state, host).is_some()).collect();
+        requested.sort_by_cached_key(|host| expiry(host));
+        all.extend(requested.into_iter().take(room).cloned());
+        // Those without a known expiry go last.
+        all.sort_by_cached_key(|host| (expiry(host).0.is_none(), expiry(host)));
+        all.dedup();
+        *candidates = all.into();
     }
 
-    /// The server's credential if it is still to be called back.
-    fn check_call(&self, state: &mut RolloutState, host: &Identity) -> Option<ServerCredential> {
-        let credential = state.credentials.servers.get(host).cloned().unwrap_or_default();
+    /// Why the server is to be called back; `None` if it no longer is, or can't be.
+    fn urgency(&self, state: &RolloutState, host: &Identity) -> Option<Urgency> {
+        let credential = state.records.get(host).map(|record| record.credential).unwrap_or_default();
+        let (schedule, now) = (&state.records.schedule, self.now());
         let is_requested = state.requested.contains_key(host);
-        let is_due = state.credentials.renews(host, &credential).is_some_and(|at| at <= self.now());
-        if !is_requested && !is_due {
-            return None;
-        }
-        if let Some(obstacle) = state.credentials.obstacle(&credential, is_requested, self.now()) {
-            self.settings.recorder.call_skipped(host.as_str(), &obstacle.to_string());
-            self.drop_request(state, host);
-            return None;
-        }
-        (!state.waits_for_probe(host)).then_some(credential)
+        let is_due = || schedule.renews(host, &credential).is_some_and(|at| at <= now);
+        ((is_requested || is_due()) && state.obstacle(host, is_requested, now).is_none())
+            .then(|| schedule.urgency(&credential, is_requested, now))
     }
 
-    /// Takes a slot and records that the server is about to be called back. Returns false if it must not be.
-    async fn record_call(&self, host: &Identity) -> bool {
-        let Some(credential) = self.check_call(&mut self.lock(), host) else { return false };
+    /// Whether the brakes permit this call. A server that is no longer to be called needs no permission.
+    fn is_permitted(&self, host: &Identity, candidates: usize) -> bool {
         let digest = self.digest();
-        let revision = self.lock().stages.latest(&digest);
-        let credential = ServerCredential { called_back: true, lost: false, error: None, ..credential };
-        let change = PendingChange::new(ChangePhase::Returning, revision, credential);
-        if !self.may_call() || !self.wait_for_slot(host, change).await {
-            return false;
+        let state = &mut *self.lock();
+        self.advance(state);
+        let is_suspect = self.applied_brake(state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
+        let revision = state.records.brakes.latest(&digest);
+        let needed = state
+            .records
+            .pace
+            .seconds_for(candidates + state.records.schedule.backlog(), &self.settings.staging);
+        let expires = state.records.get(host).and_then(|record| record.credential.expires);
+        let is_behind = expires.is_some_and(|expires| expires.saturating_sub(self.now()) / 2 < needed);
+        let permits = |urgency: Urgency| {
+            let urgency = if is_behind { urgency.max(Urgency::Hurried) } else { urgency };
+            state.records.pace.permits(urgency, &revision, is_suspect, self.now_ms(), &self.settings.staging)
+        };
+        self.urgency(state, host).is_none_or(|urgency| permits(urgency) && !state.waits_for_first(host))
+    }
+
+    /// Returns the server if it is running, and no other machine with its name waits in provisioning mode.
+    async fn check_candidate(
+        self: &Arc<Self>,
+        servers: &Arc<dyn RunningServers>,
+        host: Identity,
+    ) -> Option<Identity> {
+        let running = self.lock().records.running_name(&host);
+        match tokio::join!(servers.ping(&running), servers.ping_waiting(&host)) {
+            (PingResult::Answered { .. }, PingResult::Silent) => return Some(host),
+            (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
+                let (rollout, servers) = (Arc::clone(self), Arc::clone(servers));
+                tokio::spawn(async move {
+                    let removed = rollout.remove_duplicate(servers.as_ref(), &host).await;
+                    let state = &mut *rollout.lock();
+                    match removed {
+                        Ok(()) => state.records.plan_again(&host),
+                        Err(why) => rollout.call_failed(state, &host, RenewalResult::Refused, &why),
+                    }
+                    rollout.schedule_changed.notify_one();
+                });
+            }
+            (PingResult::Silent, _) => self.found_silent(&host),
+            _ => self.lock().records.plan_again(&host),
         }
+        None
+    }
+
+    /// A server that is switched off must not count as lost.
+    fn found_silent(&self, host: &Identity) {
+        let state = &mut *self.lock();
+        if state.records.get(host).is_some() {
+            state.silent.entry(host.clone()).or_insert_with(|| self.now_ms());
+        }
+        self.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
+    }
+
+    /// Records the call and sends it. Returns false if it must not be sent.
+    async fn call_back(self: &Arc<Self>, servers: &Arc<dyn RunningServers>, host: Identity) -> bool {
+        let (running, digest) = (self.lock().records.running_name(&host), self.digest());
+        // A duplicate that has started since the check answers about as quickly as the original.
+        let original = async {
+            let began = Instant::now();
+            let answer = servers.ping(&running).await;
+            sleep(began.elapsed().min(POLL / 10)).await;
+            answer
+        };
+        let duplicate = async {
+            if !matches!(servers.ping_waiting(&host).await, PingResult::Answered { .. }) {
+                std::future::pending::<()>().await;
+            }
+        };
+        let answer = tokio::select! {
+            biased;
+            () = duplicate => PingResult::Unknown,
+            answer = original => answer,
+        };
+        let route = match answer {
+            PingResult::Answered { route, .. } => route,
+            PingResult::Silent => {
+                self.found_silent(&host);
+                return false;
+            }
+            PingResult::Unknown => {
+                self.lock().records.plan_again(&host);
+                return false;
+            }
+        };
         {
             let state = &mut *self.lock();
-            // The wait for the slot may have been long.
-            let change = self.check_call(state, host).and(state.pending.get(host));
-            let Some(credential) = change.map(|change| change.credential.clone()) else {
-                self.abandon(state, host);
+            if self.urgency(state, &host).is_none() {
                 return false;
-            };
-            if state.has_unknown_token(host) {
-                state.probe.get_or_insert_with(|| host.clone());
             }
-            self.save_credential(state, host, &credential);
+            let (revision, by) = (state.records.brakes.latest(&digest), self.settings.identity.clone());
+            let change = ServerChange {
+                started: self.now_ms(),
+                revision,
+                by,
+                is_renewal: true,
+                ..ServerChange::default()
+            };
+            self.apply(state, &host, RecordEvent::Calling(change));
         }
         self.settings.journal.flushed().await;
-        let shared = self.share(host).await;
-        if let Err(error) = &shared {
+        let stored = self.write_record(&host).await;
+        if let Err(error) = &stored {
             self.settings.recorder.call_skipped(host.as_str(), error);
-            sleep(Duration::from_secs(5)).await;
         }
-        let may_call = shared.is_ok() && self.settings.control.state().admits();
-        let state = &mut *self.lock();
-        if may_call {
-            self.drop_request(state, host);
-        } else {
-            self.undo_call(state, host);
+        if stored.is_err() || !self.settings.control.state().admits() {
+            self.apply(&mut self.lock(), &host, RecordEvent::Unchanged);
+            return true;
         }
-        may_call
-    }
-
-    async fn call_back(self: Arc<Self>, servers: Arc<dyn RunningServers>, host: Identity, collective: usize) {
+        self.drop_request(&mut self.lock(), &host);
         self.settings.recorder.calling_back(host.as_str());
-        match servers.reprovision(&host, collective).await {
-            // If the fleet misses this, it only shows the server as serving until it returns.
-            Ok(()) => drop(self.settings.fleet.noticed(SeenHost::CalledBack(host))),
-            Err(reason) => {
-                let state = &mut *self.lock();
-                self.undo_call(state, &host);
-                self.call_failed(state, &host, RenewalResult::Refused, &reason);
-            }
-        }
+        self.settings.control.finish_called(true);
+        let (rollout, servers) = (Arc::clone(self), Arc::clone(servers));
+        tokio::spawn(async move {
+            let Err(reason) = servers.reprovision(&running, route).await else {
+                return rollout.tell_fleet(SeenHost::CalledBack(host));
+            };
+            let state = &mut *rollout.lock();
+            rollout.apply(state, &host, RecordEvent::Unchanged);
+            state.records.postpone(&host, rollout.now());
+            rollout.call_failed(state, &host, RenewalResult::Refused, &reason);
+        });
+        true
     }
 
     /// Handles a server that was not changed by the attempt to call it back.
@@ -340,46 +279,6 @@ impl Rollout {
     ) {
         self.settings.recorder.renewal_ended(host.as_str(), result, reason);
         self.drop_request(state, host);
-        if let Some(known) = state.credentials.servers.get_mut(host) {
-            known.error = Some(reason.into());
-        }
-    }
-
-    pub(super) fn undo_call(&self, state: &mut RolloutState, host: &Identity) {
-        let Some(change) = state.pending.get(host).filter(|change| change.credential.called_back) else {
-            return;
-        };
-        let version = state.credentials.next_version(host, self.now_ms());
-        let credential = ServerCredential {
-            version,
-            called_back: false,
-            lost: false,
-            slot: None,
-            ..change.credential.clone()
-        };
-        self.save_credential(state, host, &credential);
-        self.abandon(state, host);
-        state.probe.take_if(|probe| probe == host);
-    }
-
-    /// Learns the expiry dates of servers that got their tokens elsewhere.
-    pub(super) async fn discover_credentials(&self) {
-        let Some(servers) = self.settings.token_validity.and(self.settings.servers.as_ref()) else { return };
-        loop {
-            let Ok(found) = servers.discover().await else {
-                sleep(DISCOVER_RETRY).await;
-                continue;
-            };
-            for (host, mut credential) in found {
-                let state = &mut *self.lock();
-                let is_newer =
-                    state.credentials.servers.get(&host).is_none_or(|known| known.issued < credential.issued);
-                if is_newer && !state.is_in_progress(&host) {
-                    credential.version = state.credentials.next_version(&host, credential.version);
-                    self.save_credential(state, &host, &credential);
-                }
-            }
-            sleep(DISCOVER_EVERY).await;
-        }
+        state.records.note(host, None, Some(reason));
     }
 }

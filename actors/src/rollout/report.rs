@@ -6,30 +6,78 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use super::confirm::ChangePhase;
-use super::credentials::{DAY, ServerCredential};
+use super::record::{Phase, ServerRecord};
+use super::schedule::DAY;
 use super::{Rollout, RolloutState, seconds};
-use crate::model::{CredentialView, CredentialsView, EXPIRY_DAYS, RolloutView};
+use crate::model::{CredentialView, CredentialsView, EXPIRY_DAYS, HostState, OwnCredential, RolloutView};
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 const WEEKS: usize = 53;
+/// Number of servers that [`RolloutView::not_serving`] names.
+const MAX_NOT_SERVING: usize = 50;
+/// How long before its expiry a credential of our own is warned about, in seconds.
+const WARN_BEFORE: i64 = 30 * DAY;
+
+/// What the record of a server says. Times are Unix milliseconds.
+#[derive(Debug, Clone)]
+pub struct RecordView {
+    pub state: HostState,
+    pub since: i64,
+    pub seen: i64,
+    pub note: Option<String>,
+    pub credential: Option<CredentialView>,
+}
+
+fn is_stranded(record: &ServerRecord, now: i64) -> bool {
+    let has_expired = record.credential.expires.is_some_and(|expires| expires <= now);
+    record.phase().is_stranded() || (has_expired && record.phase() != Phase::Absent)
+}
 
 impl Rollout {
     pub fn view(&self) -> RolloutView {
         let (digest, staging) = (self.digest(), &self.settings.staging);
         let state = &mut *self.lock();
-        let revision = state.stages.latest(&digest);
-        let credentials = state.summary.clone().unwrap_or_else(|| self.summarize(state));
-        state.summary = Some(credentials.clone());
-        let not_serving = state.stages.bad_hosts().filter(|_| state.stages.paused.is_some());
+        let revision = state.records.brakes.latest(&digest);
+        let summary = state.summary.take().filter(|(generation, _)| *generation == state.records.generation);
+        let credentials = summary.map_or_else(|| self.summarize(state), |(_, summary)| summary);
+        state.summary = Some((state.records.generation, credentials.clone()));
+        let lost = self.applied_brake(state, &digest).into_iter().flat_map(|(brake, _)| brake.lost());
+        let pending = state.records.awaited_records().filter(|(_, record)| record.phase().is_pending());
+        let renewing = pending.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
+        let limit = state
+            .records
+            .brakes
+            .get(&revision)
+            .map_or(staging.canary.min(staging.max_unconfirmed), |brake| brake.limit);
         RolloutView {
-            limit: staging.enabled.then(|| state.stages.limit(&revision, staging)),
-            unconfirmed: state.used,
-            not_serving: not_serving.map(Identity::to_string).collect(),
+            limit: staging.has_brake().then_some(limit),
+            unconfirmed: state.records.slots().count().max(state.bucket.used) + renewing,
+            not_serving: lost.take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect(),
             requested: state.requested.len(),
+            renewal_held: self.renewal_hold(state, &digest),
+            is_partial: self.settings.is_partial,
             revision,
             credentials,
         }
+    }
+
+    /// Why renewal is slowed down or stopped.
+    fn renewal_hold(&self, state: &RolloutState, digest: &str) -> Option<String> {
+        let (revision, staging) = (state.records.brakes.latest(digest), &self.settings.staging);
+        let hold = state.records.pace.hold(&revision, self.now_ms(), staging).map(|hold| hold.to_string());
+        let signer = state
+            .signer_error
+            .as_ref()
+            .map(|error| format!("renewal calls no server while no token can be issued: {error}"));
+        let suspect = self.applied_brake(state, digest).filter(|(brake, _)| !brake.is_proven);
+        let suspect = suspect.map(|_| {
+            "renewal only calls servers that are about to expire while this revision is paused".to_owned()
+        });
+        signer.or(hold).or(suspect).filter(|_| self.settings.renewal.enabled || !state.requested.is_empty())
+    }
+
+    fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
+        self.settings.issues_credentials && record.credential.issued == 0 && record.phase() == Phase::Serving
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
@@ -37,17 +85,23 @@ impl Rollout {
         let mut view = CredentialsView {
             expiring: vec![0; EXPIRY_DAYS.len()],
             by_week: vec![0; WEEKS],
-            signer_expires: state.credentials.signer_expires,
-            ca_expires: state.credentials.ca.map(|(_, expires)| expires),
+            signer_expires: state.records.schedule.signer_expires,
+            ca_expires: state.records.schedule.ca.map(|(_, expires)| expires),
+            logins: state.logins.clone(),
             ..CredentialsView::default()
         };
-        for (host, credential) in &state.credentials.servers {
-            let Some(expires) = credential.expires else { continue };
-            view.known += 1;
-            if expires <= now || self.is_lost(state, host, credential) {
+        for record in state.records.all().values() {
+            let credential = &record.credential;
+            view.expiry_unknown += usize::from(self.has_unknown_expiry(record));
+            view.known += usize::from(credential.expires.is_some());
+            if is_stranded(record, now) {
                 view.stranded += 1;
                 continue;
             }
+            let Some(expires) = credential.expires.filter(|_| record.phase() != Phase::Absent) else {
+                continue;
+            };
+            view.token_unknown += usize::from(credential.provisioning_expires.is_none());
             view.overdue += usize::from(credential.at(overdue_at) < Some(now));
             view.next_expiry = Some(view.next_expiry.unwrap_or(expires).min(expires));
             let left = expires.saturating_sub(now);
@@ -63,70 +117,171 @@ impl Rollout {
         view
     }
 
-    fn is_lost(&self, state: &RolloutState, host: &Identity, credential: &ServerCredential) -> bool {
-        let is_expected = state
-            .phase(host)
-            .map_or_else(|| self.is_returning(credential), |phase| phase != ChangePhase::Undecided);
-        credential.lost || (credential.called_back && !is_expected)
+    /// Whether the records know more about running servers than this instance's own cycles have shown.
+    pub(crate) const fn knows_fleet(&self) -> bool {
+        self.settings.servers.is_some() || self.settings.shared.is_some()
     }
 
-    pub fn credential(&self, host: &Identity) -> Option<CredentialView> {
+    pub(crate) const fn sees_servers(&self) -> bool {
+        self.settings.servers.is_some()
+    }
+
+    pub(crate) const fn is_shared(&self) -> bool {
+        self.settings.shared.is_some()
+    }
+
+    /// When the server got the configuration that another instance has given it, in Unix milliseconds.
+    pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
+        let state = self.lock();
+        let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
+        // While it restarts, it still answers in provisioning mode.
+        (record.phase() != Phase::Configuring).then_some(record.seen)
+    }
+
+    pub(crate) fn knows(&self, host: &Identity) -> bool {
+        self.lock().records.get(host).is_some()
+    }
+
+    pub(crate) fn generation(&self) -> u64 {
+        self.lock().records.generation
+    }
+
+    /// Calls `each` with every recorded server and its state, ordered by name.
+    pub(crate) fn for_each_state(&self, mut each: impl FnMut(&Identity, HostState)) {
+        self.lock().records.all().iter().for_each(|(host, record)| each(host, record.phase().state()));
+    }
+
+    pub(crate) fn record(&self, host: &Identity) -> Option<RecordView> {
         let (state, now) = (self.lock(), self.now());
-        let credential = state.credentials.servers.get(host)?;
-        let (expires, is_lost) = (credential.expires?, self.is_lost(&state, host, credential));
-        let renews = state.credentials.renews(host, credential);
-        // What will prevent the renewal when it is due.
-        let obstacle = renews.and_then(|at| state.credentials.obstacle(credential, false, at.max(now)));
-        let problem = if is_lost {
-            Some("it has not been seen serving since it was configured or called back".to_owned())
-        } else {
-            obstacle
-                .map(|obstacle| obstacle.to_string())
-                .or_else(|| credential.error.as_deref().map(str::to_owned))
+        let (record, schedule) = (state.records.get(host)?, &state.records.schedule);
+        let credential = record.credential.expires.map(|expires| {
+            let renews = schedule.renews(host, &record.credential);
+            // What will prevent the renewal when it is due.
+            let obstacle = renews.and_then(|at| schedule.obstacle(&record.credential, false, at.max(now)));
+            let problem = match &record.failure {
+                Some(why) if record.phase().is_stranded() => {
+                    Some(format!("it is not serving since it was configured or called back: {why}"))
+                }
+                failure => obstacle.map(|obstacle| obstacle.to_string()).or_else(|| failure.clone()),
+            };
+            CredentialView {
+                issued: record.credential.issued,
+                expires,
+                renews,
+                stranded: is_stranded(record, now),
+                problem,
+            }
+        });
+        let note = match (record.phase(), &record.serves_as) {
+            (Phase::Absent, _) => Some("it has not answered for long".to_owned()),
+            (Phase::Called, _) if record.called_back => Some("called back into provisioning mode".to_owned()),
+            (Phase::Lost | Phase::Returned, _) => record.failure.clone(),
+            (Phase::Unverified, _) => Some("only its credentials are known; it is not monitored".to_owned()),
+            _ if self.has_unknown_expiry(record) => {
+                Some("it is running, but the expiry of its credentials is unknown".to_owned())
+            }
+            (_, name) => name.as_ref().map(|name| format!("it serves as {name}")),
         };
-        Some(CredentialView {
-            issued: credential.issued,
-            expires,
-            renews,
-            stranded: is_lost || expires <= now,
-            problem,
+        Some(RecordView {
+            state: record.phase().state(),
+            since: record.since,
+            seen: record.seen,
+            note,
+            credential,
         })
     }
 
     /// The servers whose credentials expire within this time, and those that are stranded.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
-        let (state, until) = (self.lock(), self.now().saturating_add(seconds(within)));
-        let matches = |(host, known): &(&Identity, &ServerCredential)| {
-            known.expires.is_some_and(|expires| expires <= until || self.is_lost(&state, host, known))
+        let (now, until) = (self.now(), self.now().saturating_add(seconds(within)));
+        let expires =
+            |record: &ServerRecord| record.credential.expires.is_some_and(|expires| expires <= until);
+        self.select(|record| is_stranded(record, now) || (expires(record) && record.phase() != Phase::Absent))
+    }
+
+    /// The running servers without a record.
+    pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
+        self.select(|record| self.has_unknown_expiry(record))
+    }
+
+    fn select(&self, matches: impl Fn(&ServerRecord) -> bool) -> BTreeSet<Identity> {
+        self.lock()
+            .records
+            .all()
+            .iter()
+            .filter(|(_, record)| matches(record))
+            .map(|(host, _)| host.clone())
+            .collect()
+    }
+
+    /// Number of servers that this instance has called back and that have not returned yet.
+    pub fn called(&self) -> usize {
+        let state = self.lock();
+        let is_called = |record: &ServerRecord| {
+            record.phase() == Phase::Called && record.called_back && self.is_own(record)
         };
-        state.credentials.servers.iter().filter(matches).map(|(host, _)| host.clone()).collect()
+        state.records.awaited_records().filter(|(_, record)| is_called(record)).count()
+    }
+
+    /// Why nothing can be provisioned.
+    pub fn obstacles(&self) -> Vec<String> {
+        let login = self.settings.servers.as_ref().and_then(|servers| servers.problem());
+        let login = login.map(|error| {
+            format!("no server can be confirmed or renewed, because `fleet` is not connected: {error}")
+        });
+        let state = self.lock();
+        let store = state
+            .bucket
+            .error()
+            .map(|error| format!("no server is configured until JetStream can be used: {error}"));
+        let signer = state.signer_error.as_ref().filter(|_| self.settings.token_validity.is_some());
+        let signer = signer.map(|error| format!("no token can be issued: {error}"));
+        [login, store]
+            .into_iter()
+            .flatten()
+            .filter(|_| self.settings.staging.has_brake())
+            .chain(signer)
+            .collect()
     }
 
     /// Problems that an operator should fix.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        if let Some(error) = self.settings.servers.as_ref().and_then(|servers| servers.problem()) {
+        let (view, digest, mut warnings) = (self.view(), self.digest(), self.obstacles());
+        let state = self.lock();
+        warnings.extend(view.renewal_held);
+        if view.is_partial {
+            warnings.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
+        }
+        if !self.settings.staging.has_brake() && self.settings.staging.enabled {
+            warnings.extend(self.applied_brake(&state, &digest).map(|(_, finding)| {
+                format!("{finding}. With a section `staging`, this would pause provisioning")
+            }));
+        }
+        if let Some(error) = state.census_error.as_ref().filter(|_| warnings.is_empty()) {
+            warnings.push(format!("running servers cannot be counted: {error}"));
+        }
+        warnings.extend(state.cloned.first().map(|name| {
+            let count = state.cloned.len();
+            format!("several running machines answer to one name, such as {name} ({count} names in all): switch the clones off")
+        }));
+        let CredentialsView { expiry_unknown, token_unknown, .. } = view.credentials;
+        if expiry_unknown > 0 {
             warnings.push(format!(
-                "no server can be confirmed or renewed, because `fleet` is not connected: {error}"
+                "expiry unknown for {expiry_unknown} running servers, so they are not renewed: run `quartermaster reprovision --expiry-unknown --why REASON`"
             ));
         }
-        let state = self.lock();
-        if let Some(error) = &state.jetstream_error {
-            warnings.push(format!("no server is configured until JetStream can be used: {error}"));
+        if token_unknown > 0 && self.settings.renewal.enabled {
+            warnings.push(format!(
+                "{token_unknown} servers are not renewed, because somebody else provisioned them: `reprovision` them once, such as with `--expires-within 1y`"
+            ));
         }
-        if state.slow_renewals() >= self.settings.staging.canary {
-            warnings.push(
-                "no more servers are called back until earlier ones serve again: see `quartermaster hosts`"
-                    .to_owned(),
-            );
+        if state.records.is_full() {
+            warnings
+                .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
         }
-        if state.credentials.is_full() {
-            warnings.push(
-                "the list of credentials is full, so new servers are not renewed: forget old ones".to_owned(),
-            );
-        }
-        let left = state.credentials.signer_expires.map(|expires| expires.saturating_sub(self.now()));
-        match left.filter(|left| Some(*left) < state.credentials.token_validity) {
+        let schedule = &state.records.schedule;
+        let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.now()));
+        match left.filter(|left| Some(*left) < schedule.token_validity) {
             Some(..=0) => warnings.push("`jwt_signing_token` has expired, and so have all tokens that it signed: renew it".to_owned()),
             Some(left) => warnings.push(format!(
                 "`jwt_signing_token` expires in {}, and all new server tokens expire with it: renew it, or shorten \
@@ -135,19 +290,37 @@ impl Rollout {
             )),
             None => {}
         }
+        let ca = schedule.ca.map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires));
+        let logins = state.logins.iter().map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires));
+        for (what, expires) in logins.chain(ca) {
+            let left = expires.saturating_sub(self.now());
+            let time = rounded(Duration::from_secs(left.unsigned_abs()));
+            match left {
+                ..=0 => warnings.push(format!("{what} expired {time} ago: replace it")),
+                1..WARN_BEFORE => warnings.push(format!("{what} expires in {time}: replace it")),
+                _ => {}
+            }
+        }
         warnings
     }
 
-    /// Keeps the metrics up to date.
+    /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back need them.
     pub(super) async fn report(&self) {
-        let mut run_state = self.settings.control.subscribe();
+        let (control, mut run_state) = (&self.settings.control, self.settings.control.subscribe());
         loop {
-            // Cycles report a signing token that can't be read.
+            // `obstacles` has the error.
             drop(self.read_signer().await);
-            self.lock().summary = None;
+            let logins = self.settings.instance.logins();
+            {
+                let state = &mut *self.lock();
+                (state.logins, state.summary) = (logins, None);
+                control.finish_called(state.records.awaited_records().any(|(_, record)| record.called_back));
+            }
+            let is_blocked = !self.obstacles().is_empty() || !self.settings.instance.can_provision();
             self.settings.recorder.rollout_counted(
                 &self.view(),
-                self.settings.control.state().paused.as_deref(),
+                control.state().paused.as_deref(),
+                is_blocked,
                 self.now(),
             );
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;

@@ -1,5 +1,6 @@
 //! Talks to running servers, with the login `fleet`.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::StreamExt as _;
@@ -12,7 +13,7 @@ use quartermaster_proto::choria::{Identity, discovery};
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
-use super::credentials::ServerCredential;
+use super::record::ServerCredential;
 use crate::link::{AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
 use crate::vault::VaultHandle;
 
@@ -21,10 +22,19 @@ const MAX_TOKEN_BYTES: usize = 128 << 20;
 /// Maximum length of a server's message, in characters.
 const MAX_MESSAGE: usize = 200;
 
+/// How to address a server that has answered.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ServerRoute {
+    /// A position in `fleet.collectives`.
+    collective: usize,
+    /// Seconds by which its clock is ahead. A call is valid so briefly that it has to carry the server's own time.
+    clock_offset: i64,
+}
+
 pub enum PingResult {
-    /// `collective` is a position in `fleet.collectives`, and `token` has signed the reply.
+    /// `token` has signed the reply.
     Answered {
-        collective: usize,
+        route: ServerRoute,
         token: Option<String>,
     },
     Silent,
@@ -38,14 +48,31 @@ pub trait RunningServers: Send + Sync {
     fn problem(&self) -> Option<String>;
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
     /// Tells a server to restart in provisioning mode. Fails only if it certainly won't.
-    fn reprovision<'a>(&'a self, host: &'a Identity, collective: usize) -> BoxFuture<'a, Result<(), String>>;
-    /// Returns all servers that answer with a token of the organisation.
-    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, ServerCredential)>, LinkError>>;
+    fn reprovision<'a>(&'a self, host: &'a Identity, route: ServerRoute)
+    -> BoxFuture<'a, Result<(), String>>;
+    /// Pings a machine in provisioning mode.
+    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
+    /// Shuts down a machine in provisioning mode. Fails only if it refuses.
+    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>>;
+    /// Returns all running servers.
+    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>>;
+    /// Completes when a connection is made again after this call.
+    fn reconnected(&self) -> BoxFuture<'_, ()>;
+}
+
+#[derive(Default)]
+pub struct Census {
+    /// Each with its token if the organisation has signed it.
+    pub running: Vec<(Identity, Option<ServerCredential>)>,
+    /// The names that several machines answer to.
+    pub twice: BTreeSet<Identity>,
 }
 
 pub struct FleetLogin {
     /// One for each collective, because servers may only reply within theirs.
     pub links: Vec<LinkHandle>,
+    /// Reaches machines in provisioning mode.
+    pub provisioning: LinkHandle,
     /// Verifies server tokens.
     pub vault: VaultHandle,
     /// The provisioning token.
@@ -65,70 +92,113 @@ impl RunningServers for FleetLogin {
     }
 
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+        Box::pin(ping(&self.links, host))
+    }
+
+    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+        Box::pin(ping(std::slice::from_ref(&self.provisioning), host))
+    }
+
+    fn reprovision<'a>(
+        &'a self,
+        host: &'a Identity,
+        route: ServerRoute,
+    ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            // Unlike `rpcutil`, this agent needs no action policy.
-            let ping = |(collective, link): (usize, &'a LinkHandle)| async move {
-                (collective, link.call(call(host, discovery::AGENT, "ping", Zeroizing::default())).await)
-            };
-            let mut pings: FuturesUnordered<_> = self.links.iter().enumerate().map(ping).collect();
-            let mut result = PingResult::Silent;
-            while let Some((collective, reply)) = pings.next().await {
-                match reply {
-                    Ok(reply) => return PingResult::Answered { collective, token: reply.token },
-                    Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => {}
-                    Err(_) => result = PingResult::Unknown,
-                }
-            }
-            result
+            let link = self.links.get(route.collective).ok_or("its collective is unknown")?;
+            self.order(link, host, "reprovision", route.clock_offset).await
         })
     }
 
-    fn reprovision<'a>(&'a self, host: &'a Identity, collective: usize) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async move {
-            let link = self.links.get(collective).ok_or("its collective is unknown")?;
-            // Both actions take only the token.
-            let input = ShutdownInput { token: self.token.expose_secret().into() }.to_json();
-            let Ok(reply) = link.call(call(host, "choria_provision", "reprovision", input)).await else {
-                return Ok(());
-            };
-            match rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply)) {
-                Err(RpcError::Refused { message, .. }) => Err(format!(
-                    "it refused `reprovision`: {}; check its action policy and `token`",
-                    escape_bounded(&message, MAX_MESSAGE)
-                )),
-                _ => Ok(()),
-            }
-        })
+    fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(self.order(&self.provisioning, host, "shutdown", 0))
     }
 
-    fn discover(&self) -> BoxFuture<'_, Result<Vec<(Identity, ServerCredential)>, LinkError>> {
+    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
         Box::pin(async move {
-            let mut found = Vec::new();
+            let mut found = Census::default();
             for link in &self.links {
                 let replies = Arc::new(Mutex::new((0, Vec::new())));
                 let sink = Arc::clone(&replies);
-                link.discover_tokens(move |host, token| {
-                    let (bytes, replies) = &mut *sink.lock().unwrap_or_else(PoisonError::into_inner);
-                    *bytes += token.as_ref().map_or(0, String::len);
-                    if *bytes > MAX_TOKEN_BYTES {
-                        return Err(SinkFull);
-                    }
-                    replies.extend(token.map(|token| (host, token)));
-                    Ok(())
-                })
-                .await?;
+                let discovered = link
+                    .discover_tokens(move |host, token| {
+                        let (bytes, replies) = &mut *sink.lock().unwrap_or_else(PoisonError::into_inner);
+                        *bytes += host.as_str().len() + token.as_ref().map_or(0, String::len);
+                        if *bytes > MAX_TOKEN_BYTES {
+                            return Err(SinkFull);
+                        }
+                        replies.push((host, token));
+                        Ok(())
+                    })
+                    .await?;
+                found.twice.extend(discovered.twice);
                 let (_, replies) =
                     std::mem::take(&mut *replies.lock().unwrap_or_else(PoisonError::into_inner));
                 for (host, token) in replies {
-                    if let Ok(claims) = self.vault.verify_server_token(token).await
-                        && claims.identity == host.as_str()
-                        && let Some(credential) = ServerCredential::discovered(&claims.standard)
-                    {
-                        found.push((host, credential));
-                    }
+                    let credential = self.credential(&host, token).await;
+                    found.running.push((host, credential));
                 }
             }
             Ok(found)
         })
     }
+
+    fn reconnected(&self) -> BoxFuture<'_, ()> {
+        let connects = || self.links.iter().map(|link| link.snapshot().connects).sum::<u64>();
+        let before = connects();
+        Box::pin(async move {
+            while connects() == before {
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+        })
+    }
+}
+
+impl FleetLogin {
+    async fn credential(&self, host: &Identity, token: Option<String>) -> Option<ServerCredential> {
+        let claims = self.vault.verify_server_token(token?).await.ok()?;
+        ServerCredential::discovered(&claims.standard).filter(|_| claims.identity == host.as_str())
+    }
+
+    /// Calls an action that takes only the provisioning token. The server may end before it replies.
+    async fn order(
+        &self,
+        link: &LinkHandle,
+        host: &Identity,
+        action: &'static str,
+        clock_offset: i64,
+    ) -> Result<(), String> {
+        let input = ShutdownInput { token: self.token.expose_secret().into() }.to_json();
+        let Ok(reply) =
+            link.call_with_offset(call(host, "choria_provision", action, input), clock_offset).await
+        else {
+            return Ok(());
+        };
+        match rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply)) {
+            Err(RpcError::Refused { message, .. }) => Err(format!(
+                "it refused `{action}`: {}; check its action policy and `token`",
+                escape_bounded(&message, MAX_MESSAGE)
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity) -> PingResult {
+    // Unlike `rpcutil`, this agent needs no action policy.
+    let ping = |(collective, link): (usize, &'a LinkHandle)| async move {
+        let reply = link.call(call(host, discovery::AGENT, "ping", Zeroizing::default())).await?;
+        let route = ServerRoute { collective, clock_offset: link.clock_offset(&reply) };
+        Ok(PingResult::Answered { route, token: reply.token })
+    };
+    let mut pings: FuturesUnordered<_> = links.iter().enumerate().map(ping).collect();
+    let mut result = PingResult::Silent;
+    while let Some(reply) = pings.next().await {
+        match reply {
+            Ok(answered) => return answered,
+            Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => {}
+            Err(_) => result = PingResult::Unknown,
+        }
+    }
+    result
 }

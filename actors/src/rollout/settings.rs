@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::config::{Faults, SettingType};
-use quartermaster_runtime::section;
+use quartermaster_runtime::{choices, section};
 use serde_json::Value as Json;
 
 section! {
@@ -12,17 +12,37 @@ section! {
     pub struct StagingSettings {
         /// Limit the number of unconfirmed servers, and pause if too many don't come up.
         enabled: bool = true;
-        /// The limit after a change of helper or configuration. It doubles whenever that many servers have been confirmed.
+        /// The limit after a change of helper or configuration. It grows fourfold whenever nearly that many servers are confirmed.
         canary: usize = 5, in 1..=1_000_000;
         /// The highest limit.
         max_unconfirmed: usize = 2000, in 1..=1_000_000;
         /// Time that a server has to come up after its restart, or to return when it is called back.
         confirm_within: Duration = Duration::from_mins(2), in Duration::from_secs(1)..=Duration::from_hours(1);
-        /// Pause if more than this share of the last 50 servers, and at least two, did not come up.
+        /// Pause if more than this share of the last 200 servers, and at least two, did not come up.
         pause_at: Percent = Percent(10);
         /// Share limit, pause and expiry dates with other instances through JetStream. Always on in a cluster with `fleet`.
         shared: bool = false;
     }
+    and {
+        /// Without the login `fleet` and without a key of this section, staging neither pauses nor delays.
+        only_warns: bool = false;
+    }
+}
+
+impl StagingSettings {
+    pub const fn has_brake(&self) -> bool {
+        self.enabled && !self.only_warns
+    }
+
+    /// Whether this many bad results are a reason to stop. A single one never is.
+    pub(super) fn is_too_many(&self, bad: usize, all: usize) -> bool {
+        bad >= 2 && bad * 100 > all * usize::from(self.pause_at.0)
+    }
+}
+
+choices! {
+    /// What happens to a machine in provisioning mode whose name also answers as a running server.
+    pub enum DuplicatePolicy { "allow" => Allow, "wait" => Wait, "shutdown" => Shutdown }
 }
 
 section! {

@@ -1,5 +1,7 @@
-//! Hands out slots in the order of the requests, and pauses the instance when the results call for it.
+//! Lets cycles configure their servers: new machines in the order of their requests and as far as the brake permits, servers that
+//! were called back at once.
 
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
@@ -7,273 +9,363 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::confirm::{ChangePhase, PendingChange, token_digest};
-use super::credentials::ServerCredential;
-use super::stages::{Stages, StagingSlot};
-use super::{Rollout, RolloutState, STAGES};
-use crate::control::RunState;
+use super::brake::{Brake, Clearance};
+use super::bucket::SharedStore;
+use super::record::{Phase, PlannedChange, RecordEvent, ServerChange, StagingSlot};
+use super::servers::PingResult;
+use super::{Rollout, RolloutState};
+use crate::discovery::SeenHost;
+use crate::link::GovernorUsage;
 
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);
 const POLL_IDLE: Duration = Duration::from_secs(1);
-/// Shorter than the timeout of the command line.
-const RESUME_WITHIN: Duration = Duration::from_secs(4);
+/// During a pause, the helper is asked again for one server this often, because it may name a new revision.
+const REFRESH_EVERY: Duration = Duration::from_secs(10);
+/// The same while a probe is due, which needs a new decision.
+const PROBE_REFRESH_EVERY: Duration = Duration::from_secs(1);
+/// A slot of the governor that no record has named for this long was left by an instance that ended.
+const ORPHANED_AFTER: Duration = Duration::from_secs(10);
+const MAX_ORPHANS: usize = 2048;
 /// Maximum length of the reason of a pause, in characters. Others may be able to write to the bucket.
 const MAX_REASON: usize = 1000;
 
-/// What a cycle is about to give to its server.
-pub struct PlannedChange<'a> {
-    pub revision: String,
-    pub credential: ServerCredential,
-    /// The token with which the server will sign its replies.
-    pub token: Option<&'a str>,
-}
-
 pub(super) struct SlotRequest {
     host: Identity,
-    change: PendingChange,
+    planned: PlannedChange,
+    /// It has waited during a pause, so the helper's decision may be the cause of that pause. It is never granted.
+    is_outdated: bool,
+    /// Dropping it makes the cycle start over.
     granted: oneshot::Sender<()>,
 }
 
-impl RolloutState {
-    fn own_slots(&self) -> impl Iterator<Item = u64> {
-        self.pending.values().filter_map(|change| Some(change.credential.slot?.number))
-    }
-}
-
 impl Rollout {
-    /// Waits until the server may be changed. Returns false if the instance is paused first. [`Self::cycle_ended`] must
-    /// be called later.
-    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange<'_>) -> bool {
-        let PlannedChange { revision, mut credential, token } = planned;
-        credential.issued = self.now();
-        let mut change = PendingChange::new(ChangePhase::Configuring, revision, credential);
-        change.token = token.map(token_digest);
-        self.wait_for_slot(host, change).await
-    }
-
-    pub(super) async fn wait_for_slot(&self, host: &Identity, change: PendingChange) -> bool {
-        let (granted, mut grant) = oneshot::channel();
+    /// Waits until the server may be changed, and stores its record. Returns false if the cycle has to start over later.
+    /// [`Self::cycle_ended`] must be called in any case.
+    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
+        let (granted, grant) = oneshot::channel();
+        let (is_called, began) = (self.expects(host), Instant::now());
         {
             let state = &mut *self.lock();
-            let request = SlotRequest { host: host.clone(), change, granted };
-            let is_repeated = state.phase(host) == Some(ChangePhase::Configuring);
-            if !self.settings.staging.enabled || is_repeated {
-                self.grant(state, request, None);
-            } else if self.held_slot(state, host).is_some() {
-                state.waiting.push_front(request);
+            if let Some(running) = &planned.serves_as {
+                self.move_record(state, running, host);
+            }
+            state.records.pace.cycle_succeeded(host);
+            state.records.brakes.using(&planned.revision);
+            let request = SlotRequest { host: host.clone(), planned, is_outdated: false, granted };
+            let record = state.records.get(host);
+            let slot = record.and_then(|record| record.slot);
+            if !self.settings.staging.has_brake()
+                || slot.is_some()
+                || record.is_some_and(super::ServerRecord::is_in_renewal)
+            {
+                self.grant(state, request, slot, false);
             } else {
-                state.waiting.retain(|request| !request.granted.is_closed());
                 state.waiting.push_back(request);
             }
         }
         self.slots_changed.notify_one();
+        let stored = async {
+            let is_granted = grant.await.is_ok();
+            while is_granted && self.write_record(host).await.is_err() && self.settings.staging.has_brake() {
+                sleep(POLL_IDLE).await;
+            }
+            // A machine that was switched off while it waited would hold its slot for minutes, and then count as lost.
+            match self
+                .settings
+                .servers
+                .as_ref()
+                .filter(|_| began.elapsed() > self.settings.staging.confirm_within / 4)
+            {
+                Some(servers) if is_granted => {
+                    !matches!(servers.ping_waiting(host).await, PingResult::Silent)
+                }
+                _ => is_granted,
+            }
+        };
         let mut run_state = self.settings.control.subscribe();
         tokio::select! {
             biased;
-            granted = &mut grant => granted.is_ok(),
-            _ = run_state.wait_for(RunState::is_paused) => false,
+            is_granted = stored => is_granted,
+            _ = run_state.wait_for(|state| state.stops_cycle(is_called)) => false,
         }
     }
 
-    /// The slot that the server got for an earlier attempt, or when this or another instance called it back.
-    fn held_slot(&self, state: &RolloutState, host: &Identity) -> Option<StagingSlot> {
-        match state.pending.get(host) {
-            Some(change) => change.credential.slot,
-            None => state.credentials.servers.get(host).filter(|known| self.is_returning(known))?.slot,
+    fn grant(
+        &self,
+        state: &mut RolloutState,
+        request: SlotRequest,
+        slot: Option<StagingSlot>,
+        is_probe: bool,
+    ) {
+        let SlotRequest { host, mut planned, granted, .. } = request;
+        let known = state.records.get(&host);
+        if granted.send(()).is_err() {
+            return state
+                .bucket
+                .free_slots
+                .extend(slot.filter(|_| self.settings.shared.is_some()).map(|slot| slot.number));
         }
-    }
-
-    /// Lets a request continue, with the slot that its server holds or else with `new`.
-    fn grant(&self, state: &mut RolloutState, request: SlotRequest, new: Option<u64>) {
-        let SlotRequest { host, mut change, granted } = request;
-        let known = state.credentials.servers.get(&host);
-        // The server may have returned by itself while its call was waiting.
-        let is_outdated = change.credential.called_back
-            && (state.is_in_progress(&host)
-                || known.is_some_and(|known| known.issued != change.credential.issued));
-        if is_outdated || granted.send(()).is_err() {
-            return state.finished.extend(new);
+        if known.is_none() && state.records.is_full() {
+            return;
         }
-        let held = self.held_slot(state, &host).map(|slot| slot.number);
-        state.finished.extend(held.and(new));
-        let slot = held.or(new).map(|number| StagingSlot { number, resumes: state.stages.resumes });
-        change.is_renewal = change.credential.called_back || known.is_some_and(|known| known.called_back);
-        if let Some(known) = known.filter(|_| change.phase == ChangePhase::Configuring) {
-            let old = known.expires;
-            change.credential.not_extended =
-                known.called_back && old.is_some() && change.credential.expires <= old;
-            let is_valid = old.is_none_or(|expires| expires > self.now());
-            if is_valid && !known.called_back && !known.lost && !state.pending.contains_key(&host) {
-                self.settings.recorder.returned_unexpectedly(host.as_str());
-            }
+        let is_valid = |expires| expires > self.now();
+        if known.is_some_and(|known| {
+            known.phase() == self.settled_phase() && known.credential.expires.is_none_or(is_valid)
+        }) {
+            self.settings.recorder.returned_unexpectedly(host.as_str());
         }
-        change.credential.slot = slot;
-        change.credential.version = state.credentials.next_version(&host, self.now_ms());
-        let phase = change.phase;
-        state.pending.insert(host.clone(), change);
-        self.set_phase(state, &host, phase);
-    }
-
-    /// Ends an automatic pause on all instances.
-    pub async fn resume(&self) -> Result<(), String> {
+        let is_renewal = known.is_some_and(super::ServerRecord::is_in_renewal);
+        state.has_unknown_returned |= is_renewal && state.has_unknown_token(&host);
+        let call = known.and_then(|known| known.change.as_ref()).filter(|_| is_renewal);
+        let change = ServerChange {
+            started: call.map_or_else(|| self.now_ms(), |call| call.started),
+            by: self.settings.identity.clone(),
+            is_renewal,
+            is_probe,
+            is_proven: state.records.brakes.get(&planned.revision).is_some_and(|brake| brake.is_proven),
+            revision: planned.revision.clone(),
+        };
+        planned.serves_as.take_if(|name| *name == host);
+        // Both machines answer a call, so the one that expires first decides when.
+        if let Some(first) = known
+            .and_then(|known| known.credential.expires)
+            .filter(|_| !is_renewal && state.cloned.contains(&host))
         {
-            let mut state = self.lock();
-            if !self.settings.staging.enabled
-                || (state.stages.paused.is_none() && !self.settings.control.state().is_paused_automatically())
-            {
-                return Ok(());
-            }
-            state.wants_resume = true;
+            planned.credential.expires = planned.credential.expires.map(|expires| expires.min(first));
         }
-        self.slots_changed.notify_one();
-        let deadline = Instant::now() + RESUME_WITHIN;
-        while Instant::now() < deadline {
-            sleep(Duration::from_millis(10)).await;
-            if !self.lock().wants_resume {
-                return Ok(());
-            }
-        }
-        let mut state = self.lock();
-        state.wants_resume = false;
-        Err(state.jetstream_error.clone().unwrap_or_else(|| "JetStream does not answer".to_owned()))
+        self.apply(state, &host, RecordEvent::Configuring(change, planned, slot));
     }
 
     pub(super) async fn manage_slots(&self) {
-        if !self.settings.staging.enabled {
-            return;
-        }
-        if let Some(shared) = &self.settings.shared {
+        let shared = self.settings.shared.as_ref().filter(|_| self.settings.staging.has_brake());
+        if let Some(shared) = shared {
             // Not being connected yet is no reason for a warning.
             shared.link.ready(Duration::from_secs(5)).await;
         }
         loop {
-            let jetstream_error = self.update_slots().await.err();
-            if std::mem::replace(&mut self.lock().jetstream_error, jetstream_error.clone()) != jetstream_error
-            {
-                self.settings.recorder.governor_changed(jetstream_error.as_deref());
-            }
-            if jetstream_error.is_some() {
+            self.advance(&mut self.lock());
+            self.follow_brake();
+            let error = self.grant_slots(shared).await.err();
+            if error.is_some() {
                 sleep(POLL_IDLE).await;
-            } else if self.settings.shared.is_some() {
-                let poll = if self.lock().waiting.is_empty() { POLL_IDLE } else { POLL_BUSY };
-                let _ = timeout(poll, self.slots_changed.notified()).await;
-            } else if self.lock().finished.is_empty() {
-                self.slots_changed.notified().await;
             }
+            self.note_error(|bucket| bucket.governor_error = error);
+            let is_idle = self.lock().waiting.is_empty();
+            let poll = match (is_idle, shared) {
+                (false, _) => POLL_BUSY,
+                (true, Some(_)) => POLL_IDLE,
+                // For a change of the helper's file, which ends a pause.
+                (true, None) if self.settings.control.state().paused.is_some() => POLL_IDLE,
+                (true, None) => Duration::from_mins(10),
+            };
+            let _ = timeout(poll, self.slots_changed.notified()).await;
         }
     }
 
-    /// Records results, frees their slots and grants requests. Slots are freed after their results are recorded, and
-    /// counted before the results are read, so no instance sees a free slot without the bad result that freed it.
-    async fn update_slots(&self) -> Result<(), String> {
-        let (results, finished, wants_resume, mut stages) = {
-            let state = self.lock();
-            (state.results.clone(), state.finished.clone(), state.wants_resume, state.stages.clone())
+    /// Lets both brakes draw their conclusions.
+    pub(super) fn advance(&self, state: &mut RolloutState) {
+        let (now, resumed) = (self.now_ms(), state.orders.resumed);
+        state.records.brakes.advance(now, resumed);
+        state.records.pace.advance(now, resumed, &self.settings.staging);
+    }
+
+    /// The brake that holds new machines back: that of the latest revision, or of one for which servers wait.
+    pub(super) fn applied_brake<'a>(
+        &self,
+        state: &'a RolloutState,
+        digest: &str,
+    ) -> Option<(&'a Brake, String)> {
+        let latest = state.records.brakes.latest(digest);
+        let mut revisions: HashSet<_> =
+            state.waiting.iter().map(|request| request.planned.revision.as_str()).collect();
+        revisions.retain(|revision| revision.starts_with(digest));
+        let brakes = std::iter::once(latest.as_str())
+            .chain(revisions)
+            .filter_map(|revision| state.records.brakes.get(revision));
+        brakes
+            .into_iter()
+            .find_map(|brake| Some((brake, brake.finding(self.now_ms(), &self.settings.staging)?)))
+    }
+
+    /// Why new machines are not provisioned.
+    fn pause_reason(&self) -> Option<String> {
+        let (digest, staging) = (self.digest(), &self.settings.staging);
+        let state = self.lock();
+        let own = || {
+            self.applied_brake(&state, &digest)
+                .map(|(brake, finding)| format!("{finding}. {}", brake.advice(staging)))
         };
-        let staging = &self.settings.staging;
-        let has_changes = !results.is_empty() || wants_resume;
-        let change = |stages: &mut Stages| {
-            for result in &results {
-                stages.record(result, staging);
-            }
-            if wants_resume {
-                stages.resume();
-            }
-        };
-        if let Some(shared) = &self.settings.shared {
-            if has_changes {
-                shared.update_stages(change).await?;
-                self.lock().results.drain(..results.len());
-            }
-            shared.free_slots(&finished).await?;
-            let usage = shared.usage().await?;
-            stages = shared.update_stages(|stages| stages.advance(usage.first_seq, staging)).await?;
-            let mut state = self.lock();
-            // The slots of very slow cycles may have expired in the governor.
-            (state.used, state.last_slot) = (usage.messages.max(state.own_slots().count()), usage.last_seq);
-        } else {
-            let mut state = self.lock();
-            change(&mut stages);
-            // Without the login `fleet`, there are no late results to wait for.
-            let oldest = self.settings.servers.as_ref().and_then(|_| state.own_slots().min());
-            stages.advance(oldest.unwrap_or(u64::MAX), staging);
-            if stages != state.stages {
-                self.settings.journal.put(STAGES.to_owned(), &stages);
-            }
-            state.results.drain(..results.len());
-            state.used = state.used.saturating_sub(finished.len());
-        }
-        let paused = stages.paused.clone();
+        state.inherited_pause.clone().or_else(own).filter(|_| staging.has_brake())
+    }
+
+    /// Whether `resume` would release a brake.
+    pub fn is_braked(&self) -> bool {
+        let digest = self.digest();
+        let state = self.lock();
+        let hold = state.records.pace.hold(
+            &state.records.brakes.latest(&digest),
+            self.now_ms(),
+            &self.settings.staging,
+        );
+        state.inherited_pause.is_some() || hold.is_some() || self.applied_brake(&state, &digest).is_some()
+    }
+
+    /// Shows the brake in the run state.
+    fn follow_brake(&self) {
+        let control = &self.settings.control;
+        match (self.pause_reason().map(|reason| escape_bounded(&reason, MAX_REASON)), control.state().paused)
         {
-            let mut state = self.lock();
-            state.finished.drain(..finished.len());
-            state.wants_resume &= !wants_resume;
-            state.stages = stages;
-        }
-        self.follow_pause(paused).await;
-        self.grant_slots().await
-    }
-
-    async fn follow_pause(&self, reason: Option<String>) {
-        let (control, run_state) = (&self.settings.control, self.settings.control.state());
-        match reason {
-            Some(reason) if run_state.paused.is_none() => {
-                let reason = escape_bounded(&reason, MAX_REASON);
+            (Some(reason), None) => {
                 self.settings.recorder.paused_automatically(&reason);
-                control.pause_automatically(reason, self.now()).await;
+                control.pause_automatically(Some(reason), self.now());
             }
-            None if run_state.is_paused_automatically() => control.resume().await,
+            (Some(reason), Some(pause)) if pause.automatic && pause.why != reason => {
+                control.pause_automatically(Some(reason), pause.since);
+            }
+            (None, Some(pause)) if pause.automatic => {
+                self.settings.recorder.resumed_automatically();
+                control.pause_automatically(None, 0);
+            }
             _ => {}
         }
     }
 
-    async fn grant_slots(&self) -> Result<(), String> {
-        // Later requests wait until new results have been recorded.
-        let waiting = self.lock().waiting.len();
-        for _ in 0..waiting {
-            let Some((request, last)) = self.next_request() else { break };
-            if let Some(shared) = &self.settings.shared {
+    async fn grant_slots(&self, shared: Option<&SharedStore>) -> Result<(), String> {
+        let mut last = 0;
+        let mut used = self.lock().records.slots().count();
+        if let Some(shared) = shared {
+            let usage = self.count_governor(shared).await?;
+            let state = self.lock();
+            let bucket = &state.bucket;
+            if !bucket.is_read
+                || bucket.bucket_error.is_some()
+                || bucket.followed_pause < state.orders.pause_changed
+            {
+                return Ok(());
+            }
+            // A slot only counts as free once this instance also knows what became of its server.
+            (used, last) = (state.records.slots().count().max(usage.messages), usage.last_seq);
+        }
+        let mut clearances = self.sort_out_requests();
+        while let Some((request, is_probe)) = self.next_request(&mut clearances, used) {
+            if let Some(shared) = shared {
                 let taken = shared.take_slot(&request.host, last).await;
                 if taken != Ok(true) {
                     self.lock().waiting.push_front(request);
+                    self.slots_changed.notify_one();
                     return taken.map(drop);
                 }
             }
-            let (state, number) = (&mut *self.lock(), last.saturating_add(1));
-            (state.used, state.last_slot) = (state.used + 1, number);
-            self.grant(state, request, Some(number));
+            (used, last) = (used + 1, last + 1);
+            self.grant(&mut self.lock(), request, Some(StagingSlot { number: last, resumes: 0 }), is_probe);
         }
         Ok(())
     }
 
-    /// Grants requests whose servers hold a slot. Returns the next other one, if the limit permits it, and the number of
-    /// the last slot.
-    fn next_request(&self) -> Option<(SlotRequest, u64)> {
-        let state = &mut *self.lock();
-        loop {
-            let request = state.waiting.pop_front()?;
-            if request.granted.is_closed() {
-                continue;
-            }
-            let capacity = state.stages.capacity(&request.change.revision, &self.settings.staging);
-            let holds_slot = self.held_slot(state, &request.host).is_some();
-            // The revision may have changed since the server was called back.
-            let is_configured = |(host, change): &(&Identity, &PendingChange)| {
-                **host != request.host
-                    && change.revision == request.change.revision
-                    && matches!(change.phase, ChangePhase::Configuring | ChangePhase::Restarting)
+    /// Frees the slots that no server holds, whoever took them, and counts the others.
+    async fn count_governor(&self, shared: &SharedStore) -> Result<GovernorUsage, String> {
+        let free = self.lock().bucket.free_slots.clone();
+        shared.free_slots(&free).await?;
+        self.lock().bucket.free_slots.drain(..free.len());
+        let usage = shared.usage().await?;
+        let RolloutState { records, bucket, .. } = &mut *self.lock();
+        let held: HashSet<_> = records.slots().collect();
+        bucket.used = usage.messages;
+        bucket.surplus = (bucket.is_read && usage.messages > held.len())
+            .then(|| bucket.surplus.unwrap_or((Instant::now(), usage.last_seq)));
+        if let Some((_, last)) = bucket.surplus.take_if(|(since, _)| since.elapsed() > ORPHANED_AFTER) {
+            bucket
+                .free_slots
+                .extend((usage.first_seq..=last).filter(|slot| !held.contains(slot)).take(MAX_ORPHANS));
+        }
+        Ok(usage)
+    }
+
+    /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each revision that waits.
+    fn sort_out_requests(&self) -> HashMap<String, Clearance> {
+        if self.lock().waiting.is_empty() {
+            return HashMap::new();
+        }
+        let (digest, is_draining) = (self.digest(), self.settings.control.state().draining);
+        let RolloutState { waiting, records, inherited_pause, last_refresh, .. } = &mut *self.lock();
+        let (latest, mut clearances) = (records.brakes.latest(&digest), HashMap::new());
+        let clearance_of = |revision: &str| match records.brakes.get(revision) {
+            _ if inherited_pause.is_some() => Clearance::Paused,
+            Some(brake) => brake.clearance(self.now_ms(), &self.settings.staging),
+            None => Clearance::Open(self.settings.staging.canary),
+        };
+        let is_replaced = |revision: &str| !revision.starts_with(&digest);
+        let is_latest_open = matches!(clearance_of(&latest), Clearance::Open(_));
+        let is_refresh_due = last_refresh.is_none_or(|last| last.elapsed() >= PROBE_REFRESH_EVERY);
+        if let Some(brake) = records
+            .brakes
+            .get(&latest)
+            .filter(|_| is_refresh_due && clearance_of(&latest) == Clearance::Probe)
+        {
+            waiting.make_contiguous().sort_by_cached_key(|request| brake.likeness(&request.host));
+        }
+        waiting.retain_mut(|request| {
+            let revision = &request.planned.revision;
+            let clearance = *clearances.entry(revision.clone()).or_insert_with(|| clearance_of(revision));
+            // If the helper names several revisions, one may be paused while the latest is not. Its requests then stay.
+            let was_outdated = std::mem::replace(&mut request.is_outdated, false);
+            request.is_outdated = was_outdated || clearance == Clearance::Paused;
+            let every = match clearance {
+                Clearance::Open(_) => Duration::ZERO,
+                _ if is_draining || is_replaced(revision) => Duration::ZERO,
+                Clearance::Paused if is_latest_open => POLL_BUSY / 2,
+                Clearance::Probe => PROBE_REFRESH_EVERY,
+                Clearance::Paused => REFRESH_EVERY,
             };
-            let used =
-                if holds_slot { state.pending.iter().filter(is_configured).count() } else { state.used };
-            if used >= capacity {
-                state.waiting.push_front(request);
-                return None;
+            let is_refreshed = was_outdated && last_refresh.is_none_or(|last| last.elapsed() >= every);
+            if is_refreshed {
+                *last_refresh = Some(Instant::now());
             }
-            if !holds_slot {
-                return Some((request, state.last_slot));
-            }
-            self.grant(state, request, None);
+            !is_refreshed && !request.granted.is_closed()
+        });
+        clearances
+    }
+
+    /// The first request that may be granted, and whether it is a probe.
+    fn next_request(
+        &self,
+        clearances: &mut HashMap<String, Clearance>,
+        used: usize,
+    ) -> Option<(SlotRequest, bool)> {
+        let waiting = &mut self.lock().waiting;
+        // Later requests wait until the brakes have seen the new results.
+        let index = waiting.iter().position(|request| match clearances.get(&request.planned.revision) {
+            _ if request.is_outdated => false,
+            Some(Clearance::Open(limit)) => used < *limit,
+            Some(Clearance::Probe) => true,
+            Some(Clearance::Paused) | None => false,
+        })?;
+        let request = waiting.remove(index)?;
+        let probe =
+            clearances.get_mut(&request.planned.revision).filter(|clearance| **clearance == Clearance::Probe);
+        Some((request, probe.map(|probe| *probe = Clearance::Paused).is_some()))
+    }
+
+    /// Whether this server was called back and has not been configured since. Such a server is provisioned even during a pause.
+    pub fn expects(&self, host: &Identity) -> bool {
+        let state = &mut *self.lock();
+        // A server that the helper has renamed returns under its new name.
+        let recorded = state.records.recorded_name(host).clone();
+        self.move_record(state, &recorded, host);
+        state.records.get(host).is_some_and(|record| record.called_back && record.phase() != Phase::Serving)
+    }
+
+    /// Continues the record of a server that was called back under another name than the one with which it has returned.
+    fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
+        if let Some(mut record) =
+            state.records.get(from).filter(|record| record.called_back && from != to).cloned()
+        {
+            record.serves_as = None;
+            record.version = record.version.max(state.records.get(to).map_or(0, |old| old.version + 1));
+            self.replace(state, from, None);
+            self.replace(state, to, Some(record));
+            self.tell_fleet(SeenHost::Elsewhere(from.clone()));
         }
     }
 }

@@ -93,6 +93,8 @@ pub struct Endpoint {
 pub struct EndpointRequest {
     pub endpoint: &'static str,
     pub payload: Bytes,
+    /// It was sent to every instance, not to this one alone.
+    pub is_for_all: bool,
     /// The largest response that the broker accepts, in bytes.
     pub most: usize,
 }

@@ -166,6 +166,7 @@ impl Server {
         let in_progress = InProgress::begin(&self.service, permit);
         let response = handler(EndpointRequest {
             endpoint: endpoint.name,
+            is_for_all: request.subject == format!("{}.{}", self.service.settings.prefix, endpoint.name),
             payload: request.payload,
             most: session.max_payload(),
         });

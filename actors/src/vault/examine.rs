@@ -187,17 +187,7 @@ impl VaultFaults {
 
     fn tls(&mut self, settings: &VaultSettings) {
         let ClientTls { certificate, key, ca } = settings.client_tls();
-        let [certificate_key, private_key, ca_key] = match settings.security {
-            _ if settings.own_tls.is_some() => ["control.certificate", "control.key", "control.ca"],
-            Security::Choria { .. } => [
-                "plugin.security.choria.certificate",
-                "plugin.security.choria.key",
-                "plugin.security.choria.ca",
-            ],
-            Security::Insecure | Security::File { .. } => {
-                ["plugin.security.file.certificate", "plugin.security.file.key", "plugin.security.file.ca"]
-            }
-        };
+        let [certificate_key, private_key, ca_key] = tls_keys(settings);
         let before = self.refusals();
         if let Some(path) = &certificate {
             let chain = tls::chain(certificate_key, path);
@@ -280,6 +270,19 @@ impl VaultFaults {
             && let Err(error) = TokenIssuer::new(Arc::new(key), Some(claims))
         {
             self.refuse(token_key, token_file, causes(&error));
+        }
+    }
+}
+
+/// The names of the settings for the certificate, its key and the CA.
+pub(super) const fn tls_keys(settings: &VaultSettings) -> [&'static str; 3] {
+    match settings.security {
+        _ if settings.own_tls.is_some() => ["control.certificate", "control.key", "control.ca"],
+        Security::Choria { .. } => {
+            ["plugin.security.choria.certificate", "plugin.security.choria.key", "plugin.security.choria.ca"]
+        }
+        Security::Insecure | Security::File { .. } => {
+            ["plugin.security.file.certificate", "plugin.security.file.key", "plugin.security.file.ca"]
         }
     }
 }

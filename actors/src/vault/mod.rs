@@ -10,6 +10,7 @@
 
 mod error;
 mod examine;
+mod expiry;
 mod files;
 mod settings;
 mod store;
@@ -18,6 +19,7 @@ mod tls;
 #[cfg(test)]
 mod tests;
 
+pub use self::expiry::LoginFile;
 pub use error::VaultError;
 pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet};
 pub use settings::{

@@ -21,7 +21,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::fault::ServerFault;
-use super::network::CsrSubject;
+use super::network::{CsrSubject, decode_claims};
 use super::record::{FleetEvent, ServerPhase};
 use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction};
 
@@ -304,6 +304,7 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
         server.disk.server_jwt = Some(arguments.server_jwt.clone());
     }
     server.disk.config = Some(written_and_read(&config));
+    server.record.expires = expiry(arguments);
     server.record.config_digest = Some(hex::encode(Sha256::digest(text.as_bytes())));
     for (policies, suffix, what) in [
         (&arguments.action_policies, ".policy", "Action Policies"),
@@ -320,6 +321,17 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
     server.record.configures += 1;
     server.announce(EventKind::Provisioned, None, now);
     Ok(message(&format!("Wrote {} lines to {CONFIG_FILE}", config.len() + 1)))
+}
+
+/// Uses no code of the provisioner, so that tests can compare the two.
+fn expiry(Arguments { server_jwt, certificate, ca, .. }: &Arguments) -> Option<i64> {
+    let claims = decode_claims(server_jwt).unwrap_or_default();
+    let token = ["exp", "issexp"].into_iter().filter_map(|name| claims.get(name)?.as_i64());
+    let end = |text: &String| {
+        let block = pem::parse(text).ok()?;
+        Some(x509_parser::parse_x509_certificate(block.contents()).ok()?.1.validity().not_after.timestamp())
+    };
+    token.chain([certificate, ca].into_iter().filter_map(end)).min()
 }
 
 /// Decodes the configuration, which must be a JSON object of strings. Errors are those of Go.

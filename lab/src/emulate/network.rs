@@ -116,7 +116,7 @@ impl Network {
     }
 
     pub(super) fn decoded_claims(&self) -> Option<Map<String, Value>> {
-        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(self.encoded_claims()).ok()?).ok()
+        decode_claims(&self.jwt)
     }
 
     /// The provisioning token with changed claims; `None` if the signing key is unknown.
@@ -125,6 +125,10 @@ impl Network {
         change(&mut claims);
         Some(sign(&claims.into(), self.signer()?))
     }
+}
+
+pub(super) fn decode_claims(jwt: &str) -> Option<Map<String, Value>> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(jwt.split('.').nth(1)?).ok()?).ok()
 }
 
 /// Random numbers that are always the same for this seed and name. Keys made from them are predictable on purpose: never use them

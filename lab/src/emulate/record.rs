@@ -73,6 +73,9 @@ pub struct ServerRecord {
     pub complaints: u32,
     /// SHA-256 of its latest configuration, in hexadecimal.
     pub config_digest: Option<String>,
+    /// When the first of its token, its certificate and its CA expires, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires: Option<i64>,
     /// The text of the last rejection or problem.
     pub last_error: Option<String>,
     /// The action of the last request.

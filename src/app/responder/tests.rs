@@ -22,7 +22,8 @@ async fn ask(
     payload: &str,
     most: usize,
 ) -> Result<Value, ErrorBody> {
-    let request = EndpointRequest { endpoint, payload: Bytes::from(payload.to_owned()), most };
+    let request =
+        EndpointRequest { is_for_all: false, endpoint, payload: Bytes::from(payload.to_owned()), most };
     match (responder.handler())(request).await {
         EndpointReply::Answer(body) => Ok(serde_json::from_slice(&body).unwrap()),
         EndpointReply::Fault { status, text, body } => {

@@ -234,7 +234,7 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     if config.staging.enabled {
         list.push(match &config.fleet {
             Some(fleet) => format!("staging, with confirmation in the collective {}", fleet.collectives.join(", ")),
-            None => "staging, but without `fleet` restarts are not confirmed, and servers that stay away cause no pause".to_owned(),
+            None => "staging, but without `fleet` restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause".to_owned(),
         });
     }
     list.extend(config.providers.keys().map(|name| format!("provider {name}")));

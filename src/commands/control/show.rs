@@ -73,7 +73,7 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
 /// The replies to this verb as text.
 pub fn text(verb: &str, replies: &InstanceReplies) -> String {
     match verb {
-        "status" => each(replies, status),
+        "status" => total(replies).unwrap_or_default() + each(replies, status).as_str(),
         "hosts" => hosts(replies),
         "host" => each(replies, host),
         "config" => each(replies, |ConfigReply { instance, config }| format!("{instance}:\n{config:#}\n")),
@@ -100,6 +100,29 @@ fn escaped(value: &Value) -> Value {
     }
 }
 
+/// The servers of all instances of one cluster, each once.
+fn total(replies: &InstanceReplies) -> Option<String> {
+    let all: Vec<_> =
+        replies.bodies().filter_map(|body| Some(read::<StatusReply>(body).ok()?.status)).collect();
+    let [first, _, ..] = all.as_slice() else { return None };
+    let count = |state| {
+        let counts = all.iter().map(|status| status.fleet.counts.of(state));
+        let is_recorded = matches!(
+            state,
+            HostState::Restarting | HostState::Serving | HostState::Unconfirmed | HostState::Absent
+        );
+        if is_recorded && !first.rollout.is_partial { counts.max().unwrap_or(0) } else { counts.sum() }
+    };
+    let is_one_cluster = all.iter().all(|status| status.cluster != "off" && status.site == first.site);
+    is_one_cluster.then(|| format!("all {} instances: {}\n", all.len(), by_state(count)))
+}
+
+fn by_state(count: impl Fn(HostState) -> usize) -> String {
+    let states = HostState::ALL.into_iter().filter(|state| count(*state) > 0);
+    let states: Vec<_> = states.map(|state| format!("{} {}", count(state), state.name())).collect();
+    format!("servers: {}", if states.is_empty() { "none".to_owned() } else { states.join(", ") })
+}
+
 fn status(StatusReply { status, overview }: &StatusReply) -> String {
     let (instance, fleet, counts) = (&status.instance, &status.fleet, &status.fleet.counts);
     let broker = match &status.link.server {
@@ -108,16 +131,14 @@ fn status(StatusReply { status, overview }: &StatusReply) -> String {
     };
     let up = span(status.uptime_seconds.saturating_mul(1000));
     let mut lines = vec![format!("{}, up {up}, {broker}", status.ready.role)];
-    let states = HostState::ALL.map(|state| (counts.of(state), state.name()));
-    let states = states.iter().filter(|(count, _)| *count > 0);
-    let states: Vec<_> = states.map(|(count, state)| format!("{count} {state}")).collect();
-    lines.push(format!("servers: {}", if states.is_empty() { "none".to_owned() } else { states.join(", ") }));
+    lines.push(by_state(|state| counts.of(state)));
     // Everything that needs attention.
     if status.run_state.says != "working" {
         lines.push(status.run_state.says.clone());
     }
     lines.extend(status.ready.reasons.iter().cloned());
-    lines.extend(status.warnings.iter().map(|warning| format!("warning: {warning}")));
+    let warnings = status.warnings.iter().filter(|warning| !status.ready.reasons.contains(warning));
+    lines.extend(warnings.map(|warning| format!("warning: {warning}")));
     if counts.unconfirmed > 0 && !fleet.sees_restarts {
         lines.push(format!("unconfirmed servers: {CANNOT_CONFIRM}"));
     }
@@ -202,22 +223,30 @@ fn hosts(replies: &InstanceReplies) -> String {
     let pages: Vec<HostsReport> = replies.bodies().filter_map(|body| read(body).ok()).collect();
     let mut table =
         table(&["host", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
-    for HostsReport { instance, page } in &pages {
-        for host in &page.hosts {
-            let failure = host.failure.as_ref().map(|failure| failure.error.as_str());
-            table.add_row([
-                Cell::new(&host.identity),
-                coloured(host.state),
-                Cell::new(span(host.in_state_ms)),
-                Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
-                Cell::new(host.step.as_deref().unwrap_or_default()),
-                Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
-                Cell::new(
-                    failure.or_else(|| host.credential.as_ref()?.problem.as_deref()).unwrap_or_default(),
-                ),
-                Cell::new(instance),
-            ]);
-        }
+    // Instances that share their records all list a server. The one that has worked on it knows most.
+    let mut rows: Vec<_> = pages
+        .iter()
+        .flat_map(|report| report.page.hosts.iter().map(|host| (host, &report.instance)))
+        .collect();
+    let is_settled = |host: &HostView| {
+        matches!(host.state, HostState::Serving | HostState::Unconfirmed | HostState::Absent)
+    };
+    rows.sort_by_key(|(host, _)| {
+        (&host.identity, host.failure.is_none(), is_settled(host), host.result.is_none())
+    });
+    rows.dedup_by_key(|(host, _)| &host.identity);
+    for (host, instance) in rows {
+        let failure = host.failure.as_ref().map(|failure| failure.error.as_str());
+        table.add_row([
+            Cell::new(&host.identity),
+            coloured(host.state),
+            Cell::new(span(host.in_state_ms)),
+            Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
+            Cell::new(host.step.as_deref().unwrap_or_default()),
+            Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
+            Cell::new(failure.or_else(|| host.credential.as_ref()?.problem.as_deref()).unwrap_or_default()),
+            Cell::new(instance),
+        ]);
     }
     let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
     for (column, is_shown) in [(5, has_expiry), (7, pages.len() != 1)] {
@@ -333,13 +362,21 @@ fn change(report: &ChangeReport) -> String {
         return format!("{instance}: {summary}{waits}\n");
     }
     let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
-    let done = if report.changed { "done" } else { "nothing to do" };
+    let done = match report.forgotten {
+        Some(count) => format!("{} forgotten", servers(count)),
+        None => if report.changed { "done" } else { "nothing to do" }.to_owned(),
+    };
+    let warning = report
+        .warning
+        .as_ref()
+        .map(|warning| format!("{instance}: warning: {warning}\n"))
+        .unwrap_or_default();
     let in_flight = match report.in_flight {
         0 => String::new(),
         1 => "; 1 server in progress".to_owned(),
         many => format!("; {many} servers in progress"),
     };
-    format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n", report.verb)
+    format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.verb)
 }
 
 fn plan(plan: &ReprovisionPlan) -> String {

@@ -168,6 +168,7 @@ pub(super) const fn state_label(state: HostState) -> (&'static str, &'static str
         HostState::Unconfirmed => ("Unconfirmed", "not seen in time"),
         HostState::Retrying => ("Retrying", "failed, will be retried"),
         HostState::Deferred => ("Deferred", "deferred by the helper"),
+        HostState::Absent => ("Absent", "silent for long"),
         HostState::Failed => ("Failed", "failed for too long"),
     }
 }

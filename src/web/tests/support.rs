@@ -122,6 +122,8 @@ impl FakeDesk {
         let StatusReport { instance, run_state, .. } = operator.status();
         let verb = verb.name.to_owned();
         let report = ChangeReport {
+            forgotten: None,
+            warning: None,
             reprovision: None,
             instance,
             verb,

@@ -2,7 +2,7 @@
 
 mod brokers;
 mod control;
-mod election;
+pub mod election;
 mod lock;
 pub mod shared;
 pub mod site;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::control::site::{BINARY, Ran, verb};
 use crate::support::site::{PATIENCE, Process, Site};
 use crate::support::{eventually_within, free_port};
 
@@ -61,6 +62,19 @@ impl Member {
         let process =
             Process::start(&self.config, &self.choria, self.log.clone(), self.monitor, &["--debug"]);
         self.process = Some(process);
+    }
+
+    /// Starts it without debug messages, in a shell that has run this line.
+    pub fn start_after(&mut self, line: &str) {
+        let (config, choria) = (self.config.display(), self.choria.display());
+        let line = format!("{line}; exec '{BINARY}' run --config '{config}' --choria-config '{choria}'");
+        self.process = Some(Process::in_shell(&line, self.log.clone(), self.monitor));
+    }
+
+    /// Runs an operator's command with its files.
+    pub async fn command(&self, arguments: &[&str]) -> Ran {
+        let [config, choria] = [&self.config, &self.choria].map(|file| file.to_str().unwrap());
+        verb(&[arguments, &["--config", config, "--choria-config", choria]].concat()).await
     }
 
     /// Kills it with SIGKILL.

@@ -73,6 +73,10 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         ("forget", named(ann.clone())),
         ("drain", ann.clone()),
     ];
+    // It needs the login `fleet`.
+    let ([request, _, error], reject) = (&schemas["reject"], named(ann.clone()));
+    let (refusal, code) = ask(&client, "quartermaster.reject", reject.clone()).await;
+    assert_eq!((faults(request, &reject), faults(error, &refusal), code.is_some()), (vec![], vec![], true));
     for (verb, body) in &asked {
         let [request, reply, _] = &schemas[*verb];
         assert_eq!(faults(request, body), Vec::<String>::new(), "{verb}");
@@ -82,7 +86,10 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         assert_eq!(faults(reply, &answer), Vec::<String>::new(), "{verb}: {answer}");
         assert_eq!(answer["instance"], ONE);
     }
-    assert!(schemas.keys().all(|verb| asked.iter().any(|(name, _)| name == verb)), "{schemas:?}");
+    assert!(
+        schemas.keys().all(|verb| verb == "reject" || asked.iter().any(|(name, _)| name == verb)),
+        "{schemas:?}"
+    );
     assert_eq!(instance.ended().await, Some(0), "{}", instance.log());
     fleet.stop().await;
 }

@@ -7,15 +7,17 @@ use futures::StreamExt as _;
 use quartermaster_lab::emulate::Fleet;
 use quartermaster_proto::choria::envelope::open_request;
 use quartermaster_proto::choria::rpc;
+use quartermaster_testkit::wait::eventually_equals;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::staging::{FLEET_LOGIN, FLEET_PATIENCE, fleet_size};
+use crate::cluster::election::{ACCOUNTS, make_bucket};
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
 use crate::control::site::{by, client, good, heard};
-use crate::support::site::Site;
-use crate::support::{BrokerOptions, eventually, eventually_within};
+use crate::support::site::{PATIENCE, Site};
+use crate::support::{BrokerOptions, eventually, eventually_within, free_port};
 
 const SHARED: &str =
     "cluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state\nretry: {first: 1s, cap: 2s}\nin_flight: 16";
@@ -26,10 +28,10 @@ const STEPS: [(&str, Option<&str>); 9] = [
     ("provisioning.node.>", Some("gen25519")),
     ("provisioning.node.>", Some("inventory")),
     ("mcollective.governor.quartermaster", None),
+    ("$KV.QUARTERMASTER_FLEET.credential.>", None),
     ("provisioning.node.>", Some("configure")),
     ("provisioning.node.>", Some("restart")),
     ("mcollective.node.>", None),
-    ("$KV.QUARTERMASTER_FLEET.staging", None),
     ("$JS.API.STREAM.MSG.DELETE.GOVERNOR_quartermaster", None),
 ];
 
@@ -174,25 +176,169 @@ async fn nothing_is_configured_while_jetstream_is_unavailable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn staging_state_of_newer_format_is_left_alone() {
-    const KEY: &str = "$KV.QUARTERMASTER_FLEET.staging";
+async fn orders_of_newer_format_are_left_alone() {
+    const KEY: &str = "$KV.QUARTERMASTER_FLEET.orders";
     let (site, _dir) = site();
     site.yaml(&format!("{FLEET_LOGIN}\nstaging: {{shared: true}}\nretry: {{first: 1s, cap: 2s}}"));
     let client = client(&site).await;
     let mut writes = client.subscribe(KEY).await.unwrap();
     let mut process = site.run();
     process.ready().await;
-    let _first = site.servers("web", 1, |_| ()).await;
+    heard(&client).await;
+    good(&client, "quartermaster.resume", by("ann", "writes the key")).await;
     let written = timeout(FLEET_PATIENCE, writes.next()).await.unwrap().unwrap();
     let mut state: serde_json::Value = serde_json::from_slice(&written.payload).unwrap();
     assert_eq!(state["format"], 2);
-    eventually("the first server is confirmed", || process.status()["rollout"]["unconfirmed"] == 0).await;
 
     state["format"] = 3.into();
     let stored = good(&client, KEY, state).await;
+    eventually("the log says why servers wait", || process.log().contains("it has format 3")).await;
     let second = site.servers("db", 1, |_| ()).await;
-    eventually("the log says why the server waits", || process.log().contains("it has format 3")).await;
+    eventually("the server waits", || {
+        process.get("/api/v1/hosts/db1.example.net").is_some_and(|(_, host)| host.contains("staging"))
+    })
+    .await;
     let last =
         good(&client, "$JS.API.STREAM.MSG.GET.KV_QUARTERMASTER_FLEET", json!({"last_by_subj": KEY})).await;
     assert_eq!((&last["message"]["seq"], second.stats().configures), (&stored["seq"], 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn next_leader_frees_the_slots() {
+    let accounts = ACCOUNTS.replace("provisioning {", "provisioning {\n jetstream: enabled");
+    let (site, dir) =
+        (Site::with(BrokerOptions::new().jetstream().extra(&accounts)), tempfile::tempdir().unwrap());
+    make_bucket(&site.broker, Duration::from_secs(8), 1).await;
+    // No slot times out during the test.
+    let yaml = format!("leader_election: true\n{FLEET_LOGIN}\nstaging: {{confirm_within: 1h}}");
+    let mut members = members(&site, &dir, 2, &yaml);
+    members[0].start();
+    members[0].becomes("leading").await;
+    members[1].start();
+    members[1].becomes("standby").await;
+    let fleet = site
+        .servers("web", 12, |settings| {
+            settings.user = Some(("anybody".to_owned(), "anybody".to_owned()));
+            settings.restart_delay = Some(Duration::from_secs(3));
+            settings.lock_time = Duration::from_secs(2);
+        })
+        .await;
+    fleet.wait_until(PATIENCE, |stats| stats.restarting == 5).await.unwrap();
+    members[0].kill();
+    let stats = fleet.wait_until_all_provisioned(2 * PATIENCE).await;
+    assert!(stats.is_ok(), "{stats:?}\n{}", members[1].log());
+    eventually("the new leader knows all", || {
+        let said = members[1].process().status();
+        said["fleet"]["serving"] == 12 && said["rollout"]["credentials"]["known"] == 12
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn commands_show_each_server_once() {
+    let (site, dir) = site();
+    let yaml = format!("cluster: {{mode: shared, ttl: 6s, connection: fleet}}\n{FLEET_LOGIN}");
+    let mut members = members(&site, &dir, 2, &yaml);
+    share(&mut members).await;
+    let _fleet = site.servers("web", 12, |_| ()).await;
+    for member in &mut members {
+        eventually("each instance knows all", || member.process().fleet("serving") == 12).await;
+    }
+    let status = members[0].command(&["status"]).await;
+    assert!(status.out.starts_with("all 2 instances: servers: 12 serving\n"), "{status:?}");
+    for arguments in [&["hosts"][..], &["hosts", "--expires-within", "2y"]] {
+        let hosts = members[0].command(arguments).await;
+        assert_eq!(hosts.out.lines().filter(|line| line.contains("web")).count(), 12, "{hosts:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn pause_reaches_an_instance_with_a_new_disk() {
+    let (site, dir) = site();
+    let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}"));
+    share(&mut members[..1]).await;
+    assert_eq!(members[0].command(&["pause", "--why", "change freeze"]).await.code, Some(0));
+    members[0].kill();
+    let fleet = site.servers("web", 3, |_| ()).await;
+    members[1].start();
+    members[1].becomes("paused").await;
+    assert_eq!(members[1].process().status()["run_state"]["paused"]["why"], "change freeze");
+    assert_eq!(fleet.stats().configures, 0);
+    assert_eq!(members[1].command(&["resume", "--why", "over"]).await.code, Some(0));
+    fleet.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn missing_jetstream_fails_check_and_readiness() {
+    let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
+    let mut member = members(&site, &dir, 1, &format!("{FLEET_LOGIN}\nstaging: {{shared: true}}")).remove(0);
+    let check = member.command(&["check", "--connect"]).await;
+    assert!(check.code == Some(1) && check.out.contains("no server could be configured"), "{check:?}");
+    member.start();
+    eventually("it says why it is not ready", || {
+        member.readiness().is_some_and(|(is_ready, page)| !is_ready && page.to_string().contains("JetStream"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn lost_buckets_are_written_back() {
+    let (mut site, dir) = site();
+    let mut members = members(&site, &dir, 2, &format!("{SHARED}\n{FLEET_LOGIN}"));
+    share(&mut members[..1]).await;
+    let _web = site.servers("web", 3, |_| ()).await;
+    eventually("they are confirmed", || members[0].process().fleet("serving") == 3).await;
+    site.broker.stop();
+    std::fs::remove_dir_all(site.broker.store()).unwrap();
+    site.broker.restart();
+    let db = site.servers("db", 2, |_| ()).await;
+    let stats = db.wait_until_all_provisioned(2 * PATIENCE).await;
+    assert!(stats.is_ok(), "{stats:?}\n{}", members[0].log());
+    members[1].start();
+    members[1].process().ready().await;
+    eventually("a new instance knows all dates", || {
+        members[1].process().status()["rollout"]["credentials"]["known"] == 5
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn forgotten_servers_leave_no_keys() {
+    let (site, dir) = site();
+    let yaml = format!("{FLEET_LOGIN}\nstaging: {{shared: true, confirm_within: 1s}}");
+    let mut member = members(&site, &dir, 1, &yaml).remove(0);
+    member.start();
+    member.process().ready().await;
+    let fleet = site.servers("web", 2, |_| ()).await;
+    eventually("they are confirmed", || member.process().fleet("serving") == 2).await;
+    assert!(fleet.cut_power("web1.example.net", None));
+    assert_eq!(member.command(&["forget", "web1.example.net", "--why", "retired"]).await.code, Some(0));
+    let (client, filter) =
+        (client(&site).await, json!({"subjects_filter": "$KV.QUARTERMASTER_FLEET.credential.>"}));
+    eventually_equals(json!({"$KV.QUARTERMASTER_FLEET.credential.web2.example.net": 1}), || async {
+        good(&client, "$JS.API.STREAM.INFO.KV_QUARTERMASTER_FLEET", filter.clone()).await["state"]["subjects"]
+            .clone()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn instance_leaves_a_broker_without_peers() {
+    let routes = [(); 3].map(|()| free_port());
+    let options = |number: usize| BrokerOptions::new().jetstream().cluster(routes[number], &routes);
+    let [mut alone, second, mut third] = [0, 1, 2].map(|number| options(number).start());
+    let (mut site, dir) = (Site::at(second), tempfile::tempdir().unwrap());
+    let yaml = format!("cluster: {{mode: shared, ttl: 6s, connection: fleet}}\n{FLEET_LOGIN}");
+    let mut member = members(&site, &dir, 1, &yaml).remove(0);
+    member.connect_to(&[alone.url(), site.broker.url(), third.url()]);
+    member.start();
+    member.process().ready().await;
+    alone.restart_with(options(0).cut_off());
+    site.broker.stop();
+    third.stop();
+    eventually("both logins use the broker that is cut off", || alone.connections() >= 2).await;
+    site.broker.restart();
+    third.restart();
+    let stats = site.servers("web", 3, |_| ()).await.wait_until_all_provisioned(3 * PATIENCE).await;
+    assert!(stats.is_ok(), "{stats:?}\n{}", member.log());
 }

@@ -1,4 +1,6 @@
 //! Tests staging and renewal.
 
 mod cluster;
+mod duplicates;
+mod running;
 mod staging;

@@ -73,6 +73,7 @@ fn a_call_and_its_answer_show_no_secret() {
         &AgentReply {
             payload: SECRET.as_bytes().to_vec(),
             token: Some(SECRET.to_owned()),
+            time: quartermaster_runtime::clock::now(),
             took: Duration::ZERO,
         },
     );

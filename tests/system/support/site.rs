@@ -16,7 +16,7 @@ use quartermaster::machine::system_context;
 use quartermaster_actors::fleet;
 use quartermaster_lab::emulate::{EmulatorSettings, Fleet, Network, NetworkFiles, PrepareSettings, prepare};
 use quartermaster_runtime::supervise::{OverseerHandle, OverseerSettings, release_blocked_threads};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, kill_process_group, prlimit};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
@@ -102,12 +102,7 @@ impl Site {
 
     /// Runs a shell command that finally replaces itself with `quartermaster run`.
     pub fn run_shell(&self, line: &str) -> Process {
-        let log = self.path("log");
-        let out = fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(line);
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(out).process_group(0);
-        Process { child: child.spawn().unwrap(), log, monitor: self.monitor }
+        Process::in_shell(line, self.path("log"), self.monitor)
     }
 
     /// Runs `quartermaster run` as a process.
@@ -162,10 +157,17 @@ pub struct Process {
 impl Process {
     /// Starts it with these files. Its log is appended to `log`, and `monitor` is its web port.
     pub fn start(config: &Path, choria: &Path, log: PathBuf, monitor: u16, arguments: &[&str]) -> Self {
-        let out = fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
         command.arg("run").arg("--config").arg(config);
-        command.arg("--choria-config").arg(choria).args(arguments);
+        Self::spawn(command.arg("--choria-config").arg(choria).args(arguments), log, monitor)
+    }
+
+    pub fn in_shell(line: &str, log: PathBuf, monitor: u16) -> Self {
+        Self::spawn(Command::new("sh").arg("-c").arg(line), log, monitor)
+    }
+
+    fn spawn(command: &mut Command, log: PathBuf, monitor: u16) -> Self {
+        let out = fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(out).process_group(0);
         Self { child: child.spawn().unwrap(), log, monitor }
     }
@@ -184,6 +186,16 @@ impl Process {
 
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// With a limit on the size of its files, its disk is as good as full. It has to ignore SIGXFSZ.
+    pub fn limit_files(&self, bytes: Option<u64>) {
+        prlimit(
+            Some(Pid::from_child(&self.child)),
+            Resource::Fsize,
+            Rlimit { current: bytes, maximum: None },
+        )
+        .unwrap();
     }
 
     pub fn exited(&mut self) -> Option<ExitStatus> {

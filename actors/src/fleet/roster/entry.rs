@@ -33,8 +33,6 @@ pub enum ServerState {
         cycle: u64,
         since: Instant,
         phase: ContactPhase,
-        /// The server may already be configured.
-        committed: bool,
         /// The server has left provisioning mode since the start of the cycle.
         serves: bool,
     },
@@ -117,7 +115,7 @@ pub struct RosterEntry {
     pub waited: Duration,
     /// The helper's decision, kept while another provisioner holds the server's lock.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// Where the next cycle continues. `None` means that it starts with the first step.
+    /// Where the next cycle continues, because the server may be configured already. `None`: it starts with the first step.
     pub(super) resume: Option<Resume>,
     /// The log of provider steps, until they are finished or undone.
     pub steps: Option<StepLog>,
@@ -158,6 +156,12 @@ impl RosterEntry {
             ServerState::Provisioning { phase: ContactPhase::Contacting, .. } => (false, !self.answered),
             _ => (false, false),
         }
+    }
+
+    /// Whether it waits for an attempt, and not for an operator's decision.
+    pub(crate) fn is_idle(&self) -> bool {
+        let states = [HostState::Waiting, HostState::Retrying, HostState::Deferred, HostState::Failed];
+        states.contains(&self.state.name()) && !self.is_in_doubt()
     }
 
     /// True if this event is the newest one seen, or older than that by the server's clock.

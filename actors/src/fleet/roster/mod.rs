@@ -29,7 +29,7 @@ pub use self::sightings::Sighting;
 pub(crate) use self::sightings::SightingOutcome;
 use crate::host::Resume;
 use crate::journal::LastCommand;
-use crate::model::{Counts, HostState};
+use crate::model::Counts;
 pub use settings::{RetryPolicy, RosterSettings};
 
 /// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some
@@ -164,6 +164,11 @@ impl Roster {
         self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
+    /// Like [`Self::admit`], but only for servers that were told to return.
+    pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<Admission> {
+        self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
+    }
+
     fn admit_next(
         &mut self,
         now: Instant,
@@ -190,9 +195,8 @@ impl Roster {
                 resume: entry.resume.clone(),
                 waited: entry.waited,
             };
-            let committed = entry.must_continue();
             let (since, phase) = (now, ContactPhase::Contacting);
-            let state = ServerState::Provisioning { cycle, since, phase, committed, serves: false };
+            let state = ServerState::Provisioning { cycle, since, phase, serves: false };
             self.set(&identity, state, None);
             self.cycles.insert(cycle, identity);
             return Some(admission);
@@ -235,19 +239,16 @@ impl Roster {
     pub fn commit(&mut self, cycle: u64, resume: impl Into<Option<Resume>>) -> bool {
         let Some(identity) = self.cycles.get(&cycle) else { return false };
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
-        let ServerState::Provisioning { committed, .. } = &mut entry.state else { return false };
-        entry.resume = resume.into();
-        *committed = entry.resume.is_some();
-        true
+        let is_in_cycle = matches!(entry.state, ServerState::Provisioning { .. });
+        if is_in_cycle {
+            entry.resume = resume.into();
+        }
+        is_in_cycle
     }
 
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
     pub(crate) fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
-        let states = [HostState::Waiting, HostState::Retrying, HostState::Deferred, HostState::Failed];
-        let idle = self
-            .hosts
-            .iter()
-            .filter(|(_, entry)| states.contains(&entry.state.name()) && !entry.is_in_doubt());
+        let idle = self.hosts.iter().filter(|(_, entry)| entry.is_idle());
         let mut gone = Vec::new();
         for identity in idle.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
             // It stays if this instance has to undo its provider steps later.

@@ -1,13 +1,13 @@
 //! Operator commands and queries: list, retry and remove servers.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
-use super::{Roster, RosterEntry, ServerState};
-use crate::fleet::{ForgetOutcome, HostQuery};
+use super::{ContactPhase, Roster, RosterEntry, ServerState};
+use crate::fleet::ForgetOutcome;
 use crate::journal::AttemptFailure;
 
 /// Servers that fail with the same cause.
@@ -47,27 +47,8 @@ impl Roster {
         (hosts.into_iter().take(most).map(|(identity, _)| identity.clone()).collect(), undecided.len())
     }
 
-    /// Returns one page of the servers that match a query, ordered by name, and the total number of matches.
-    pub fn page(&self, query: &HostQuery) -> (Vec<Identity>, usize) {
-        let most = query.page_size();
-        let mut first = BinaryHeap::with_capacity(most + 1);
-        let mut total = 0;
-        for (identity, entry) in &self.hosts {
-            if !query.matches(identity, entry.state.name(), entry.failing().map(|failure| &*failure.cause)) {
-                continue;
-            }
-            total += 1;
-            if query.after.as_ref().is_some_and(|after| identity.as_str() <= after.as_str()) {
-                continue;
-            }
-            if first.len() < most {
-                first.push(identity);
-            } else if first.peek().is_some_and(|last| identity < *last) {
-                first.pop();
-                first.push(identity);
-            }
-        }
-        (first.into_sorted_vec().into_iter().cloned().collect(), total)
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (&Identity, &RosterEntry)> {
+        self.hosts.iter()
     }
 
     /// The server that has waited longest in the queue.
@@ -90,13 +71,13 @@ impl Roster {
         true
     }
 
-    /// Removes a server that another instance has provisioned, unless it is in a cycle here.
-    pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) {
-        let Some(entry) = self.hosts.get(identity) else { return };
-        if !matches!(entry.state, ServerState::Provisioning { .. }) {
-            self.abandon_steps(identity);
-            self.remove(identity);
-        }
+    /// Removes a server that another instance has provisioned, unless it has answered a cycle here. Returns the cycle that has
+    /// waited in vain, which no longer belongs to the roster.
+    pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
+        let entry = self.hosts.get(identity)?;
+        let is_at_work = matches!(entry.state, ServerState::Provisioning { phase, .. }
+            if phase == ContactPhase::Talking || entry.resume.is_some());
+        if is_at_work { None } else { self.forget(identity).1 }
     }
 
     /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns the number
@@ -104,8 +85,8 @@ impl Roster {
     pub fn forget(&mut self, identity: &Identity) -> (ForgetOutcome, Option<u64>) {
         let Some(entry) = self.hosts.get(identity) else { return (ForgetOutcome::Unknown, None) };
         let mut ended = None;
-        if let ServerState::Provisioning { cycle, committed, .. } = entry.state {
-            if committed {
+        if let ServerState::Provisioning { cycle, .. } = entry.state {
+            if entry.must_continue() {
                 return (ForgetOutcome::Committed, None);
             }
             self.cycles.remove(&cycle);

@@ -53,14 +53,14 @@ impl Roster {
     /// Handles the end of a cycle.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
         let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
-        let (began, committed, phase, serves) = match self.get(&identity).map(|entry| entry.state) {
-            Some(ServerState::Provisioning { cycle: current, since, committed, phase, serves })
-                if current == cycle =>
-            {
-                (since, committed, phase, serves)
+        let Some(entry) = self.hosts.get(&identity) else { return AfterCycle::Unknown };
+        let (began, phase, serves) = match entry.state {
+            ServerState::Provisioning { cycle: current, since, phase, serves } if current == cycle => {
+                (since, phase, serves)
             }
             _ => return AfterCycle::Unknown,
         };
+        let committed = entry.must_continue();
         self.update_steps(&identity, &outcome, serves);
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
         match outcome {
@@ -178,7 +178,8 @@ impl Roster {
         let lost: Vec<_> = self.cycles.drain().collect();
         for (_, identity) in &lost {
             let Some(entry) = self.hosts.get(identity) else { continue };
-            let ServerState::Provisioning { since, committed, .. } = entry.state else { continue };
+            let ServerState::Provisioning { since, .. } = entry.state else { continue };
+            let committed = entry.must_continue();
             self.update_steps(identity, &CycleOutcome::Interrupted, false);
             if committed {
                 self.lost_restart(identity, since, now);

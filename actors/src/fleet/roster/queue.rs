@@ -91,7 +91,11 @@ impl Queue {
 
     /// Removes and returns the next server that goes before all others.
     pub(crate) fn take_urgent(&mut self) -> Option<Identity> {
-        self.take_unfinished().or_else(|| self.waiting.remove(&self.first(Priority::Returned)?))
+        self.take_unfinished().or_else(|| self.take_returned())
+    }
+
+    pub(crate) fn take_returned(&mut self) -> Option<Identity> {
+        self.waiting.remove(&self.first(Priority::Returned)?)
     }
 
     /// Removes and returns the next server that isn't urgent. Servers known only from a startup event are skipped unless

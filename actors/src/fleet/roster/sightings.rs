@@ -148,6 +148,12 @@ impl Roster {
             ServerState::Serving { .. } if announced_return || state_for >= RESTART_GRACE => {
                 Priority::Answered
             }
+            // With a short `confirm_within`, it may not even have begun its restart.
+            ServerState::Unconfirmed { command: LastCommand::Restart, .. }
+                if !announced_return && state_for + self.settings.confirm_within < RESTART_GRACE =>
+            {
+                return None;
+            }
             ServerState::Unconfirmed { .. } if entry.must_continue() && unseen_for < UNFINISHED_GRACE => {
                 Priority::Retry
             }
@@ -213,10 +219,23 @@ impl Roster {
         self.set_restarting(identity, LastCommand::Reprovision, now, now);
     }
 
+    /// Handles a server that was called back and waits in provisioning mode. It is out of service, so it skips its retry delay.
+    pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
+        self.called_back(identity, now);
+        let Some(entry) = self.hosts.get_mut(identity) else { return };
+        (entry.history.last_seen, entry.answered) = (now, true);
+        match entry.state {
+            ServerState::Provisioning { .. } => {}
+            ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
+            _ if entry.needs_operator() => {}
+            _ => self.enqueue(identity, now, Priority::Returned),
+        }
+    }
+
     /// Handles a server that has left provisioning mode. Returns the time since the start of its cycle, if this is new.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
-        let must_undo = entry.must_undo();
+        let (must_undo, must_continue) = (entry.must_undo(), entry.must_continue());
         let began = match &mut entry.state {
             ServerState::Restarting {
                 command: LastCommand::Restart | LastCommand::Reprovision,
@@ -229,7 +248,7 @@ impl Roster {
                 *began
             }
             // The cycle is still waiting for the reply to the restart.
-            ServerState::Provisioning { committed: true, serves, .. } => {
+            ServerState::Provisioning { serves, .. } if must_continue => {
                 *serves = true;
                 return None;
             }

@@ -1,0 +1,169 @@
+//! Compares the records with the servers that are running: at the start, after a reconnect, and periodically.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::text::chain;
+use tokio::time::{sleep, timeout};
+
+use super::record::{Phase, RecordEvent, ServerCredential, ServerRecord};
+use super::schedule::DAY;
+use super::servers::{PingResult, RunningServers};
+use super::{Rollout, RolloutState, millis};
+
+const RETRY_EVERY: Duration = Duration::from_secs(10);
+/// After a broker was away, servers need this long to connect again. A second census follows then.
+const RECONNECT_TIME: Duration = Duration::from_secs(30);
+/// How long an absent server is kept after its expiry, in seconds; at most as long as its credential lived.
+const KEEP_ABSENT: i64 = 30 * DAY;
+const MAX_PINGS: usize = 256;
+
+impl Rollout {
+    pub(super) fn census_interval(&self) -> Duration {
+        (self.settings.staging.confirm_within * 5).min(Duration::from_hours(1))
+    }
+
+    pub(super) async fn take_censuses(&self) {
+        let Some(servers) = &self.settings.servers else { return };
+        let mut is_new_connection = true;
+        loop {
+            let reconnected = servers.reconnected();
+            // Otherwise, servers whose records are in the bucket would seem unknown.
+            while self.settings.shared.is_some() && !self.lock().bucket.is_read {
+                sleep(Duration::from_millis(200)).await;
+            }
+            let error = self.take_census(servers.as_ref()).await.err();
+            let wait = match &error {
+                Some(_) => RETRY_EVERY,
+                None if is_new_connection => RECONNECT_TIME,
+                None => self.census_interval(),
+            };
+            self.lock().census_error = error;
+            is_new_connection = timeout(wait.min(self.census_interval()), reconnected).await.is_ok();
+        }
+    }
+
+    async fn take_census(&self, servers: &dyn RunningServers) -> Result<(), String> {
+        let began = self.now_ms();
+        let found = servers.census().await.map_err(|error| chain(&error))?;
+        let mut running = HashSet::new();
+        if let Some(example) = found.twice.first() {
+            self.settings.recorder.names_shared(example.as_str(), found.twice.len());
+        }
+        self.lock().cloned = found.twice;
+        for (name, credential) in found.running {
+            let state = &mut *self.lock();
+            let host = state.records.recorded_name(&name).clone();
+            self.found_running(state, &host, credential, began);
+            running.insert(host);
+        }
+        // If nobody answers, it is more likely that we can't hear them.
+        if running.is_empty() {
+            let is_serving = |record: &ServerRecord| record.phase() == Phase::Serving && record.since < began;
+            let is_expected = self.lock().records.all().values().any(is_serving);
+            return if is_expected { Err("none of them answers".to_owned()) } else { Ok(()) };
+        }
+        let missing = self.note_silence(&running, began);
+        let ping = async |(host, name): (Identity, Identity)| (host, servers.ping(&name).await);
+        let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
+        while let Some((host, result)) = pings.next().await {
+            let state = &mut *self.lock();
+            match result {
+                PingResult::Answered { .. } => self.found_running(state, &host, None, began),
+                PingResult::Silent if state.silent.contains_key(&host) => self.found_absent(state, &host),
+                PingResult::Silent | PingResult::Unknown => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.
+    pub(super) fn found_running(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        credential: Option<ServerCredential>,
+        asked: i64,
+    ) {
+        state.silent.remove(host);
+        let known = state.records.get(host);
+        if known.is_some_and(|known| known.phase().is_pending() || known.since > asked)
+            || (known.is_none() && state.records.is_full())
+        {
+            return;
+        }
+        // The token is signed a moment before its record is made.
+        let newer = credential.filter(|new| {
+            known.is_none_or(|known| known.version == 0 || known.credential.issued < new.issued)
+        });
+        match (newer, known.map(ServerRecord::phase)) {
+            (Some(credential), _) => self.apply(state, host, RecordEvent::Discovered(credential)),
+            (None, None) => drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms())))),
+            (None, Some(Phase::Absent | Phase::Unverified)) => self.confirm(state, host),
+            // Only a ping shows whether it has the token of its change.
+            (None, Some(Phase::Lost | Phase::Returned)) => {
+                state
+                    .records
+                    .awaited
+                    .entry(host.clone())
+                    .and_modify(|awaited| awaited.next_check = Some(tokio::time::Instant::now()));
+                self.awaited_changed.notify_one();
+            }
+            (None, Some(_)) => state.records.note(host, Some(self.now_ms()), None),
+        }
+    }
+
+    /// Notes who is missing, and drops those that have been absent for long. Returns those that have been silent long enough to
+    /// be absent, with the names under which they run.
+    fn note_silence(&self, running: &HashSet<Identity>, began: i64) -> Vec<(Identity, Identity)> {
+        let (state, now) = (&mut *self.lock(), self.now());
+        let (mut missing, mut gone) = (Vec::new(), Vec::new());
+        for (host, record) in state
+            .records
+            .all()
+            .iter()
+            .filter(|(host, record)| !running.contains(*host) && record.since < began)
+        {
+            let ServerCredential { issued, expires, .. } = record.credential;
+            match record.phase() {
+                Phase::Serving | Phase::Unverified => {
+                    let since = *state.silent.entry(host.clone()).or_insert(began);
+                    if began - since >= millis(self.census_interval()) {
+                        missing.push((host.clone(), state.records.running_name(host)));
+                    }
+                }
+                Phase::Absent => {
+                    let keep = expires
+                        .map_or(KEEP_ABSENT, |expires| expires.saturating_sub(issued).min(KEEP_ABSENT));
+                    gone.extend(
+                        (expires.unwrap_or(record.since / 1000).saturating_add(keep) < now)
+                            .then(|| host.clone()),
+                    );
+                }
+                _ => {}
+            }
+        }
+        for host in gone {
+            self.settings.recorder.absent_dropped(host.as_str());
+            self.replace(state, &host, None);
+            self.tell_fleet(crate::discovery::SeenHost::Elsewhere(host));
+        }
+        missing
+    }
+
+    fn found_absent(&self, state: &mut RolloutState, host: &Identity) {
+        let record = state.records.get(host);
+        let times = record.and_then(|record| record.credential.expires).zip(state.silent.get(host));
+        // A server that fell silent after its expiry was most likely refused, so it stays stranded.
+        if times.is_some_and(|(expires, since)| expires <= since / 1000) {
+            self.apply(state, host, RecordEvent::Expired);
+        } else if record.is_some_and(|record| record.version > 0) {
+            self.settings.recorder.host_absent(host.as_str());
+            self.apply(state, host, RecordEvent::Silent);
+        } else {
+            self.adopt(state, host, None);
+        }
+    }
+}

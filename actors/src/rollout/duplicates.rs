@@ -1,0 +1,166 @@
+//! A *duplicate* is a machine in provisioning mode whose name also answers through the login `fleet`: most often a clone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use quartermaster_proto::choria::Identity;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+use super::servers::{PingResult, RunningServers};
+use super::{DuplicatePolicy, Rollout};
+use crate::discovery::SeenHost;
+
+/// A server stops up to 11 s after `shutdown`.
+const STOP_TRIES: u32 = 8;
+const STOP_CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// What a cycle does with its server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DuplicateAction {
+    Provision,
+    Wait,
+    ShutDown,
+    /// The name is that of a server, and `fleet` can't ask whether it is running.
+    Unknown,
+}
+
+/// A ping that runs beside the first steps of a cycle.
+pub struct DuplicateCheck {
+    ping: Option<JoinHandle<PingResult>>,
+    /// Whether the name is known, so that an answer is likely and worth waiting for.
+    is_known: bool,
+    policy: DuplicatePolicy,
+}
+
+impl DuplicateCheck {
+    pub async fn action(self) -> DuplicateAction {
+        let action = match self.policy {
+            DuplicatePolicy::Allow => return DuplicateAction::Provision,
+            DuplicatePolicy::Wait => DuplicateAction::Wait,
+            DuplicatePolicy::Shutdown => DuplicateAction::ShutDown,
+        };
+        let answered = match self.ping {
+            Some(ping) if self.is_known => ping.await.ok(),
+            Some(ping) => ping.now_or_never().and_then(Result::ok),
+            None => None,
+        };
+        match answered {
+            Some(PingResult::Answered { .. }) => action,
+            Some(PingResult::Unknown) if self.is_known => DuplicateAction::Unknown,
+            _ => DuplicateAction::Provision,
+        }
+    }
+}
+
+/// Why a duplicate was not shut down.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RejectError {
+    #[error(
+        "without a login for running servers, so it cannot tell a duplicate from its original: add `fleet` to its configuration"
+    )]
+    NoLogin,
+    #[error("waiting for the original, which was called back and would be shut down too")]
+    CalledBack,
+    #[error(
+        "unable to reach the original, so the machine in provisioning mode may be the only one with this name"
+    )]
+    NoOriginal,
+    #[error("unable to shut the duplicate down: {0}")]
+    Refused(String),
+}
+
+impl Rollout {
+    /// Begins to find out whether a server in provisioning mode is a duplicate.
+    pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
+        let policy = self.settings.duplicates;
+        let (version, is_changing) = {
+            let state = self.lock();
+            let record = state.records.get(state.records.recorded_name(host));
+            (
+                record.map(|record| record.version),
+                record.is_some_and(|record| record.phase().is_pending() || record.called_back),
+            )
+        };
+        let is_known = version.is_some();
+        let is_needed = !is_changing && (is_known || policy != DuplicatePolicy::Allow);
+        let ping = self.settings.servers.clone().filter(|_| is_needed).map(|servers| {
+            let (rollout, host) = (Arc::clone(self), host.clone());
+            tokio::spawn(async move {
+                let running = rollout.lock().records.running_name(&host);
+                let mut original = servers.ping(&running).await;
+                if is_known && matches!(original, PingResult::Silent) {
+                    original = servers.ping(&running).await;
+                }
+                if matches!(original, PingResult::Answered { .. }) {
+                    tokio::spawn(rollout.found_original(servers, host, version));
+                }
+                original
+            })
+        });
+        DuplicateCheck { ping, is_known, policy }
+    }
+
+    /// Handles a name that has answered as a server. `version` is that of its record before the ping, because a slow broker may
+    /// deliver the ping after the machine has been provisioned.
+    async fn found_original(
+        self: Arc<Self>,
+        servers: Arc<dyn RunningServers>,
+        host: Identity,
+        version: Option<i64>,
+    ) {
+        let waiting = servers.ping_waiting(&host).await;
+        let state = &mut *self.lock();
+        match waiting {
+            PingResult::Answered { .. } => {
+                let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
+                self.settings.recorder.duplicate_found(host.as_str(), is_allowed);
+                state.cloned.extend(is_allowed.then_some(host));
+            }
+            // The sighting was out of date.
+            PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
+                self.tell_fleet(SeenHost::Elsewhere(host));
+            }
+            PingResult::Silent | PingResult::Unknown => {}
+        }
+    }
+
+    /// Shuts down the duplicate of this name. Returns false if there is none.
+    pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
+        let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
+        let is_called = || self.lock().records.get(host).is_some_and(super::ServerRecord::is_in_renewal);
+        let running = self.lock().records.running_name(host);
+        let (original, duplicate) = tokio::join!(servers.ping(&running), servers.ping_waiting(host));
+        match (original, duplicate) {
+            _ if is_called() => Err(RejectError::CalledBack),
+            (_, PingResult::Silent) => Ok(false),
+            (PingResult::Answered { .. }, _) => {
+                self.settings.recorder.duplicate_rejected(host.as_str());
+                servers.shut_down_waiting(host).await.map(|()| true).map_err(RejectError::Refused)
+            }
+            _ => Err(RejectError::NoOriginal),
+        }
+    }
+
+    /// Makes way for a renewal: both machines would answer every request. Returns why the duplicate is still there.
+    pub(super) async fn remove_duplicate(
+        &self,
+        servers: &dyn RunningServers,
+        host: &Identity,
+    ) -> Result<(), String> {
+        if self.settings.duplicates == DuplicatePolicy::Allow {
+            return Err(format!(
+                "another machine with its name is in provisioning mode: run `quartermaster reject {host}`"
+            ));
+        }
+        self.reject(host).await.map_err(|error| format!("this instance is {error}"))?;
+        for _ in 0..STOP_TRIES {
+            if matches!(servers.ping_waiting(host).await, PingResult::Silent) {
+                return Ok(());
+            }
+            sleep(STOP_CHECK_EVERY).await;
+        }
+        Err("another machine with its name is in provisioning mode, and has not shut down".to_owned())
+    }
+}

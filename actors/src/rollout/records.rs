@@ -1,0 +1,153 @@
+//! The records of all servers, with the indexes and judgements that follow from them. [`Records::set`] keeps these up to date.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
+
+use super::brake::Brakes;
+use super::pace::RenewalPace;
+use super::record::{Phase, ServerRecord};
+use super::results::ChangeResult;
+use super::schedule::RenewalSchedule;
+
+/// Maximum number of servers.
+const MAX_SERVERS: usize = 500_000;
+
+/// A server that is expected to answer, and when to ask it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Awaited {
+    /// Since when this process has been able to see it in this phase.
+    pub since: Instant,
+    /// `None` until its first check is planned.
+    pub next_check: Option<Instant>,
+}
+
+#[derive(Default)]
+pub(super) struct Records {
+    servers: BTreeMap<Identity, ServerRecord>,
+    /// The names of servers that serve under another, by that name.
+    renamed: HashMap<Identity, Identity>,
+    /// Servers that are pending or stranded.
+    pub awaited: HashMap<Identity, Awaited>,
+    pub brakes: Brakes,
+    pub pace: RenewalPace,
+    pub schedule: RenewalSchedule,
+    /// Servers whose record has changed here and is not in the bucket yet.
+    pub unwritten: BTreeSet<Identity>,
+    /// Counts the changes, so that readers know when to count again.
+    pub generation: u64,
+}
+
+impl Records {
+    pub fn new(brakes: Brakes, schedule: RenewalSchedule) -> Self {
+        Self { brakes, schedule, ..Self::default() }
+    }
+
+    pub fn get(&self, host: &Identity) -> Option<&ServerRecord> {
+        self.servers.get(host)
+    }
+
+    pub fn phase(&self, host: &Identity) -> Option<Phase> {
+        self.get(host).map(ServerRecord::phase)
+    }
+
+    pub const fn all(&self) -> &BTreeMap<Identity, ServerRecord> {
+        &self.servers
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.servers.len() >= MAX_SERVERS
+    }
+
+    /// The name in the record of the server that runs under this one.
+    pub fn recorded_name<'a>(&'a self, running: &'a Identity) -> &'a Identity {
+        self.renamed.get(running).unwrap_or(running)
+    }
+
+    /// The name under which this server runs.
+    pub fn running_name(&self, host: &Identity) -> Identity {
+        self.get(host).and_then(|record| record.serves_as.as_ref()).unwrap_or(host).clone()
+    }
+
+    pub fn awaited_records(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
+        self.awaited.keys().filter_map(|host| Some((host, self.get(host)?)))
+    }
+
+    /// The numbers of the slots that servers hold.
+    pub fn slots(&self) -> impl Iterator<Item = u64> {
+        self.awaited_records().filter_map(|(_, record)| Some(record.slot?.number))
+    }
+
+    /// The due server that expires first.
+    pub fn take_due(&mut self, now: i64) -> Option<Identity> {
+        self.schedule.take_due(&self.servers, now)
+    }
+
+    /// Makes a server that was due a candidate again.
+    pub fn plan_again(&mut self, host: &Identity) {
+        if let Some(record) = self.servers.get(host) {
+            self.schedule.add(host, record);
+        }
+    }
+
+    /// Lets some time pass after a call that has failed.
+    pub fn postpone(&mut self, host: &Identity, now: i64) {
+        if let Some(record) = self.servers.get(host) {
+            self.schedule.postpone(host, &record.credential, now);
+        }
+    }
+
+    /// Notes what an answer or a failed call says. This is not worth a write.
+    pub fn note(&mut self, host: &Identity, seen: Option<i64>, failure: Option<&str>) {
+        if let Some(record) = self.servers.get_mut(host).filter(|record| record.phase() == Phase::Serving) {
+            record.seen = seen.unwrap_or(record.seen);
+            record.failure = failure.map(str::to_owned).or(record.failure.take().filter(|_| seen.is_none()));
+        }
+    }
+
+    /// See [`ServerRecord::follows`].
+    pub fn follows(&mut self, host: &Identity, other: ServerRecord) {
+        if let Some(record) = self.servers.get_mut(host) {
+            record.follows(other);
+        }
+    }
+
+    /// Replaces or removes a server's record, and returns the previous one.
+    pub fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
+        self.generation += 1;
+        let old = self.servers.remove(host);
+        if let Some(name) = old.as_ref().and_then(|old| old.serves_as.as_ref()) {
+            self.renamed.remove(name);
+        }
+        let awaited = self.awaited.remove(host);
+        let result = new.as_ref().and_then(ChangeResult::of);
+        self.brakes.set(host, new.as_ref().and_then(ChangeResult::of_admission));
+        if let Some(result) = &result {
+            self.brakes.note(&result.change);
+        }
+        self.pace.set(host, result.filter(|result| result.change.is_renewal));
+        let Some(new) = new else { return old };
+        if let Some(name) = &new.serves_as {
+            // A census may have found it before this record arrived.
+            if self.get(name).is_some_and(|sighted| sighted.version == 0) {
+                self.servers.remove(name);
+            }
+            self.renamed.insert(name.clone(), host.clone());
+        }
+        if new.phase().is_pending() || new.phase().is_stranded() {
+            let is_same = old.as_ref().is_some_and(|old| (old.phase, old.since) == (new.phase, new.since));
+            let fresh = Awaited { since: Instant::now(), next_check: None };
+            self.awaited.insert(host.clone(), awaited.filter(|_| is_same).unwrap_or(fresh));
+        }
+        self.schedule.add(host, &new);
+        self.servers.insert(host.clone(), new);
+        old
+    }
+
+    /// Removes a record that says nothing worth keeping. Its result still counts.
+    pub fn discard(&mut self, host: &Identity) {
+        self.servers.remove(host);
+        self.awaited.remove(host);
+    }
+}

@@ -1,0 +1,72 @@
+//! Settings for tests.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use quartermaster_runtime::supervise::SendRefused;
+
+use super::{DuplicatePolicy, InstancePort, RenewalSettings, RolloutSettings, StagingSettings};
+use crate::control::ControlHandle;
+use crate::discovery::{SeenHost, SeenPort};
+use crate::journal::JournalHandle;
+use crate::metrics::Recorder;
+use crate::model::OwnCredential;
+
+/// With the digest of its helper and configuration.
+struct SingleInstance(String);
+
+impl InstancePort for SingleInstance {
+    fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn logins(&self) -> Vec<OwnCredential> {
+        Vec::new()
+    }
+
+    fn digest(&self) -> String {
+        self.0.clone()
+    }
+
+    fn renews(&self) -> bool {
+        true
+    }
+
+    fn can_provision(&self) -> bool {
+        true
+    }
+}
+
+impl SeenPort for SingleInstance {
+    fn noticed(&self, _: SeenHost) -> Result<(), SendRefused> {
+        Ok(())
+    }
+}
+
+impl RolloutSettings {
+    /// The defaults of a single instance without the login `fleet`, whose clock stands still.
+    pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
+        Self {
+            staging: StagingSettings::default(),
+            renewal: RenewalSettings::default(),
+            identity: "prov1".to_owned(),
+            duplicates: DuplicatePolicy::Allow,
+            issues_credentials: true,
+            is_partial: false,
+            token_validity: None,
+            instance: Arc::new(SingleInstance("4f2a".to_owned())),
+            servers: None,
+            shared: None,
+            fleet: Arc::new(SingleInstance("4f2a".to_owned())),
+            control,
+            journal,
+            recorder,
+            clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
+        }
+    }
+
+    #[must_use]
+    pub fn with_digest(self, digest: &str) -> Self {
+        Self { instance: Arc::new(SingleInstance(digest.to_owned())), ..self }
+    }
+}

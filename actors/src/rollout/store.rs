@@ -1,0 +1,144 @@
+//! Where the records and the operators' orders are kept: in the journal, or for several instances in the bucket (`bucket.rs`).
+
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::record::{Phase, ServerRecord};
+use super::{Rollout, RolloutState, millis};
+use crate::model::PausedBy;
+
+/// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
+pub(super) const RECORD: &str = "credential.";
+pub(super) const REQUESTED: &str = "requested.";
+pub(super) const ORDERS: &str = "orders";
+/// The state of staging in earlier releases.
+pub(super) const OLD_STAGES: &str = "staging";
+/// Shorter than the timeout of the command line.
+const SHARE_WITHIN: Duration = Duration::from_secs(4);
+
+/// What operators have ordered for all instances. Times are Unix milliseconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct OperatorOrders {
+    pub pause: Option<PausedBy>,
+    /// When `pause` was last set or cleared.
+    pub pause_changed: i64,
+    /// When the brakes were last released.
+    pub resumed: i64,
+}
+
+impl OperatorOrders {
+    /// Takes over what is newer in `other`.
+    pub fn merge(&mut self, other: Self) {
+        self.resumed = self.resumed.max(other.resumed);
+        if other.pause_changed > self.pause_changed {
+            (self.pause, self.pause_changed) = (other.pause, other.pause_changed);
+        }
+    }
+}
+
+/// What still matters of the value of [`OLD_STAGES`].
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct OldStages {
+    pub paused: Option<String>,
+    pub resumes: u64,
+}
+
+impl Rollout {
+    pub(super) fn read_journal(&self) {
+        let (journal, state) = (&self.settings.journal, &mut *self.lock());
+        state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
+        state.inherited_pause =
+            journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
+        state.requested = self.by_host(REQUESTED).collect();
+        for (host, record) in self.by_host::<ServerRecord>(RECORD) {
+            state.records.set(&host, Some(record.upgraded(i64::MAX, self.settled_phase())));
+            state.records.unwritten.extend(self.settings.shared.is_some().then_some(host));
+        }
+    }
+
+    fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
+        let values = self.settings.journal.values(prefix).into_iter();
+        values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
+    }
+
+    /// The phase of a server whose change went well.
+    pub(super) const fn settled_phase(&self) -> Phase {
+        if self.settings.servers.is_some() { Phase::Serving } else { Phase::Unverified }
+    }
+
+    /// Completes a record that an instance of an earlier release may have written just now.
+    pub(super) fn upgraded(&self, record: ServerRecord) -> ServerRecord {
+        record.upgraded(self.now_ms() - millis(self.settings.staging.confirm_within), self.settled_phase())
+    }
+
+    /// Stores a server's record or its removal soon. `old` is the one before.
+    pub(super) fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
+        // Without the login `fleet`, nothing but the expiry and a shared slot can be used later.
+        let is_useful = |record: &ServerRecord| {
+            let is_shared = self.settings.shared.is_some();
+            record.version > 0
+                && (self.settings.servers.is_some() || record.credential.expires.is_some() || is_shared)
+        };
+        let record = state.records.get(host);
+        let (is_kept, is_over) =
+            (record.is_some_and(is_useful), record.is_some_and(|record| !record.phase().is_pending()));
+        if !is_kept && is_over && self.settings.servers.is_none() {
+            state.records.discard(host);
+        }
+        if !is_kept && !old.is_some_and(is_useful) {
+            return;
+        }
+        let key = format!("{RECORD}{host}");
+        match (&self.settings.shared, state.records.get(host).filter(|_| is_kept)) {
+            (Some(_), _) => {
+                state.records.unwritten.insert(host.clone());
+                self.unwritten_changed.notify_one();
+            }
+            (None, Some(record)) => self.settings.journal.put(key, record),
+            (None, None) => self.settings.journal.delete(&key),
+        }
+    }
+
+    /// Stores a pause of all instances. This instance's own run state is up to the caller.
+    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+        if self.order_pause(pause) { self.store_orders().await } else { Ok(()) }
+    }
+
+    /// Returns false if there are no other instances to tell.
+    fn order_pause(&self, pause: Option<PausedBy>) -> bool {
+        if self.is_shared() {
+            let state = &mut *self.lock();
+            state.orders.pause_changed = self.now_ms().max(state.orders.pause_changed + 1);
+            (state.orders.pause, state.bucket.followed_pause) = (pause, state.orders.pause_changed);
+        }
+        self.is_shared()
+    }
+
+    /// Releases both brakes, on all instances. `ends_pause`: also ends the pause of all instances.
+    pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
+        let (is_ordered, is_braked) = (ends_pause && self.order_pause(None), self.is_braked());
+        if is_braked {
+            {
+                let state = &mut *self.lock();
+                (state.orders.resumed, state.inherited_pause) = (self.now_ms() + 1, None);
+                self.advance(state);
+            }
+            self.settings.journal.delete(OLD_STAGES);
+        }
+        self.slots_changed.notify_one();
+        self.schedule_changed.notify_one();
+        if is_ordered || is_braked { self.store_orders().await } else { Ok(()) }
+    }
+
+    async fn store_orders(&self) -> Result<(), String> {
+        let orders = self.lock().orders.clone();
+        self.settings.journal.put(ORDERS.to_owned(), &orders);
+        let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;
+        written.unwrap_or_else(|_| Err("JetStream does not answer".to_owned()))
+    }
+}

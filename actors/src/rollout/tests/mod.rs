@@ -1,0 +1,254 @@
+//! Staging and renewal with simulated servers and time.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+mod brakes;
+mod recovery;
+
+use futures::future::BoxFuture;
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::Identity;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::schedule::{DAY, RenewalObstacle};
+use super::servers::{Census, PingResult, ServerRoute};
+use super::*;
+use crate::control::{ControlHandle, RunState};
+use crate::journal::{HistoryLimits, JournalHandle};
+use crate::link::LinkError;
+use crate::metrics::Recorder;
+use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
+
+const YEAR: i64 = 365 * DAY;
+const START: i64 = 1_800_000_000;
+const MINUTE: Duration = Duration::from_mins(1);
+
+fn host(number: usize) -> Identity {
+    Identity::parse(&format!("web{number}.example.net")).unwrap()
+}
+
+fn credential(issued: i64) -> ServerCredential {
+    ServerCredential {
+        issued,
+        expires: Some(issued + YEAR),
+        provisioning_expires: Some(i64::MAX),
+        ..ServerCredential::default()
+    }
+}
+
+#[derive(Default)]
+struct World {
+    /// The token of each running server.
+    serving: HashMap<Identity, String>,
+    configured: Vec<Instant>,
+    calls: Vec<(Instant, Identity)>,
+    /// Positions in `configured` of servers that stay away.
+    bad: BTreeSet<usize>,
+    /// So do those whose name begins with this.
+    broken: Option<&'static str>,
+    /// The expiry of the helper's CA.
+    ca_expires: Option<i64>,
+    /// Machines in a cycle.
+    waiting: BTreeSet<Identity>,
+    never_return: bool,
+    /// Servers that refuse their call.
+    refusing: BTreeSet<Identity>,
+    /// Servers that don't hear it.
+    deaf: BTreeSet<Identity>,
+    /// How cycles end instead of a decision.
+    helper: Option<CycleOutcome>,
+    is_disconnected: bool,
+    clock_jump: i64,
+    revision: String,
+}
+
+#[derive(Clone, Default)]
+struct Site {
+    world: Arc<Mutex<World>>,
+    rollout: Arc<OnceLock<Arc<Rollout>>>,
+}
+
+impl Site {
+    fn start(change: impl FnOnce(&mut RolloutSettings)) -> Self {
+        let site = Self::default();
+        let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
+        let state = Arc::new(watch::Sender::new(RunState::working()));
+        let control = ControlHandle::new(state, recorder.clone(), journal.clone());
+        let (began, clock) = (Instant::now(), site.clone());
+        let mut settings = RolloutSettings {
+            servers: Some(Arc::new(site.clone())),
+            clock: Arc::new(move || {
+                WallClock::from_nanos(
+                    (START + clock.world().clock_jump) * 1_000_000_000 + millis(began.elapsed()) * 1_000_000,
+                )
+            }),
+            ..RolloutSettings::for_tests(control, journal, recorder)
+        };
+        change(&mut settings);
+        let rollout = Arc::clone(site.rollout.get_or_init(|| Rollout::new(settings)));
+        tokio::task::spawn_local(async move {
+            tokio::join!(rollout.manage_slots(), rollout.confirm_servers(), rollout.renew_servers());
+        });
+        site
+    }
+
+    /// Servers that all got their credentials at the start.
+    fn renewing(servers: usize) -> Self {
+        let site = Self::start(|settings| settings.renewal.enabled = true);
+        for host in (0..servers).map(host) {
+            site.knows(&host, credential(START));
+            site.world().serving.insert(host, String::new());
+        }
+        site
+    }
+
+    fn knows(&self, host: &Identity, credential: ServerCredential) {
+        self.rollout().apply(&mut self.rollout().lock(), host, RecordEvent::Discovered(credential));
+    }
+
+    fn count_servers(&self) {
+        let rollout = Arc::clone(self.rollout.get().unwrap());
+        tokio::task::spawn_local(async move { rollout.take_censuses().await });
+    }
+
+    /// Another process, which knows only the stored records.
+    fn restarted(&self) -> Self {
+        let site = Self::start(|settings| settings.renewal.enabled = true);
+        for (host, record) in self.rollout().lock().records.all() {
+            let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
+            site.rollout().adopt(&mut site.rollout().lock(), host, stored);
+        }
+        site
+    }
+
+    fn world(&self) -> MutexGuard<'_, World> {
+        self.world.lock().unwrap()
+    }
+
+    fn rollout(&self) -> &Rollout {
+        self.rollout.get().unwrap()
+    }
+
+    fn is_paused(&self) -> bool {
+        self.rollout().settings.control.state().is_paused_automatically()
+    }
+
+    /// Starts cycles, and returns how many servers are configured within this time.
+    async fn provision(&self, hosts: std::ops::Range<usize>, time: Duration) -> usize {
+        let before = self.world().configured.len();
+        for number in hosts {
+            tokio::spawn(self.clone().cycle(host(number)));
+        }
+        sleep(time).await;
+        self.world().configured.len() - before
+    }
+
+    async fn cycle(self, host: Identity) {
+        let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
+        let outcome = self.world().helper.clone();
+        if let Some(outcome) = outcome {
+            return rollout.cycle_ended(&host, &outcome, false);
+        }
+        let token = format!("{host} {}", rollout.now());
+        let (credential, ca_expires) = (credential(rollout.now()), self.world().ca_expires);
+        let expires = credential.expires.into_iter().chain(ca_expires).min();
+        let change = PlannedChange::new(
+            revision,
+            ServerCredential { expires, ca_expires, ..credential },
+            Some(&token),
+        );
+        self.world().waiting.insert(host.clone());
+        let is_granted = rollout.take_slot(&host, change).await;
+        self.world().waiting.remove(&host);
+        if !is_granted {
+            rollout.cycle_ended(&host, &CycleOutcome::Interrupted, false);
+            return self.retry(host);
+        }
+        let position = self.world().configured.len();
+        self.world().configured.push(Instant::now());
+        // Servers are not equally fast, so their results arrive one by one.
+        sleep(Duration::from_millis(150 * (position as u64 % 5))).await;
+        rollout.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+        sleep(Duration::from_secs(2)).await;
+        let is_broken = self.world().broken.is_some_and(|prefix| host.as_str().starts_with(prefix));
+        if !is_broken && !self.world().bad.contains(&position) {
+            self.world().serving.insert(host.clone(), token);
+        }
+        rollout.ping_if_awaited(&host);
+    }
+
+    fn retry(&self, host: Identity) {
+        let cycle: BoxFuture<'static, ()> = Box::pin(self.clone().cycle(host));
+        tokio::spawn(cycle);
+    }
+
+    fn most_calls_in_a_minute(&self) -> usize {
+        let calls = &self.world().calls;
+        let within = |(first, (at, _)): (usize, &(Instant, _))| {
+            calls.partition_point(|(next, _)| *next < *at + MINUTE) - first
+        };
+        calls.iter().enumerate().map(within).max().unwrap_or(0)
+    }
+}
+
+impl RunningServers for Site {
+    fn problem(&self) -> Option<String> {
+        None
+    }
+
+    fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+        let world = self.world();
+        Box::pin(std::future::ready(match world.serving.get(host) {
+            _ if world.is_disconnected => PingResult::Unknown,
+            Some(token) => PingResult::Answered { route: ServerRoute::default(), token: Some(token.clone()) },
+            None => PingResult::Silent,
+        }))
+    }
+
+    fn reprovision<'a>(&'a self, host: &'a Identity, _: ServerRoute) -> BoxFuture<'a, Result<(), String>> {
+        let mut world = self.world();
+        world.calls.push((Instant::now(), host.clone()));
+        if world.refusing.contains(host) || world.deaf.contains(host) {
+            let reply = if world.deaf.contains(host) { Ok(()) } else { Err("not authorized".to_owned()) };
+            return Box::pin(std::future::ready(reply));
+        }
+        world.serving.remove(host);
+        if !world.never_return {
+            tokio::spawn(self.clone().cycle(host.clone()));
+        }
+        Box::pin(async { Ok(()) })
+    }
+
+    fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
+        let answer = PingResult::Answered { route: ServerRoute::default(), token: None };
+        Box::pin(std::future::ready(if self.world().waiting.contains(host) {
+            answer
+        } else {
+            PingResult::Silent
+        }))
+    }
+
+    fn shut_down_waiting<'a>(&'a self, _: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
+        Box::pin(async {
+            let running = self.world().serving.keys().map(|host| (host.clone(), None)).collect();
+            Ok(Census { running, ..Census::default() })
+        })
+    }
+
+    fn reconnected(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+}
+
+fn simulate(test: impl Future<Output = ()>) {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    tokio::task::LocalSet::new().block_on(&runtime, test);
+}

@@ -1,0 +1,130 @@
+//! Tests what an instance knows about running servers, and what operators can do with them.
+
+use std::time::Duration;
+
+use quartermaster_lab::emulate::{EmulatorSettings, FaultPlan, Fleet};
+use tempfile::TempDir;
+
+use super::staging::FLEET_LOGIN;
+use crate::cluster::site::{Member, members};
+use crate::support::eventually;
+use crate::support::site::{PATIENCE, Site};
+
+pub const WEB1: &str = "web1.example.net";
+
+/// One instance with the login `fleet`, whose servers are confirmed.
+pub struct Running {
+    pub member: Member,
+    pub fleet: Fleet,
+    pub site: Site,
+    dir: TempDir,
+}
+
+impl Running {
+    pub async fn start(servers: usize, yaml: &str) -> Self {
+        Self::start_with(servers, yaml, |_| ()).await
+    }
+
+    async fn start_with(servers: usize, yaml: &str, change: impl FnOnce(&mut EmulatorSettings)) -> Self {
+        let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
+        let yaml = format!("{FLEET_LOGIN}\nstate_dir: OWN.state\nretry: {{first: 1s, cap: 2s}}\n{yaml}");
+        let mut member = members(&site, &dir, 1, &yaml).remove(0);
+        member.start_after("trap '' XFSZ");
+        member.process().ready().await;
+        let fleet = site.servers("web", servers, change).await;
+        eventually("all are confirmed", || member.process().fleet("serving") == servers as u64).await;
+        Self { member, fleet, site, dir }
+    }
+
+    pub async fn order(&self, command: &[&str]) -> String {
+        let ran = self.member.command(&[command, &["--why", "a test"]].concat()).await;
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        ran.out
+    }
+
+    pub async fn restart(&mut self, loses_disk: bool) {
+        self.member.kill();
+        if loses_disk {
+            std::fs::remove_dir_all(self.dir.path().join("p1.own.state")).unwrap();
+        }
+        self.member.start();
+        self.member.process().ready().await;
+    }
+
+    pub async fn warns(&mut self, text: &str) {
+        eventually(text, || self.member.process().status()["warnings"].to_string().contains(text)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn lost_state_is_noticed_and_repaired() {
+    let mut running = Running::start(3, "").await;
+    running.restart(true).await;
+    running.warns("expiry unknown for 3 running servers").await;
+    running.order(&["reprovision", "--expiry-unknown"]).await;
+    let process = running.member.process();
+    eventually("all dates are known", || {
+        let credentials = &process.status()["rollout"]["credentials"];
+        credentials["known"] == 3 && credentials["expiry_unknown"] == 0
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn servers_with_wrong_clocks_are_confirmed_and_called() {
+    let clocks = FaultPlan::parse("clock:40s=@web1.example.net,clock:-40s=@web2.example.net").unwrap();
+    let running = Running::start_with(2, "", |settings| settings.faults = clocks).await;
+    running.order(&["reprovision", "--expires-within", "2y"]).await;
+    running
+        .fleet
+        .wait_until(PATIENCE, |stats| (stats.configures, stats.provisioned) == (4, 2))
+        .await
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn pause_and_drain_finish_called_servers() {
+    for command in [&["pause"][..], &["drain", "--all"]] {
+        let slowly = |settings: &mut EmulatorSettings| settings.restart_delay = Some(Duration::from_secs(4));
+        let running = Running::start_with(1, "", slowly).await;
+        running.order(&["reprovision", WEB1]).await;
+        running.fleet.wait_until(PATIENCE, |stats| stats.restarting == 1).await.unwrap();
+        running.order(command).await;
+        let stats =
+            running.fleet.wait_until(PATIENCE, |stats| (stats.configures, stats.provisioned) == (2, 1)).await;
+        assert!(stats.is_ok(), "{command:?}: {stats:?}\n{}", running.member.log());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn forget_takes_a_pattern_and_a_state() {
+    let mut running = Running::start(12, "staging: {confirm_within: 2s, canary: 12}").await;
+    for number in [1, 2, 10] {
+        assert!(running.fleet.cut_power(&format!("web{number}.example.net"), None));
+    }
+    eventually("they are absent", || running.member.process().fleet("absent") == 3).await;
+    assert_eq!(running.member.process().metric("quartermaster_hosts_stranded"), 0);
+    let said = running.order(&["forget", "web1*", "--state", "absent"]).await;
+    assert!(said.contains("2 servers forgotten"), "{said}");
+    let process = running.member.process();
+    eventually("the others are left", || (process.fleet("absent"), process.fleet("serving")) == (1, 9)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn dates_survive_a_full_disk() {
+    let mut running = Running::start(3, "").await;
+    running.member.process().limit_files(Some(1));
+    running.site.servers("db", 1, |_| ()).await.wait_until_all_provisioned(PATIENCE).await.unwrap();
+    running.warns("journal").await;
+    assert!(running.order(&["pause"]).await.contains("not saved on disk"));
+    running.restart(false).await;
+    assert_eq!(running.member.process().status()["rollout"]["credentials"]["known"], 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn server_is_confirmed_while_its_cycle_waits() {
+    let silent = FaultPlan::parse("lose_reply/restart=all").unwrap();
+    let mut running = Running::start_with(1, "", |settings| settings.faults = silent).await;
+    let status = running.member.process().status();
+    assert_eq!((&status["fleet"]["provisioning"], &status["rollout"]["unconfirmed"]), (&1.into(), &0.into()));
+}
