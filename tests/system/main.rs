@@ -12,6 +12,7 @@ mod hostile;
 mod journal;
 mod lab;
 mod link;
+mod month;
 mod rollout;
 mod secrets;
 mod steps;
