@@ -1,6 +1,6 @@
 //! Follows every server from its `configure` on, and renews its credentials.
 //!
-//! Each server has one record (`record.rs`), and [`Rollout::apply`] is the one place that changes it. Everything else follows
+//! Each server has one record (`record.rs`), and `Rollout::apply` is the one place that changes it. Everything else follows
 //! from the records (`records.rs`): how many new machines may be unconfirmed (`brake.rs`), how many servers may be called back
 //! (`pace.rs`) and which are due (`schedule.rs`). So instances that share the records (`store.rs`, `bucket.rs`) agree without
 //! further talk, and any of them can finish what another began.
