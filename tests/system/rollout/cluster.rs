@@ -333,12 +333,24 @@ async fn instance_leaves_a_broker_without_peers() {
     member.connect_to(&[alone.url(), site.broker.url(), third.url()]);
     member.start();
     member.process().ready().await;
-    alone.restart_with(options(0).cut_off());
     site.broker.stop();
     third.stop();
-    eventually("both logins use the broker that is cut off", || alone.connections() >= 2).await;
+    alone.stop();
+    eventually("both logins have lost their broker", || {
+        let status = member.process().status();
+        status["link"]["connected"] == false
+            && status["warnings"].to_string().contains("`fleet` is not connected")
+    })
+    .await;
+    alone.restart_with(options(0).cut_off());
+    eventually("both logins use the broker that is cut off", || {
+        let status = member.process().status();
+        status["link"]["connected"] == true
+            && !status["warnings"].to_string().contains("`fleet` is not connected")
+    })
+    .await;
     site.broker.restart();
     third.restart();
-    let stats = site.servers("web", 3, |_| ()).await.wait_until_all_provisioned(3 * PATIENCE).await;
-    assert!(stats.is_ok(), "{stats:?}\n{}", member.log());
+    let done = site.servers("web", 3, |_| ()).await.wait_until_all_provisioned(3 * PATIENCE).await;
+    assert!(done.is_ok(), "{done:?}\n{}", member.log());
 }
