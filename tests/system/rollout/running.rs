@@ -73,8 +73,13 @@ async fn lost_state_is_noticed_and_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn servers_with_wrong_clocks_are_confirmed_and_called() {
     let clocks = FaultPlan::parse("clock:40s=@web1.example.net,clock:-40s=@web2.example.net").unwrap();
-    let running = Running::start_with(2, "", |settings| settings.faults = clocks).await;
-    running.order(&["reprovision", "--expires-within", "2y"]).await;
+    // A server is left out in the second in which it got its token, because a new one would not last longer.
+    let restart_delay = Some(Duration::from_millis(1500));
+    let change =
+        |settings: &mut EmulatorSettings| (settings.faults, settings.restart_delay) = (clocks, restart_delay);
+    let running = Running::start_with(2, "", change).await;
+    let said = running.order(&["reprovision", "--expires-within", "2y"]).await;
+    assert!(said.contains("calling back 2 servers"), "{said}");
     running
         .fleet
         .wait_until(PATIENCE, |stats| (stats.configures, stats.provisioned) == (4, 2))
