@@ -11,7 +11,6 @@ use super::record::{Phase, ServerRecord};
 use super::results::ChangeResult;
 use super::schedule::RenewalSchedule;
 
-/// Maximum number of servers.
 const MAX_SERVERS: usize = 500_000;
 
 /// A server that is expected to answer, and when to ask it.

@@ -130,7 +130,7 @@ impl Rollout {
         self.settings.shared.is_some()
     }
 
-    /// When the server got the configuration that another instance has given it, in Unix milliseconds.
+    /// If another instance has configured the server: when it was last seen, in Unix milliseconds.
     pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.lock();
         let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
