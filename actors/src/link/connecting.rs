@@ -149,7 +149,7 @@ impl LinkInstance {
         }
         let nowhere = found.trouble.unwrap_or_else(|| "no broker is configured".to_owned());
         let mut last = (None, ConnectFault::Network(nowhere));
-        for address in addresses {
+        while let Some(address) = self.shared.next_broker(&mut addresses, left) {
             match self.attempt(&address, &caller).await {
                 Ok(session) => return Ok(Connected { session, server: address.to_string(), caller }),
                 // A refused login is more informative than an unreachable broker, so it is the error to report.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{LinkHandle, LinkShared, LinkState};
+use super::{LinkHandle, LinkShared, LinkState, ServerAddress};
 
 /// A broker is left if requests fail for this long, with no longer gap between them. An election among brokers takes less.
 const LEAVE_AFTER: Duration = Duration::from_secs(10);
@@ -50,8 +50,27 @@ impl LinkShared {
         });
     }
 
+    /// Removes the broker to try next: that of a companion, unless it was `left`, or else the first. A link that doesn't use
+    /// JetStream is thereby rarely alone on a broker.
+    pub(super) fn next_broker(
+        &self,
+        untried: &mut Vec<ServerAddress>,
+        left: Option<&str>,
+    ) -> Option<ServerAddress> {
+        self.aim.send_replace(None);
+        let mut companions = self.companions.get().into_iter().flatten().filter_map(Weak::upgrade);
+        let shared = companions.find_map(|link| {
+            let aim = link.aim.borrow().clone().filter(|aim| Some(aim.to_string().as_str()) != left)?;
+            untried.iter().position(|address| *address == aim)
+        });
+        let next = (!untried.is_empty()).then(|| untried.remove(shared.unwrap_or(0)));
+        self.aim.send_replace(next.clone());
+        next
+    }
+
     /// Whether the connection to this broker has ended because of its JetStream. Then the companions leave it too.
     pub(super) fn has_left(&self, broker: &str) -> bool {
+        self.aim.send_replace(None);
         let is_lost = *self.jetstream.borrow() == JetStreamHealth::Lost;
         if is_lost {
             for link in self.companions.get().into_iter().flatten().filter_map(Weak::upgrade) {
@@ -67,7 +86,7 @@ impl LinkShared {
 }
 
 impl LinkHandle {
-    /// Makes these links leave a broker together. Those that don't use JetStream would not notice that it has lost its peers.
+    /// Makes these links prefer one broker, and leave it together. Those that don't use JetStream would not notice that it has lost its peers.
     pub fn leave_together(links: &[&Self]) {
         for link in links {
             link.shared

@@ -103,6 +103,8 @@ struct LinkShared {
     jetstream: watch::Sender<JetStreamHealth>,
     /// The links that leave a broker together with this one.
     companions: OnceLock<Vec<Weak<Self>>>,
+    /// The broker that it is connected or connecting to.
+    aim: watch::Sender<Option<ServerAddress>>,
 }
 
 impl LinkShared {
@@ -147,6 +149,7 @@ impl LinkHandle {
             instance: watch::Sender::new(0),
             jetstream: watch::Sender::new(JetStreamHealth::Unused),
             companions: OnceLock::new(),
+            aim: watch::Sender::new(None),
         };
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
     }

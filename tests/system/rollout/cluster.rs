@@ -152,10 +152,15 @@ async fn two_instances_renew_all_servers() {
 async fn nothing_is_configured_while_jetstream_is_unavailable() {
     let mut site = Site::new();
     site.yaml(&format!("{FLEET_LOGIN}\nstaging: {{shared: true}}\nretry: {{first: 1s, cap: 2s}}"));
-    let mut process = site.run();
+    let process = site.run();
     // JetStream is missing at the start, and then again after it has worked.
     for prefix in ["web", "db"] {
-        process.ready().await;
+        eventually("it is connected, and not ready for lack of JetStream", || {
+            process.get("/readyz").is_some_and(|(code, page)| {
+                code == 503 && page.contains("JetStream") && !page.contains("not connected")
+            })
+        })
+        .await;
         let fleet = site.servers(prefix, 3, |_| ()).await;
         let client = client(&site).await;
         heard(&client).await;
@@ -353,4 +358,22 @@ async fn instance_leaves_a_broker_without_peers() {
     third.restart();
     let done = site.servers("web", 3, |_| ()).await.wait_until_all_provisioned(3 * PATIENCE).await;
     assert!(done.is_ok(), "{done:?}\n{}", member.log());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn logins_of_an_instance_choose_one_broker() {
+    let brokers = [(); 4].map(|()| BrokerOptions::new().start());
+    let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
+    let urls: Vec<_> = brokers.iter().chain([&site.broker]).map(|broker| broker.url()).collect();
+    // By chance, all three would agree once in 125 runs.
+    for mut member in members(&site, &dir, 3, FLEET_LOGIN) {
+        member.connect_to(&urls);
+        member.start();
+        eventually("both logins are connected", || member.log().matches("connected to nats://").count() >= 2)
+            .await;
+        let log = member.log();
+        let chosen: Vec<_> =
+            urls.iter().filter(|url| log.contains(&format!("connected to {url} "))).collect();
+        assert_eq!(chosen.len(), 1, "{log}");
+    }
 }
