@@ -1,7 +1,6 @@
 //! Tests the cycle of one host with a simulated host and paused time: how it ends, what remains, and that it never configures a
 //! host it no longer owns.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use actix::{Actor, Addr, Context, Handler};
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::host::{
-    CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart, Features,
+    Commitment, CycleContext, CycleEvent, CycleProgress, CycleReport, CycleSettings, CycleStart, Features,
     HostProvisioner, LinkPort, Resume, StopCycle, VaultPort,
 };
 use quartermaster_actors::link::{AgentCall, LinkError};
@@ -79,10 +78,20 @@ struct Bench {
     run_state: watch::Sender<RunState>,
     ears: Ears,
     addr: Addr<HostProvisioner>,
-    /// Whether the roster still assigns the host to this cycle.
-    mine: Arc<AtomicBool>,
-    /// Where the next cycle would continue, as reported to the roster.
-    commits: Arc<Mutex<Vec<Option<Resume>>>>,
+    commitment: Commitment,
+    /// Each request, and where the next cycle would have continued at that moment.
+    requests: Requests,
+}
+
+type Requests = Arc<Mutex<Vec<(&'static str, Option<Resume>)>>>;
+
+struct WatchedLink(Arc<dyn LinkPort>, Commitment, Requests);
+
+impl LinkPort for WatchedLink {
+    fn call(&self, call: AgentCall) -> Boxed<Result<Vec<u8>, LinkError>> {
+        self.2.lock().unwrap().push((call.action, self.1.resume()));
+        self.0.call(call)
+    }
 }
 
 impl Bench {
@@ -101,26 +110,21 @@ impl Bench {
         let ears = Ears::default();
         let owner = Owner(ears.clone()).start();
         let (run_state, receiver) = watch::channel(RunState::working());
-        let mine = Arc::new(AtomicBool::new(true));
-        let commits: Arc<Mutex<Vec<_>>> = Arc::default();
+        let (commitment, requests) = (Commitment::default(), Requests::default());
         let mut context = hosts.context(&helper, receiver, Recorder::new("test").unwrap());
         context.settings = Arc::new(CycleSettings {
             features: quartermaster_actors::host::FeatureKeys(features),
             token: SecretString::from("s3cret"),
             ..CycleSettings::default()
         });
-        let (is_mine, told) = (Arc::clone(&mine), Arc::clone(&commits));
+        let mut context = change(context);
+        context.link = Arc::new(WatchedLink(context.link, commitment.clone(), Arc::clone(&requests)));
         let start = CycleStart {
             identity: Identity::parse(NAME).unwrap(),
             number: CYCLE,
-            context: change(context),
+            context,
             decision: None,
-            resume: None,
-            commit: Arc::new(move |cycle, resume| {
-                assert_eq!(cycle, CYCLE);
-                told.lock().unwrap().push(resume);
-                is_mine.load(Ordering::SeqCst)
-            }),
+            commitment: commitment.clone(),
             progress: CycleProgress::default(),
             steps: quartermaster_providers::steps::StepLog::default(),
             owner: owner.clone().recipient(),
@@ -128,17 +132,20 @@ impl Bench {
         };
         let notice = ExitNotice::new(ChildId { name: "host", generation: CYCLE }, owner.recipient());
         let addr = HostProvisioner::new(start, notice).start();
-        Self { hosts, helper, run_state, ears, addr, mine, commits }
+        Self { hosts, helper, run_state, ears, addr, commitment, requests }
     }
 
     fn told(&self) -> Vec<Told> {
         self.ears.0.lock().unwrap().clone()
     }
 
-    /// How often the roster was asked for permission to configure.
+    /// How many different configurations were sent after they had been committed.
     fn asked(&self) -> usize {
-        let commits = self.commits.lock().unwrap();
-        commits.iter().filter(|resume| matches!(resume, Some(Resume::Configure(_)))).count()
+        let requests = self.requests.lock().unwrap();
+        let mut sent: Vec<_> = requests.iter().filter(|(action, _)| *action == "configure").collect();
+        assert!(sent.iter().all(|(_, resume)| matches!(resume, Some(Resume::Configure(_)))), "{sent:?}");
+        sent.dedup();
+        sent.len()
     }
 
     /// Advances time until the actor has ended. Returns the time it took.
@@ -185,7 +192,7 @@ async fn a_host_is_provisioned_and_its_owner_hears_every_stage_once() {
 async fn a_cycle_that_was_replaced_neither_configures_nor_reports() {
     run_local(async {
         let bench = Bench::start(FakeHost::default(), FakeHelper::configuring());
-        bench.mine.store(false, Ordering::SeqCst);
+        bench.commitment.clone().revoke();
         bench.gone().await;
         assert_eq!(bench.told(), [Told::Answered, Told::Exited(ExitCause::Stopped)]);
         assert_eq!(bench.configured_and_restarted(), (0, 0));
@@ -194,7 +201,7 @@ async fn a_cycle_that_was_replaced_neither_configures_nor_reports() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leave_to_configure_is_asked_once_however_often_configure_is_tried() {
+async fn repeated_configure_sends_what_was_committed() {
     run_local(async {
         let host = FakeHost { configure_fails: 3, ..FakeHost::default() };
         let bench = Bench::start(host, FakeHelper::configuring());
@@ -312,18 +319,19 @@ async fn while_a_configured_host_gets_another_key_a_cut_off_cycle_starts_over() 
         bench.gone().await;
         assert!(bench.told().contains(&Told::Finished("provisioned")), "{:?}", bench.told());
         let commits: Vec<_> = bench
-            .commits
+            .requests
             .lock()
             .unwrap()
             .iter()
-            .map(|resume| match resume {
+            .skip_while(|(action, _)| *action != "configure")
+            .map(|(_, resume)| match resume {
                 None => "start over",
                 Some(Resume::Configure(_)) => "configure",
                 Some(Resume::Restart { .. }) => "restart",
                 Some(Resume::Undo) => "undo",
             })
             .collect();
-        assert_eq!(commits, ["configure", "start over", "configure", "restart", "restart"]);
+        assert_eq!(commits, ["configure", "start over", "start over", "configure", "restart"]);
     })
     .await;
 }

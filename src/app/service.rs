@@ -17,8 +17,8 @@ use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, Supervised
 use super::build::AppParts;
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
-use crate::config::Config;
-use crate::operate::{Audit, AuditPublisher, Operator};
+use crate::config::{ClusterMode, Config};
+use crate::operate::{Audit, AuditPublisher, Operator, Peers};
 
 /// The control service of one instance.
 pub(super) struct ControlService {
@@ -110,6 +110,10 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
         link: Arc::new(move || link.snapshot()),
         cluster: Arc::new(move || cluster.view()),
+        peers: (config.cluster.mode != ClusterMode::Off && config.control.enabled).then(|| {
+            let (link, prefix) = (parts.service.link.clone(), config.control.subject_prefix.clone());
+            Arc::new(Peers::new(link, prefix, config.identity.clone(), config.site.clone()))
+        }),
         overseer: overseer.clone(),
         warnings: Arc::new(move || {
             let open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);

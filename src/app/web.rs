@@ -19,7 +19,7 @@ use secrecy::SecretString;
 use zeroize::Zeroizing;
 
 use crate::config::{Config, ListenTls};
-use crate::operate::{Operator, Via};
+use crate::operate::{Operator, run_for_cluster};
 use crate::web::{
     AccessSettings, BoundWeb, MAX_TOKEN, MIN_TOKEN, RunVerb, TokenFileError, TokenSource, WebError, WebState,
 };
@@ -41,7 +41,7 @@ pub(super) fn serve(
         tls: tls.is_some(),
     };
     let running = operator.clone();
-    let run: RunVerb = Arc::new(move |verb, fields| verb.run(&running, fields, Via::Web));
+    let run: RunVerb = Arc::new(move |verb, fields| run_for_cluster(&running, verb, fields));
     let state = WebState { metrics, operator: operator.clone(), run, access };
     bound.serve(state, tls)
 }

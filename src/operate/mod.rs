@@ -3,12 +3,14 @@
 
 mod change;
 pub mod compat;
+mod peers;
 mod report;
 mod schema;
 #[cfg(test)]
 pub(crate) mod tests;
 mod verb;
 mod verbs;
+mod whole;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::change::Audit;
 pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub use self::peers::Peers;
 pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub(crate) use self::report::{claims_view, election_view};
@@ -33,6 +36,7 @@ pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
 pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
+pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, run_for_cluster};
 
 /// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few seconds; the watchdog waits
 /// longer before it ends the process.
@@ -56,6 +60,8 @@ pub struct Operator {
     /// Returns the current state of the broker link.
     pub link: Arc<dyn Fn() -> LinkSnapshot + Send + Sync>,
     pub cluster: Arc<dyn Fn() -> ClusterView + Send + Sync>,
+    /// `None` without a cluster or without the control service.
+    pub peers: Option<Arc<Peers>>,
     /// The supervisor, for the state of every actor and its heartbeat.
     pub overseer: OverseerHandle,
     /// Returns current warnings for the operator.
@@ -99,7 +105,12 @@ impl Operator {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: started.elapsed().as_secs(),
             ready: self.ready(),
-            warnings: [warnings(), rollout.warnings()].concat(),
+            warnings: [
+                warnings(),
+                rollout.warnings(),
+                self.peers.iter().filter_map(|peers| peers.warning()).collect(),
+            ]
+            .concat(),
             rollout: rollout.view(),
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),

@@ -193,6 +193,13 @@ pub struct FleetView {
     /// Number of hosts by state. Hosts that are `serving` or `unconfirmed` are included for one day.
     #[serde(flatten)]
     pub counts: Counts,
+    /// Number of hosts by the records that the instances of a cluster share, which each of them counts. All 0 if there are none.
+    #[serde(default)]
+    pub shared: Counts,
+    /// Number of hosts that this instance knows by itself. Only in the HTTP API of a cluster, whose other numbers include all
+    /// instances.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub own: Option<Counts>,
     /// True if any host has been seen after its restart. If false, `unconfirmed` hosts may be running, because the
     /// instance may not have permission to see running servers.
     pub sees_restarts: bool,
@@ -286,9 +293,11 @@ pub(crate) fn claims_view(claims: ClaimSnapshot) -> ClaimsView {
 }
 
 pub(crate) const fn fleet_view(numbers: &FleetSnapshot) -> FleetView {
-    let FleetSnapshot { counts, provisioned, failed, turned_away, sees_restarts } = *numbers;
+    let FleetSnapshot { counts, shared, provisioned, failed, turned_away, sees_restarts } = *numbers;
     FleetView {
         counts,
+        shared,
+        own: None,
         sees_restarts,
         provisioned_total: provisioned,
         failed_total: failed,

@@ -36,6 +36,7 @@ pub fn parts(overseer: OverseerHandle) -> Operator {
             link(LinkState::Connecting { rounds: 0, last_error: String::new(), refused: false })
         }),
         cluster: Arc::new(ClusterView::default),
+        peers: None,
         overseer,
         warnings: Arc::new(Vec::new),
         audit: Audit::new(None, None),

@@ -102,12 +102,19 @@ pub(crate) fn read_fields(payload: &[u8]) -> Result<RequestFields, OperateError>
     }
 }
 
-fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, OperateError> {
+pub(super) fn typed<T: DeserializeOwned>(fields: RequestFields) -> Result<T, OperateError> {
     serde_json::from_value(Value::Object(fields)).or_else(|error| bad("", error.to_string()))
 }
 
 fn encoded(response: &impl Serialize) -> Result<Bytes, OperateError> {
     serde_json::to_vec(response).map(Bytes::from).or_else(|error| bad("", error.to_string()))
+}
+
+/// Encodes the response of a verb, with its members of earlier releases.
+pub(super) fn query_response(verb: &str, response: &impl Serialize) -> Result<Bytes, OperateError> {
+    let mut response = serde_json::to_value(response).or_else(|error| bad("", error.to_string()))?;
+    compat::json::extend_response(verb, &mut response);
+    encoded(&response)
 }
 
 impl Verb {
@@ -124,12 +131,7 @@ impl Verb {
         F: Future<Output = Result<R, OperateError>> + Send + 'static,
     {
         let run = move |operator: Arc<Operator>, fields: RequestFields, _: Via| -> VerbFuture {
-            Box::pin(async move {
-                let response = serde_json::to_value(run(operator, typed(fields)?).await?);
-                let mut response = response.or_else(|error| bad("", error.to_string()))?;
-                compat::json::extend_response(name, &mut response);
-                encoded(&response)
-            })
+            Box::pin(async move { query_response(name, &run(operator, typed(fields)?).await?) })
         };
         let schemas = [TypeSchema::of::<Q>(), compat::json::extend_schema(TypeSchema::of::<R>())];
         Self::new(name, about, EndpointKind::Query, routes, schemas, Box::new(run))

@@ -73,10 +73,14 @@ impl WebSite {
     /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for nothing else.
     pub(crate) async fn page_data(&self) -> PageData {
         let fresh = self.refresh_overview().await;
+        let (mut status, overview) = (self.state.operator.status(), lock(&self.live.overview).view.clone());
+        if fresh && self.state.operator.peers.is_some() {
+            status.fleet.counts = overview.counts;
+        }
         PageData {
-            status: self.state.operator.status(),
+            status,
             rate: lock(&self.live.rates).now(),
-            overview: lock(&self.live.overview).view.clone(),
+            overview,
             overview_is_fresh: fresh,
             now: quartermaster_runtime::clock::now(),
         }

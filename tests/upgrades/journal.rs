@@ -137,7 +137,8 @@ fn servers_keep_state_failure_and_wait() {
 fn cycles_in_flight_continue_without_undo() {
     for release in RELEASES {
         let (mut roster, now) = Sample::of(release).roster();
-        let next = std::iter::from_fn(|| roster.admit(now)).map(|cycle| (cycle.identity, cycle.resume));
+        let next =
+            std::iter::from_fn(|| roster.admit(now)).map(|cycle| (cycle.identity, cycle.commitment.resume()));
         let next: BTreeMap<_, _> = next.collect();
         assert_eq!(next.keys().collect::<Vec<_>>(), [&node(6), &node(7)], "{release}");
         let Some(Resume::Configure(material)) = &next[&node(6)] else { panic!("{release}: {next:?}") };
@@ -193,7 +194,7 @@ fn pending_undo_needs_no_decision() {
         );
         assert!(roster.retry(&node(5), now));
         let cycle = std::iter::from_fn(|| roster.admit(now)).find(|cycle| cycle.identity == node(5));
-        assert_eq!(cycle.unwrap().resume, Some(Resume::Undo), "{release}");
+        assert_eq!(cycle.unwrap().commitment.resume(), Some(Resume::Undo), "{release}");
     }
 }
 

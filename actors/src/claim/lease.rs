@@ -3,6 +3,7 @@
 //! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are JSON. All instances
 //! have to write exactly the same format.
 
+use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use tokio::time::Instant;
 
 use super::{ClaimSettings, ClaimShared};
 use crate::control::LeadingUntil;
+use crate::host::Commitment;
 use crate::link::{CasFault, CasKey};
-
 use crate::stored;
 
 /// Delay between two attempts to write if the broker reports an error or doesn't answer.
@@ -106,7 +107,8 @@ pub(super) struct Lease {
     until: LeadingUntil,
     lost: AtomicBool,
     is_loss_noted: AtomicBool,
-    committed: AtomicBool,
+    /// That of the latest cycle.
+    commitment: std::sync::Mutex<Commitment>,
 }
 
 impl Lease {
@@ -119,7 +121,7 @@ impl Lease {
             until: LeadingUntil::new(),
             lost: AtomicBool::new(false),
             is_loss_noted: AtomicBool::new(true),
-            committed: AtomicBool::new(false),
+            commitment: std::sync::Mutex::default(),
         }
     }
 
@@ -129,6 +131,7 @@ impl Lease {
         shared: &ClaimShared,
         after: u64,
         resumed: bool,
+        commitment: Commitment,
         ttl: Duration,
     ) -> ClaimWritten {
         let overwrite = if resumed { Overwrite::Resumed } else { Overwrite::Unfinished };
@@ -136,7 +139,7 @@ impl Lease {
         // The revision of our own last write may be newer than what the watch has delivered.
         *seq = after.max(*seq);
         self.lost.store(false, Ordering::SeqCst);
-        self.committed.store(false, Ordering::SeqCst);
+        *self.commitment.lock().unwrap_or_else(PoisonError::into_inner) = commitment;
         let sent = Instant::now();
         let written = shared.write(host_key(&self.host), RecordState::Working, overwrite, &mut seq).await;
         if written == ClaimWritten::Yes {
@@ -209,12 +212,8 @@ impl Lease {
         self.until.left() < ttl / 2
     }
 
-    pub(super) fn commit(&self) {
-        self.committed.store(true, Ordering::SeqCst);
-    }
-
     pub(super) fn is_committed(&self) -> bool {
-        self.committed.load(Ordering::SeqCst)
+        self.commitment.lock().unwrap_or_else(PoisonError::into_inner).is_made()
     }
 }
 

@@ -26,7 +26,7 @@ use self::lease::{ClaimWritten, Lease, RecordState};
 use crate::control::RunStateReceiver;
 use crate::discovery::{SeenHost, SeenPort};
 use crate::fleet::FleetHandle;
-use crate::host::{ClaimEnd, ClaimPort, ClaimedHost};
+use crate::host::{ClaimEnd, ClaimPort, ClaimedHost, Commitment};
 use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
 
@@ -108,7 +108,7 @@ impl ClaimHandle {
         self.shared.slot.ask(LeaveCluster, limit).await.is_ok()
     }
 
-    async fn claim(self, host: Identity, resumed: bool) -> Option<Claim> {
+    async fn claim(self, host: Identity, resumed: bool, commitment: Commitment) -> Option<Claim> {
         let mut ttl = self.shared.ttl.subscribe();
         loop {
             let ttl = (*ttl.wait_for(Option::is_some).await.ok()?)?;
@@ -122,7 +122,7 @@ impl ClaimHandle {
 
                 ended: AtomicBool::new(false),
             };
-            match claim.lease.claim(&self.shared, after, resumed, ttl).await {
+            match claim.lease.claim(&self.shared, after, resumed, commitment.clone(), ttl).await {
                 ClaimWritten::Yes => return Some(claim),
                 ClaimWritten::Other(record, seq) => {
                     claim.ended.store(true, Ordering::SeqCst);
@@ -173,10 +173,15 @@ impl SeenPort for ClaimHandle {
 }
 
 impl ClaimPort for ClaimHandle {
-    fn take(&self, host: Identity, resumed: bool) -> Boxed<Option<Arc<dyn ClaimedHost>>> {
+    fn take(
+        &self,
+        host: Identity,
+        resumed: bool,
+        commitment: Commitment,
+    ) -> Boxed<Option<Arc<dyn ClaimedHost>>> {
         let handle = self.clone();
         Box::pin(async move {
-            let claim = handle.claim(host, resumed).await?;
+            let claim = handle.claim(host, resumed, commitment).await?;
             Some(Arc::new(claim) as Arc<dyn ClaimedHost>)
         })
     }
@@ -209,7 +214,6 @@ impl ClaimedHost for Claim {
         let (lease, shared) = (Arc::clone(&self.lease), Arc::clone(&self.shared));
         Box::pin(async move {
             let Some(ttl) = *shared.ttl.borrow() else { return false };
-            lease.commit();
             lease.renew(&shared, ttl).await
         })
     }

@@ -24,7 +24,7 @@ const MISSED_PINGS: u32 = 3;
 
 impl FleetKeeper {
     pub(super) fn start_cycle(&mut self, admission: Admission, ctx: &mut Context<Self>) {
-        let Admission { identity, cycle, attempt, decision, resume, waited } = admission;
+        let Admission { identity, cycle, attempt, decision, commitment, waited } = admission;
         let context = self.settings.cycles.clone();
         let clocks = self.clocks();
         let (server, steps) = {
@@ -53,8 +53,7 @@ impl FleetKeeper {
             number: cycle,
             context,
             decision,
-            resume,
-            commit: Arc::new(self.settings.roster.clone()),
+            commitment,
             progress: progress.clone(),
             steps,
             owner: address.recipient(),

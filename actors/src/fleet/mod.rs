@@ -39,7 +39,7 @@ use tokio::sync::watch;
 use self::cycles::HostThread;
 use self::recorded::Recount;
 use crate::discovery::SeenHost;
-use crate::host::{CommitPort, CycleContext, CycleProgress, HostProvisioner, Resume, StopCycle};
+use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
 use crate::journal::{Clocks, RestoredState};
 use crate::model::{Counts, CycleError, CycleOutcome};
 
@@ -73,6 +73,8 @@ pub struct FleetSettings {
 pub struct FleetSnapshot {
     /// Number of servers per state.
     pub counts: Counts,
+    /// The same by the records alone, if other instances share them.
+    pub shared: Counts,
     /// Cycles since the start of the process that configured and restarted their server.
     pub provisioned: u64,
     /// Failed cycles.
@@ -83,7 +85,7 @@ pub struct FleetSnapshot {
     pub sees_restarts: bool,
 }
 
-/// The roster, stored outside the actor. Only the current keeper and its cycles lock it, and only briefly.
+/// The roster, stored outside the actor. Only the current keeper locks it, and only briefly.
 #[derive(Debug, Clone)]
 pub struct SharedRoster(Arc<Mutex<Roster>>);
 
@@ -110,13 +112,6 @@ impl SharedRoster {
     fn lock(&self) -> MutexGuard<'_, Roster> {
         // After a panic, the roster is still usable. At worst, a server is in a state that ends with a timeout.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Cycles ask the roster directly, not its keeper: a keeper that has been replaced must not allow a host to be configured.
-impl CommitPort for SharedRoster {
-    fn commit(&self, cycle: u64, resume: Option<Resume>) -> bool {
-        self.lock().commit(cycle, resume)
     }
 }
 
@@ -222,6 +217,7 @@ impl FleetKeeper {
         let changed = self.settings.publish.send_if_modified(|snapshot| {
             let changed = (snapshot.counts, snapshot.sees_restarts) != (counts, sees_restarts);
             (snapshot.counts, snapshot.sees_restarts) = (counts, sees_restarts);
+            snapshot.shared = self.recount.as_ref().map(|last| last.shared).unwrap_or_default();
             changed
         });
         if changed {

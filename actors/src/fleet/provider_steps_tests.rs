@@ -116,7 +116,7 @@ fn cut_after(entries: usize) -> Option<Resume> {
         },
         Clocks { now, wall_ms: RESTART_MS },
     );
-    roster.admit(now).unwrap().resume
+    roster.admit(now).unwrap().commitment.resume()
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
         roster.notice(&id(), Sighting::Answered, later, 0.5);
         roster.handle_timeouts(later, 10);
         let admission = roster.admit(later).unwrap();
-        assert_eq!(admission.resume, Some(Resume::Undo), "{outcome:?}");
+        assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
         let log = roster.step_log(&id());
         log.give_to(admission.cycle);
         assert!(!log.write(cycle, &sent("b")), "the old cycle may write no more");
@@ -187,7 +187,7 @@ fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
         }
         assert_eq!(roster.finish(admission.cycle, CycleOutcome::Undone, later, 0.5), AfterCycle::Requeued);
         assert_eq!(roster.take_finished_steps(), [id()]);
-        assert_eq!(roster.admit(later).unwrap().resume, None, "it begins anew");
+        assert_eq!(roster.admit(later).unwrap().commitment.resume(), None, "it begins anew");
     }
 }
 
@@ -212,7 +212,7 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
     let later = now + 3 * MINUTE;
     roster.notice(&id(), Sighting::Answered, later, 0.5);
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().resume, Some(Resume::Undo));
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn after_a_failed_cycle_an_event_alone_does_not_end_what_is_to_be_taken_back() {
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         let later = now + MINUTE;
         assert_eq!(roster.notice(&id(), Sighting::Answered, later, 0.5), SightingOutcome::Queued);
-        assert_eq!(roster.admit(later).unwrap().resume, Some(Resume::Undo), "it does not serve");
+        assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo), "it does not serve");
 
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         roster.handle_timeouts(now + 2 * MINUTE, 10);
@@ -249,7 +249,7 @@ fn a_cycle_that_is_gone_on_with_keeps_its_steps() {
     roster.finish(cycle, failed(Step::Restart), now, 0.5);
     let later = now + Duration::from_secs(119);
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().resume, Some(Resume::Restart { sent: true }));
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
     assert!(roster.take_finished_steps().is_empty());
 }
 
@@ -259,7 +259,7 @@ fn a_host_that_has_gone_stays_until_its_steps_are_taken_back() {
     roster.finish(cycle, failed(Step::Configure), now, 0.5);
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().resume, Some(Resume::Undo));
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     assert!(roster.step_log(&id()).look(|ledger| {
         !ledger.left().iter().any(quartermaster_providers::steps::UnresolvedStep::asks_operator)
     }));
-    assert_eq!(roster.admit(much_later).unwrap().resume, Some(Resume::Undo));
+    assert_eq!(roster.admit(much_later).unwrap().commitment.resume(), Some(Resume::Undo));
 
     let (mut roster, _) = unknown();
     assert_eq!(roster.forget(&id()).0, ForgetOutcome::Forgotten);
@@ -305,7 +305,7 @@ fn a_lost_lead_keeps_what_is_to_be_taken_back() {
     assert!(roster.forget_idle(now).is_empty());
     let later = now + 5 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit(later).unwrap().resume, Some(Resume::Undo));
+    assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn a_host_of_which_nothing_else_is_remembered_is_taken_back_too() {
     let mut roster = roster();
     let now = Instant::now();
     roster.restore_only_steps(id(), Ledger::of(&[began(), sent("a"), done("a")]), now);
-    assert_eq!(roster.admit(now).unwrap().resume, Some(Resume::Undo));
+    assert_eq!(roster.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
     let mut empty = self::roster();
     empty.restore_only_steps(id(), Ledger::of(&[began()]), now);
     assert_eq!((empty.take_finished_steps(), empty.admit(now).is_none()), (vec![id()], true));
@@ -364,7 +364,7 @@ fn given_up_unanswered() -> (Roster, Instant) {
 fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_goes_on_serves_or_is_taken_back() {
     let (mut roster, now) = given_up_unanswered();
     roster.retry(&id(), now);
-    assert!(matches!(roster.admit_unfinished(now).unwrap().resume, Some(Resume::Configure(_))));
+    assert!(matches!(roster.admit_unfinished(now).unwrap().commitment.resume(), Some(Resume::Configure(_))));
     assert!(roster.take_finished_steps().is_empty());
 
     let (mut roster, now) = given_up_unanswered();
@@ -375,5 +375,9 @@ fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_goes_on_serves_
     let (mut roster, now) = given_up_unanswered();
     let later = now + 20 * MINUTE;
     roster.handle_timeouts(later, 10);
-    assert_eq!(roster.admit_unfinished(later).unwrap().resume, Some(Resume::Undo), "it has gone");
+    assert_eq!(
+        roster.admit_unfinished(later).unwrap().commitment.resume(),
+        Some(Resume::Undo),
+        "it has gone"
+    );
 }

@@ -122,7 +122,7 @@ impl FleetKeeper {
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
         let (first, total) = query.select(|each| self.for_each_host(&self.roster(), each));
         let hosts = first.iter().filter_map(|host| self.host(host)).collect();
-        page(hosts, total, query)
+        self.page(hosts, total, query, |_| true)
     }
 
     pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
@@ -136,7 +136,21 @@ impl FleetKeeper {
                 }
             }
         }
-        page(hosts, total, query)
+        self.page(hosts, total, query, |host| names.contains(host))
+    }
+
+    fn page(
+        &self,
+        hosts: Vec<HostView>,
+        total: usize,
+        query: &HostQuery,
+        is_among: impl Fn(&Identity) -> bool,
+    ) -> HostPage {
+        let mut shared = 0;
+        self.for_each_shared(|host, state| {
+            shared += usize::from(is_among(host) && query.matches(host, state, None));
+        });
+        HostPage { next: query.next(&hosts), hosts, total, shared }
     }
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
@@ -239,10 +253,4 @@ impl FleetKeeper {
         self.roster_changed(ctx);
         outcome
     }
-}
-
-fn page(hosts: Vec<HostView>, total: usize, query: &HostQuery) -> HostPage {
-    let is_full = hosts.len() >= query.page_size();
-    let next = hosts.last().map(|host| host.identity.clone()).filter(|_| is_full);
-    HostPage { hosts, next, total }
 }

@@ -19,6 +19,8 @@ pub(super) struct Recount {
     /// The generation of the records and the roster's own counts at that time.
     of: (u64, Counts),
     counts: Counts,
+    /// By the records alone, if other instances share them.
+    pub shared: Counts,
 }
 
 impl FleetKeeper {
@@ -52,6 +54,13 @@ impl FleetKeeper {
                 each(host, state, None);
             }
         });
+    }
+
+    /// Calls `each` for every record that other instances have too.
+    pub(super) fn for_each_shared(&self, each: impl FnMut(&Identity, HostState)) {
+        if let Some(records) = self.records().filter(|records| records.is_shared()) {
+            records.for_each_state(each);
+        }
     }
 
     pub(super) fn keep_counting(&mut self, ctx: &mut Context<Self>) {
@@ -108,7 +117,9 @@ impl FleetKeeper {
         let mut counts = Counts::default();
         self.for_each_host(&roster, |_, state, _| *counts.of_mut(state) += 1);
         drop(roster);
-        self.recount = Some(Recount { of, counts });
+        let mut shared = Counts::default();
+        self.for_each_shared(|_, state| *shared.of_mut(state) += 1);
+        self.recount = Some(Recount { of, counts, shared });
         self.publish();
     }
 

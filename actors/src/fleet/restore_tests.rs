@@ -87,21 +87,21 @@ impl Bench {
 fn a_cycle_that_had_changed_nothing_begins_anew_at_once() {
     let mut b = Bench::restored(saved(SavedState::Waiting, 2, None), Some(interrupted(None)));
     let admission = b.admit(0).unwrap();
-    assert_eq!((admission.cycle, admission.attempt, admission.resume), (4, 3, None));
+    assert_eq!((admission.cycle, admission.attempt, admission.commitment.resume()), (4, 3, None));
 }
 
 #[test]
 fn a_configure_without_a_known_reply_is_sent_again() {
     let cut = interrupted(Some(("configure", RESTART - 3)));
     let mut b = Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Configure)), Some(cut));
-    assert!(matches!(b.admit(0).unwrap().resume, Some(Resume::Configure(_))));
+    assert!(matches!(b.admit(0).unwrap().commitment.resume(), Some(Resume::Configure(_))));
 }
 
 #[test]
 fn a_configured_host_is_only_told_to_restart() {
     let cut = interrupted(Some(("configure", RESTART - 3)));
     let mut b = Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restart)), Some(cut));
-    assert_eq!(b.admit(0).unwrap().resume, Some(Resume::Restart { sent: false }));
+    assert_eq!(b.admit(0).unwrap().commitment.resume(), Some(Resume::Restart { sent: false }));
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn check_next(resume: Resume, step: Step, reply_lost: bool, expected: Option<&Re
     b.roster.finish(cycle, failed(step), b.at(1), 0.5);
     b.seen(115);
     b.pass(125);
-    assert_eq!(b.admit(126).unwrap().resume.as_ref(), expected);
+    assert_eq!(b.admit(126).unwrap().commitment.resume().as_ref(), expected);
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn a_host_that_started_anew_in_provisioning_mode_begins_anew() {
     b.roster.finish(cycle, failed(Step::Configure), b.at(1), 0.5);
     let started = Sighting::Started { event: 8, stamp: 100, now: 100 };
     b.roster.notice(&id(), started, b.at(200), 0.5);
-    assert_eq!(b.admit(201).unwrap().resume, None);
+    assert_eq!(b.admit(201).unwrap().commitment.resume(), None);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_cycle_whose_actor_is_gone_goes_on_where_it_was() {
     b.roster.recover(b.at(1));
     b.seen(20);
     b.pass(40);
-    assert_eq!(b.admit(41).unwrap().resume, Some(Resume::Restart { sent: true }));
+    assert_eq!(b.admit(41).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_host_that_never_heard_its_restart_is_told_again_and_nothing_else() {
     b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(1), 0.5);
     assert_eq!(b.seen(10), SightingOutcome::Known, "it may be about to restart");
     assert_eq!(b.seen(30), SightingOutcome::Queued);
-    assert_eq!(b.admit(31).unwrap().resume, Some(Resume::Restart { sent: true }));
+    assert_eq!(b.admit(31).unwrap().commitment.resume(), Some(Resume::Restart { sent: true }));
 }
 
 #[test]
@@ -319,10 +319,10 @@ fn a_host_that_may_be_configured_is_not_forgotten_while_it_cannot_be_seen() {
     let mut b = gone(configure());
     assert_eq!(b.state(), "unconfirmed");
     assert_eq!(b.seen(700), SightingOutcome::Queued);
-    assert_eq!(b.admit(701).unwrap().resume, Some(configure()));
+    assert_eq!(b.admit(701).unwrap().commitment.resume(), Some(configure()));
     let mut b = gone(Resume::Restart { sent: true });
     assert_eq!(b.seen(2000), SightingOutcome::Queued);
-    assert_eq!(b.admit(2001).unwrap().resume, None, "that is too long ago");
+    assert_eq!(b.admit(2001).unwrap().commitment.resume(), None, "that is too long ago");
 }
 
 #[test]
@@ -332,7 +332,7 @@ fn a_host_that_may_be_configured_is_not_forgotten_in_the_queue_either() {
         Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restarted)), Some(interrupted(None)));
     assert_eq!((b.admit(300).is_none(), b.state()), (true, "unconfirmed"));
     b.seen(310);
-    assert_eq!(b.admit(311).unwrap().resume, Some(restart));
+    assert_eq!(b.admit(311).unwrap().commitment.resume(), Some(restart));
 }
 
 #[test]

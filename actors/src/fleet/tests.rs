@@ -4,7 +4,7 @@ use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
 use super::*;
-use crate::host::Material;
+use crate::host::{Material, Resume};
 use crate::model::{CallFailure, RetryRule, Step};
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);

@@ -62,8 +62,13 @@ impl Default for HostQuery {
 }
 
 impl HostQuery {
-    pub(super) fn page_size(&self) -> usize {
+    pub fn page_size(&self) -> usize {
         self.most.clamp(1, MAX_PAGE)
+    }
+
+    /// Where the page after these hosts begins.
+    pub(super) fn next(&self, hosts: &[HostView]) -> Option<Identity> {
+        hosts.last().map(|host| host.identity.clone()).filter(|_| hosts.len() >= self.page_size())
     }
 
     /// The names on the page, and the number of all matches. `list` has to pass every server with its state and cause.
@@ -117,6 +122,27 @@ pub struct HostPage {
     pub next: Option<Identity>,
     /// Number of matching hosts on all pages.
     pub total: usize,
+    /// Number of matches among the records that the instances of a cluster share, which each of them counts.
+    #[serde(default)]
+    pub shared: usize,
+}
+
+impl HostPage {
+    /// Adds the pages of other instances for the same query.
+    pub fn join(&mut self, others: Vec<Self>, query: &HostQuery) {
+        let (mut total, mut shared) = (self.total, 0_usize);
+        let mut is_whole = query.after.is_none() && self.next.is_none();
+        for other in others {
+            (total, shared) = (total.saturating_add(other.total), shared.saturating_add(other.shared));
+            is_whole &= other.next.is_none();
+            self.hosts.extend(other.hosts);
+        }
+        self.hosts.sort_by(|a, b| (&a.identity, a.rank()).cmp(&(&b.identity, b.rank())));
+        self.hosts.dedup_by(|a, b| a.identity == b.identity);
+        self.total = if is_whole { self.hosts.len() } else { total.saturating_sub(shared) };
+        self.hosts.truncate(query.page_size());
+        self.next = query.next(&self.hosts);
+    }
 }
 
 /// State of a host.
@@ -158,6 +184,17 @@ pub struct HostView {
     pub credential: Option<CredentialView>,
 }
 
+impl HostView {
+    /// Of several instances that list a server, the one with the lowest rank knows most: it works on it, or has done so.
+    pub fn rank(&self) -> impl Ord + use<> {
+        let is_recorded = matches!(
+            self.state,
+            HostState::Restarting | HostState::Serving | HostState::Unconfirmed | HostState::Absent
+        );
+        (is_recorded, self.state != HostState::Provisioning, self.failure.is_none(), self.result.is_none())
+    }
+}
+
 /// Why an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FailureView {
@@ -182,6 +219,26 @@ pub struct FleetOverview {
     pub slowest_step: Option<SlowestStep>,
     /// Hosts that are retrying or failed, grouped by cause. The most frequent cause comes first.
     pub failures: Vec<FailureGroup>,
+}
+
+impl FleetOverview {
+    /// Adds what needs attention on another instance. The counts are not changed.
+    pub fn join(&mut self, other: Self) {
+        let oldest = self.oldest_waiting.take().into_iter().chain(other.oldest_waiting);
+        self.oldest_waiting = oldest.max_by_key(|oldest| oldest.waited_ms);
+        let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
+        self.slowest_step = slowest.max_by_key(|slowest| slowest.took_ms);
+        for group in other.failures {
+            match self.failures.iter_mut().find(|own| own.cause == group.cause) {
+                Some(own) => {
+                    own.hosts = own.hosts.saturating_add(group.hosts);
+                    own.since_ms = own.since_ms.max(group.since_ms);
+                }
+                None => self.failures.push(group),
+            }
+        }
+        self.failures.sort_by_key(|group| std::cmp::Reverse(group.hosts));
+    }
 }
 
 /// Hosts that fail with the same cause.

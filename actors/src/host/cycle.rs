@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 use super::ports::{ClaimEnd, ClaimedHost};
 use super::progress::CycleProgress;
 use super::provision::ServerData;
-use super::{CommitPort, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
+use super::{Commitment, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
 use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step};
@@ -39,23 +39,13 @@ const NOT_PROVISIONING: &str = "not in provisioning mode";
 /// server's log.
 const WRONG_TOKEN: &str = "Incorrect provision token";
 
-/// Whether the server may be configured. From then on, neither a pause nor a stop ends the cycle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Commitment {
-    None,
-    /// If the cycle ends now, the next one starts over.
-    Made,
-    /// The next one has to finish it: `configure` has had no reply, or the server hasn't confirmed its restart.
-    Unfinished,
-}
-
 /// The state of one server's cycle.
 pub(super) struct Cycle {
     pub(super) identity: Identity,
     /// The cycle's number in the roster.
     pub(super) number: u64,
     pub(super) context: CycleContext,
-    pub(super) commit: Arc<dyn CommitPort>,
+    pub(super) commitment: Commitment,
     pub(super) progress: CycleProgress,
     /// The log of the provider steps for this server.
     pub(super) steps: StepLog,
@@ -67,13 +57,12 @@ pub(super) struct Cycle {
     /// 32 random hexadecimal digits that the server signs with its key.
     pub(super) nonce: String,
 
-    /// What an earlier cycle left to finish.
-    pub(super) resume: Option<Resume>,
     pub(super) server: ServerData,
     pub(super) decision: Option<Arc<HelperReply>>,
     /// We have called the server back, so a pause doesn't stop the cycle.
     pub(super) is_called: bool,
-    pub(super) commitment: Commitment,
+    /// `configure` has had no reply, or the server hasn't confirmed its restart. Otherwise the next cycle starts over.
+    pub(super) is_unfinished: bool,
     /// True if providers may have done something that must be undone if the cycle fails.
     pub(super) steps_open: bool,
     /// Reports the server as silent unless it answers soon. `None` once it has answered.
@@ -132,24 +121,20 @@ impl From<CycleError> for CycleStop {
 
 impl Cycle {
     pub(super) fn new(start: CycleStart, stop: CancellationToken) -> Self {
-        let CycleStart { identity, number, context, decision, resume, commit, progress, steps, owner, span } =
+        let CycleStart { identity, number, context, decision, commitment, progress, steps, owner, span } =
             start;
         steps.give_to(number);
         Self {
             is_called: context.rollout.as_ref().is_some_and(|rollout| rollout.expects(&identity)),
             steps_open: !steps.look(Ledger::is_empty),
-            commitment: match resume {
-                None | Some(Resume::Undo) => Commitment::None,
-                Some(_) => Commitment::Made,
-            },
+            is_unfinished: false,
             conflict: ConflictFlag::of_cycle(span),
             nonce: hex::encode(rand::rng().random::<[u8; 16]>()),
             identity,
             number,
             context,
             decision,
-            resume,
-            commit,
+            commitment,
             progress,
             steps,
             owner,
@@ -163,7 +148,8 @@ impl Cycle {
     /// Runs the cycle and reports its end, unless the roster has replaced it.
     pub(super) async fn run(mut self) {
         if let Some(claims) = self.context.claims.clone() {
-            let claim = claims.take(self.identity.clone(), self.resume.is_some() || self.is_called);
+            let is_resumed = self.commitment.resume().is_some() || self.is_called;
+            let claim = claims.take(self.identity.clone(), is_resumed, self.commitment.clone());
             match self.unless_stopped(claim).await {
                 Ok(Some(claim)) => self.claim = Some(claim),
                 // Don't undo anything: another instance may be working on the server.
@@ -196,9 +182,7 @@ impl Cycle {
         if let CycleOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
-        if let Some(rollout) =
-            self.context.rollout.as_ref().filter(|_| self.commitment == Commitment::Unfinished)
-        {
+        if let Some(rollout) = self.context.rollout.as_ref().filter(|_| self.is_unfinished) {
             rollout.may_serve_soon(&self.identity);
         }
         // Once the claim has expired, another instance may have started over, so nothing is left to finish.
@@ -210,11 +194,7 @@ impl Cycle {
         // new ones.
         let Features { pki, ed25519, .. } = *self.context.settings.features;
         let decision = self.decision.filter(|_| outcome == CycleOutcome::Busy && !pki && !ed25519);
-        let end = CycleEnd {
-            outcome,
-            unfinished: self.commitment == Commitment::Unfinished && !has_expired,
-            decision,
-        };
+        let end = CycleEnd { outcome, unfinished: self.is_unfinished && !has_expired, decision };
         self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Ended(end) });
     }
 
@@ -226,9 +206,9 @@ impl Cycle {
             owner.do_send(CycleReport { cycle, event: CycleEvent::Silent });
         });
         self.contact_timer = Some(timer.abort_handle());
-        let mut replaced_keys = 0;
+        let (mut resume, mut replaced_keys) = (self.commitment.resume(), 0);
         loop {
-            match self.provision().await {
+            match self.provision(resume.take()).await {
                 // Provider steps may have used the old key, so they are undone first, and the next cycle starts over.
                 Err(CycleStop::KeyReplaced) if !self.steps_open && replaced_keys < MAX_REPLACED_KEYS => {
                     replaced_keys += 1;
@@ -240,13 +220,11 @@ impl Cycle {
     }
 
     pub(super) fn is_committed(&self) -> bool {
-        self.commitment != Commitment::None
+        self.commitment.is_made()
     }
 
     pub(super) fn set_unfinished(&mut self, is_unfinished: bool) {
-        if self.is_committed() {
-            self.commitment = if is_unfinished { Commitment::Unfinished } else { Commitment::Made };
-        }
+        self.is_unfinished = is_unfinished && self.is_committed();
     }
 
     /// True if this instance must not even finish what it started, because another one may be working on the server.
@@ -321,9 +299,6 @@ impl Cycle {
             if number == 1 {
                 // A new key invalidates the token of a configured server.
                 let changes_server = action.changes_server || (step == Step::Gen25519 && self.is_committed());
-                if step == Step::Configure {
-                    self.commitment = Commitment::Made;
-                }
                 if changes_server {
                     self.record_intent(step, unfinished.as_ref()).await?;
                 }
@@ -359,13 +334,6 @@ impl Cycle {
 
     /// Writes to the journal that the server is about to be changed, and checks that this cycle may still change it.
     async fn record_intent(&self, step: Step, unfinished: Option<&Resume>) -> Result<(), CycleStop> {
-        // A restart only finishes the cycle, so it does not need a confirmed claim, only one that can't have expired.
-        if step != Step::Restart
-            && let Some(claim) = &self.claim
-            && !claim.confirm().await
-        {
-            return Err(CycleStop::NotOurs);
-        }
         let at_ms = (self.context.wall_ms)();
         let material = match unfinished {
             Some(Resume::Configure(material)) => Some(material.expose()),
@@ -379,10 +347,17 @@ impl Cycle {
         };
         self.context.journal.intend(&self.identity, self.number, intent, material).await;
         // Check everything else after the write, because the disk may be slow.
-        let is_ours = self.commit.commit(self.number, unfinished.cloned());
+        let is_ours = self.commitment.commit(unfinished.cloned());
         // A configured server is restarted even if the roster has replaced this cycle.
         if step == Step::Configure && !is_ours {
             return Err(CycleStop::Replaced);
+        }
+        // A restart only finishes the cycle, so it does not need a confirmed claim, only one that can't have expired.
+        if step != Step::Restart
+            && let Some(claim) = &self.claim
+            && !claim.confirm().await
+        {
+            return Err(CycleStop::NotOurs);
         }
         self.check_authority()
     }
@@ -390,8 +365,7 @@ impl Cycle {
     /// Records that the server is configured. From now on, the next cycle only restarts it.
     pub(super) fn note_configured(&self) {
         self.context.journal.change(|journal| journal.confirm(self.number, Step::Configure.name()));
-        // The roster ignores this if it has replaced the cycle.
-        let _ = self.commit.commit(self.number, Some(Resume::Restart { sent: false }));
+        self.commitment.commit(Some(Resume::Restart { sent: false }));
     }
 
     /// Sends one request and decodes the reply.

@@ -2,6 +2,7 @@
 //!
 //! `provision.rs` contains the steps and their sequence, and `cycle.rs` the code that all steps share.
 
+mod commitment;
 mod cycle;
 mod decision;
 mod ports;
@@ -12,6 +13,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+pub use commitment::{Commitment, Material, Resume};
 pub use decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
@@ -22,7 +24,6 @@ pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
 pub use progress::CycleProgress;
 pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 
-use std::fmt;
 use std::sync::Arc;
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, Recipient, WrapFuture};
@@ -32,7 +33,6 @@ use quartermaster_providers::steps::{StepLog, StepPort};
 use quartermaster_runtime::supervise::ExitNotice;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, Span};
-use zeroize::Zeroizing;
 
 use self::cycle::Cycle;
 use crate::control::RunStateReceiver;
@@ -63,20 +63,6 @@ pub struct CycleContext {
     pub wall_ms: fn() -> i64,
 }
 
-/// The roster, as a cycle sees it.
-pub trait CommitPort: Send + Sync {
-    /// Records where the next cycle continues if this one is interrupted from now on; `None` means that it starts over. Returns
-    /// false if the roster has replaced this cycle, so that another one may be running.
-    fn commit(&self, cycle: u64, resume: Option<Resume>) -> bool;
-}
-
-#[cfg(feature = "testing")]
-impl<F: Fn(u64, Option<Resume>) -> bool + Send + Sync> CommitPort for F {
-    fn commit(&self, cycle: u64, resume: Option<Resume>) -> bool {
-        self(cycle, resume)
-    }
-}
-
 /// A cycle to run.
 pub struct CycleStart {
     pub identity: Identity,
@@ -85,10 +71,8 @@ pub struct CycleStart {
     pub context: CycleContext,
     /// The helper's decision from an earlier cycle, if it can be reused.
     pub decision: Option<Arc<HelperReply>>,
-    /// What an interrupted earlier cycle left to finish.
-    pub resume: Option<Resume>,
-    /// Called before the server is changed.
-    pub commit: Arc<dyn CommitPort>,
+    /// Also has what an interrupted earlier cycle left to finish.
+    pub commitment: Commitment,
     /// Where the cycle publishes its progress.
     pub progress: CycleProgress,
     /// The log of the provider steps for this server.
@@ -167,38 +151,3 @@ pub struct CycleEnd {
 #[derive(Debug, actix::Message)]
 #[rtype(result = "()")]
 pub struct StopCycle;
-
-/// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the same data
-/// again. `Debug` does not print the content, because it contains secrets.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Material(Arc<Zeroizing<String>>);
-
-impl Material {
-    pub fn new(json: Zeroizing<String>) -> Self {
-        Self(Arc::new(json))
-    }
-
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Material {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Material(..)")
-    }
-}
-
-/// Where a cycle continues, instead of starting with the first step.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Resume {
-    /// `configure` may have been sent, but no reply arrived: send the same data again.
-    Configure(Material),
-    /// The server is configured: only finish the steps after `configure` and restart it.
-    Restart {
-        /// The restart may have been sent already, so a missing reply is not a failure.
-        sent: bool,
-    },
-    /// Only undo the provider steps of the earlier cycle.
-    Undo,
-}

@@ -13,6 +13,7 @@ use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::text::chain;
 use secrecy::SecretString;
 
+use super::Commitment;
 use crate::helper::{FailedRun, HelperError, HelperHandle, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
@@ -163,6 +164,11 @@ pub trait ClaimedHost: Send + Sync {
 pub trait ClaimPort: Send + Sync {
     /// Claims a server. Returns `None` if another instance has claimed it. Waits while claims can't be made. `resumed`
     /// is true if the journal knows how far an earlier run of this instance got; a claim left by that run is then taken
-    /// over at once.
-    fn take(&self, identity: Identity, resumed: bool) -> Boxed<Option<Arc<dyn ClaimedHost>>>;
+    /// over at once. The claim tells other instances of the `commitment`.
+    fn take(
+        &self,
+        identity: Identity,
+        resumed: bool,
+        commitment: Commitment,
+    ) -> Boxed<Option<Arc<dyn ClaimedHost>>>;
 }

@@ -14,7 +14,7 @@ use secrecy::ExposeSecret as _;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
-use super::cycle::{Commitment, Cycle, CycleStop};
+use super::cycle::{Cycle, CycleStop};
 use crate::model::{CycleError, CycleOutcome, Step};
 
 /// Number of attempts for each undo call per cycle.
@@ -76,7 +76,7 @@ impl Cycle {
             // cycle.
             self.set_unfinished(false);
         }
-        let continues = self.commitment == Commitment::Unfinished && outcome.error().is_some();
+        let continues = self.is_unfinished && outcome.error().is_some();
         if !self.steps_open || continues || self.has_lost_authority() || outcome == CycleOutcome::Provisioned
         {
             return Some(outcome);

@@ -61,8 +61,8 @@ pub(super) struct ServerKey {
 
 impl Cycle {
     /// Provisions one server, or finishes what an earlier cycle left.
-    pub(super) async fn provision(&mut self) -> Result<CycleOutcome, CycleStop> {
-        match self.resume.take() {
+    pub(super) async fn provision(&mut self, resume: Option<Resume>) -> Result<CycleOutcome, CycleStop> {
+        match resume {
             None => {}
             Some(Resume::Undo) => return Ok(self.only_undo()),
             Some(Resume::Configure(material)) => return self.configure_and_restart(material).await,

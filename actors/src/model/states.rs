@@ -65,6 +65,20 @@ impl Counts {
         *self.of_mut(state)
     }
 
+    /// Adds the servers of other instances. Each has its counts, and those of the records that all instances share.
+    pub fn join(&mut self, others: &[(Self, Self)]) {
+        let sum = |own: usize, of: &dyn Fn(&(Self, Self)) -> usize| {
+            others.iter().map(of).fold(own, usize::saturating_add)
+        };
+        for state in HostState::ALL {
+            let all = sum(self.of(state), &|(counts, _)| counts.of(state));
+            *self.of_mut(state) = all.saturating_sub(sum(0, &|(_, shared)| shared.of(state)));
+        }
+        self.silent = sum(self.silent, &|(counts, _)| counts.silent);
+        self.pending_undo = sum(self.pending_undo, &|(counts, _)| counts.pending_undo);
+        self.undecided = sum(self.undecided, &|(counts, _)| counts.undecided);
+    }
+
     pub(crate) const fn of_mut(&mut self, state: HostState) -> &mut usize {
         match state {
             HostState::Waiting => &mut self.waiting,

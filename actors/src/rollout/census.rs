@@ -8,7 +8,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::text::chain;
 use tokio::time::{sleep, timeout};
 
-use super::record::{Phase, RecordEvent, ServerCredential, ServerRecord};
+use super::record::{RecordEvent, RecordPhase, ServerCredential, ServerRecord};
 use super::schedule::DAY;
 use super::servers::{PingResult, RunningServers};
 use super::{Rollout, RolloutState, millis};
@@ -61,7 +61,8 @@ impl Rollout {
         }
         // If nobody answers, it is more likely that we can't hear them.
         if running.is_empty() {
-            let is_serving = |record: &ServerRecord| record.phase() == Phase::Serving && record.since < began;
+            let is_serving =
+                |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
             let is_expected = self.lock().records.all().values().any(is_serving);
             return if is_expected { Err("none of them answers".to_owned()) } else { Ok(()) };
         }
@@ -101,9 +102,9 @@ impl Rollout {
         match (newer, known.map(ServerRecord::phase)) {
             (Some(credential), _) => self.apply(state, host, RecordEvent::Discovered(credential)),
             (None, None) => drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms())))),
-            (None, Some(Phase::Absent | Phase::Unverified)) => self.confirm(state, host),
+            (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
             // Only a ping shows whether it has the token of its change.
-            (None, Some(Phase::Lost | Phase::Returned)) => {
+            (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => {
                 state
                     .records
                     .awaited
@@ -128,13 +129,13 @@ impl Rollout {
         {
             let ServerCredential { issued, expires, .. } = record.credential;
             match record.phase() {
-                Phase::Serving | Phase::Unverified => {
+                RecordPhase::Serving | RecordPhase::Unverified => {
                     let since = *state.silent.entry(host.clone()).or_insert(began);
                     if began - since >= millis(self.census_interval()) {
                         missing.push((host.clone(), state.records.running_name(host)));
                     }
                 }
-                Phase::Absent => {
+                RecordPhase::Absent => {
                     let keep = expires
                         .map_or(KEEP_ABSENT, |expires| expires.saturating_sub(issued).min(KEEP_ABSENT));
                     gone.extend(

@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::record::{Phase, RecordEvent, ServerRecord, token_digest};
+use super::record::{RecordEvent, RecordPhase, ServerRecord, token_digest};
 use super::records::Awaited;
 use super::servers::{PingResult, RunningServers};
 use super::{Rollout, RolloutState};
@@ -51,9 +51,9 @@ impl Rollout {
         let is_refused_restart = outcome.error().is_some_and(CycleError::is_refused_restart);
         // The cycle may finish what an earlier process began, and another instance may have given up on a slow one.
         let is_changing = record.is_some_and(|record| match record.phase() {
-            Phase::Configuring => record.is_in_cycle() || is_configured,
-            Phase::Restarting => is_refused_restart,
-            Phase::Lost => *outcome == CycleOutcome::Provisioned && !record.called_back,
+            RecordPhase::Configuring => record.is_in_cycle() || is_configured,
+            RecordPhase::Restarting => is_refused_restart,
+            RecordPhase::Lost => *outcome == CycleOutcome::Provisioned && !record.called_back,
             _ => false,
         });
         if is_changing {
@@ -77,10 +77,12 @@ impl Rollout {
                 error.is_ours() || matches!(error, CycleError::Token(_) | CycleError::Csr(_))
             });
         match phase {
-            Some(Phase::Called | Phase::Returned) if matches!(outcome, CycleOutcome::ShutDown { .. }) => {
+            Some(RecordPhase::Called | RecordPhase::Returned)
+                if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
+            {
                 self.lose(state, host, "shut down by the helper after its return");
             }
-            Some(Phase::Called | Phase::Lost) if is_refused => {
+            Some(RecordPhase::Called | RecordPhase::Lost) if is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "the helper defers it".to_owned());
                 self.apply(state, host, RecordEvent::Returned(why));
             }
@@ -92,7 +94,7 @@ impl Rollout {
     pub(crate) fn came_back(&self, host: &Identity) {
         let (state, why) = (&mut *self.lock(), "still in provisioning mode after the restart");
         match state.records.phase(host) {
-            Some(Phase::Restarting | Phase::Unverified) => self.lose(state, host, why),
+            Some(RecordPhase::Restarting | RecordPhase::Unverified) => self.lose(state, host, why),
             Some(_) => {}
             None => {
                 state.records.brakes.lose(host, why, self.now_ms());
@@ -108,7 +110,7 @@ impl Rollout {
         let host = state.records.recorded_name(running).clone();
         let Some(record) = self.settings.servers.as_ref().and(state.records.get(&host)) else { return false };
         let (is_own, phase) = (self.is_own(record), record.phase());
-        if phase == Phase::Absent {
+        if phase == RecordPhase::Absent {
             state.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
         }
         let Some(awaited) = state.records.awaited.get_mut(&host) else { return false };
@@ -183,9 +185,9 @@ impl Rollout {
         let time = self.settings.staging.confirm_within;
         since
             + match record.phase() {
-                Phase::Configuring if record.is_in_cycle() => MAX_CYCLE,
+                RecordPhase::Configuring if record.is_in_cycle() => MAX_CYCLE,
                 // Provider steps may take long.
-                Phase::Configuring if !self.is_own(record) => 2 * time,
+                RecordPhase::Configuring if !self.is_own(record) => 2 * time,
                 _ if self.is_own(record) => time,
                 _ => time + PING_EVERY,
             }
@@ -193,9 +195,9 @@ impl Rollout {
 
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
-            Phase::Called if self.is_own(record) => LOOK_EVERY,
-            Phase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, Duration::from_secs(30)),
-            Phase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, Duration::from_mins(10)),
+            RecordPhase::Called if self.is_own(record) => LOOK_EVERY,
+            RecordPhase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, Duration::from_secs(30)),
+            RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, Duration::from_mins(10)),
             _ => PING_EVERY,
         };
         let (now, deadline) = (Instant::now(), self.deadline(record, since));
@@ -203,7 +205,13 @@ impl Rollout {
     }
 
     /// Pings a server, draws the conclusion, and returns its name.
-    async fn look_for(&self, host: Identity, running: Identity, version: i64, phase: Phase) -> Identity {
+    async fn look_for(
+        &self,
+        host: Identity,
+        running: Identity,
+        version: i64,
+        phase: RecordPhase,
+    ) -> Identity {
         let sent = Instant::now();
         let found = match &self.settings.servers {
             _ if !self.settings.control.state().is_responsible() => Whereabouts::Running(PingResult::Unknown),
@@ -222,7 +230,7 @@ impl Rollout {
             if record.token.is_none() || record.token == token.as_deref().map(token_digest));
         match (found, phase) {
             (Whereabouts::Waiting(name), _) => {
-                if is_late && phase == Phase::Called && record.called_back {
+                if is_late && phase == RecordPhase::Called && record.called_back {
                     self.apply(
                         state,
                         &host,
@@ -241,26 +249,26 @@ impl Rollout {
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}
             // It keeps running for some seconds after a call, and a cycle may still be configuring it.
-            (_, Phase::Called) if !is_late => {}
-            (_, Phase::Configuring) if !is_late && record.is_in_cycle() => {}
-            (_, Phase::Called) if is_serving && record.called_back => {
+            (_, RecordPhase::Called) if !is_late => {}
+            (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
+            (_, RecordPhase::Called) if is_serving && record.called_back => {
                 self.apply(state, &host, RecordEvent::Unchanged);
                 state.records.postpone(&host, self.now());
                 self.call_failed(state, &host, RenewalResult::Unreachable, "the call had no effect");
             }
             _ if is_serving => self.confirm(state, &host),
-            (_, Phase::Absent) => drop(state.records.awaited.remove(&host)),
+            (_, RecordPhase::Absent) => drop(state.records.awaited.remove(&host)),
             _ if !is_late => {}
-            (_, Phase::Configuring) if self.settings.servers.is_none() => {
+            (_, RecordPhase::Configuring) if self.settings.servers.is_none() => {
                 self.apply(state, &host, RecordEvent::ConfiguredUnseen);
             }
-            (_, Phase::Configuring | Phase::Restarting) => {
+            (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
                 self.lose(state, &host, "no answer after the restart");
             }
-            (_, Phase::Called | Phase::Returned) => {
+            (_, RecordPhase::Called | RecordPhase::Returned) => {
                 self.lose(state, &host, "not provisioned again after `reprovision` or an upgrade");
             }
-            (_, Phase::Lost | Phase::Serving | Phase::Unverified) => {}
+            (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
         }
         host
     }
@@ -279,9 +287,9 @@ async fn locate(
     servers: &dyn RunningServers,
     host: &Identity,
     running: &Identity,
-    phase: Phase,
+    phase: RecordPhase,
 ) -> Whereabouts {
-    if matches!(phase, Phase::Called | Phase::Returned) {
+    if matches!(phase, RecordPhase::Called | RecordPhase::Returned) {
         for name in std::iter::once(running).chain(Some(host).filter(|host| *host != running)) {
             match servers.ping_waiting(name).await {
                 PingResult::Answered { .. } => return Whereabouts::Waiting(name.clone()),

@@ -52,8 +52,8 @@ use tokio::time::Instant;
 
 use self::brake::Brakes;
 use self::bucket::BucketState;
-use self::record::{Phase, RecordEvent, ServerRecord};
-use self::records::Records;
+use self::record::{RecordEvent, RecordPhase, ServerRecord};
+use self::records::RecordTable;
 use self::schedule::RenewalSchedule;
 use self::slots::SlotRequest;
 use self::store::OperatorOrders;
@@ -105,7 +105,7 @@ pub struct RolloutSettings {
 /// Survives restarts of the task.
 #[derive(Default)]
 struct RolloutState {
-    records: Records,
+    records: RecordTable,
     orders: OperatorOrders,
     /// The reason of an automatic pause that an earlier release has stored.
     inherited_pause: Option<String>,
@@ -148,7 +148,7 @@ impl Rollout {
         let schedule =
             RenewalSchedule::new(*renewal, token_validity.map(seconds), seconds(staging.confirm_within));
         let state = RolloutState {
-            records: Records::new(Brakes::new(*staging), schedule),
+            records: RecordTable::new(Brakes::new(*staging), schedule),
             ..RolloutState::default()
         };
         let rollout = Self {
@@ -231,7 +231,7 @@ impl Rollout {
         state.silent.remove(host);
         let was_awaited =
             old.as_ref().is_some_and(|old| old.phase().is_pending() || old.phase().is_stranded());
-        if was_awaited && state.records.phase(host) == Some(Phase::Serving) {
+        if was_awaited && state.records.phase(host) == Some(RecordPhase::Serving) {
             self.tell_fleet(SeenHost::Serves(host.clone()));
         }
         for notify in [&self.slots_changed, &self.awaited_changed, &self.schedule_changed] {

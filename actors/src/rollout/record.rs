@@ -11,7 +11,7 @@ use crate::model::HostState;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum RecordPhase {
     /// Called back or updating itself, so it is expected in provisioning mode.
     Called,
     /// Back in provisioning mode after a call, but its cycles fail or the helper defers it.
@@ -31,7 +31,7 @@ pub enum Phase {
     Absent,
 }
 
-impl Phase {
+impl RecordPhase {
     /// Whether a change has begun and its result is open.
     pub const fn is_pending(self) -> bool {
         matches!(self, Self::Called | Self::Configuring | Self::Restarting)
@@ -156,7 +156,7 @@ pub struct ServerRecord {
     /// and each later event adds one, so an instance that was frozen can't overwrite a newer change. 0: not stored.
     pub(super) version: i64,
     /// Missing in the records of earlier releases; see [`Self::upgraded`].
-    pub(super) phase: Option<Phase>,
+    pub(super) phase: Option<RecordPhase>,
     /// Start of the phase, in Unix milliseconds.
     pub(super) since: i64,
     /// When it last answered, in Unix milliseconds. An answer alone doesn't cause a write.
@@ -217,13 +217,13 @@ pub(super) enum RecordEvent {
 }
 
 impl ServerRecord {
-    pub fn phase(&self) -> Phase {
+    pub fn phase(&self) -> RecordPhase {
         self.phase.unwrap_or_default()
     }
 
     /// Whether a cycle of this process is configuring it.
     pub(super) fn is_in_cycle(&self) -> bool {
-        self.phase() == Phase::Configuring && self.before.is_some()
+        self.phase() == RecordPhase::Configuring && self.before.is_some()
     }
 
     /// Whether we have taken it out of service, and it has not served since.
@@ -238,7 +238,11 @@ impl ServerRecord {
         let same = Self { version, since: now, slot: None, failure: None, before: None, ..self.clone() };
         let before = || {
             Some(Box::new(
-                self.before.as_deref().filter(|_| self.phase() == Phase::Configuring).unwrap_or(self).clone(),
+                self.before
+                    .as_deref()
+                    .filter(|_| self.phase() == RecordPhase::Configuring)
+                    .unwrap_or(self)
+                    .clone(),
             ))
         };
         let (phase, record) = match event {
@@ -248,7 +252,7 @@ impl ServerRecord {
                 let admitted = first.map(|first| (first, self.since)).or_else(|| self.admitted.clone());
                 let (version, change) = (version.max(now), Some(change));
                 (
-                    Phase::Called,
+                    RecordPhase::Called,
                     Self {
                         version,
                         change,
@@ -274,38 +278,40 @@ impl ServerRecord {
                 let (version, change) = (version.max(now), Some(change));
                 let record =
                     Self { version, change, credential, token, serves_as, slot, seen: now, before, ..same };
-                (Phase::Configuring, Self { called_back: false, ..record })
+                (RecordPhase::Configuring, Self { called_back: false, ..record })
             }
             RecordEvent::Unchanged => match self.before.as_deref() {
                 Some(before) if before.phase.is_none() => return None,
                 // The slot of an update ended with this attempt.
                 Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
                 // Another process has called it.
-                None => (Phase::Serving, Self { called_back: false, change: None, ..same }),
+                None => (RecordPhase::Serving, Self { called_back: false, change: None, ..same }),
             },
             RecordEvent::Updating => {
                 let Self { credential, called_back, .. } =
                     self.before.as_deref().cloned().unwrap_or_default();
-                (Phase::Called, Self { credential, called_back, slot: self.slot, token: None, ..same })
+                (RecordPhase::Called, Self { credential, called_back, slot: self.slot, token: None, ..same })
             }
-            RecordEvent::Configured => (Phase::Restarting, Self { slot: self.slot, ..same }),
-            RecordEvent::ConfiguredUnseen => (Phase::Unverified, same),
-            RecordEvent::Returned(why) => (Phase::Returned, Self { failure: Some(why), seen: now, ..same }),
+            RecordEvent::Configured => (RecordPhase::Restarting, Self { slot: self.slot, ..same }),
+            RecordEvent::ConfiguredUnseen => (RecordPhase::Unverified, same),
+            RecordEvent::Returned(why) => {
+                (RecordPhase::Returned, Self { failure: Some(why), seen: now, ..same })
+            }
             RecordEvent::Answered => {
-                (Phase::Serving, Self { called_back: false, token: None, seen: now, ..same })
+                (RecordPhase::Serving, Self { called_back: false, token: None, seen: now, ..same })
             }
             RecordEvent::Discovered(credential) => {
                 let version = version.max(credential.issued.saturating_mul(1000));
-                (Phase::Serving, Self { version, since: now, seen: now, credential, ..Self::default() })
+                (RecordPhase::Serving, Self { version, since: now, seen: now, credential, ..Self::default() })
             }
-            RecordEvent::Lost(why) => (Phase::Lost, Self { failure: Some(why), ..same }),
-            RecordEvent::Silent => (Phase::Absent, same),
+            RecordEvent::Lost(why) => (RecordPhase::Lost, Self { failure: Some(why), ..same }),
+            RecordEvent::Silent => (RecordPhase::Absent, same),
             RecordEvent::Expired => {
                 let failure = Some("no answer since its credentials expired".to_owned());
-                (Phase::Lost, Self { failure, change: None, ..same })
+                (RecordPhase::Lost, Self { failure, change: None, ..same })
             }
         };
-        Some(Self { phase: Some(phase), lost: phase == Phase::Lost, ..record })
+        Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
     }
 
     /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes nothing, that one counts.
@@ -321,19 +327,19 @@ impl ServerRecord {
 
     /// A running server of which nothing else is known. It is not stored.
     pub(super) fn sighted(now: i64) -> Self {
-        Self { phase: Some(Phase::Serving), since: now, seen: now, ..Self::default() }
+        Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
     }
 
     /// Completes the record of an earlier release. These keep their slot after they are confirmed, so it only counts if the
     /// change began after `recent`. `unchanged` is the phase of a server that is neither called nor lost.
-    pub(super) fn upgraded(mut self, recent: i64, unchanged: Phase) -> Self {
+    pub(super) fn upgraded(mut self, recent: i64, unchanged: RecordPhase) -> Self {
         if self.phase.is_none() {
             self.slot = self.slot.filter(|_| self.version > recent && !self.lost);
             (self.since, self.seen) = (self.version, self.version);
             self.phase = Some(match self {
-                Self { lost: true, .. } => Phase::Lost,
-                Self { called_back: true, .. } => Phase::Called,
-                Self { slot: Some(_), .. } if unchanged == Phase::Serving => Phase::Restarting,
+                Self { lost: true, .. } => RecordPhase::Lost,
+                Self { called_back: true, .. } => RecordPhase::Called,
+                Self { slot: Some(_), .. } if unchanged == RecordPhase::Serving => RecordPhase::Restarting,
                 _ => unchanged,
             });
             self.slot = self.slot.filter(|_| self.phase().is_pending());

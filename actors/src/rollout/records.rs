@@ -1,4 +1,4 @@
-//! The records of all servers, with the indexes and judgements that follow from them. [`Records::set`] keeps these up to date.
+//! The records of all servers, with the indexes and judgements that follow from them. [`RecordTable::set`] keeps these up to date.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::brake::Brakes;
 use super::pace::RenewalPace;
-use super::record::{Phase, ServerRecord};
+use super::record::{RecordPhase, ServerRecord};
 use super::results::ChangeResult;
 use super::schedule::RenewalSchedule;
 
@@ -23,7 +23,7 @@ pub(super) struct Awaited {
 }
 
 #[derive(Default)]
-pub(super) struct Records {
+pub(super) struct RecordTable {
     servers: BTreeMap<Identity, ServerRecord>,
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,
@@ -38,7 +38,7 @@ pub(super) struct Records {
     pub generation: u64,
 }
 
-impl Records {
+impl RecordTable {
     pub fn new(brakes: Brakes, schedule: RenewalSchedule) -> Self {
         Self { brakes, schedule, ..Self::default() }
     }
@@ -47,7 +47,7 @@ impl Records {
         self.servers.get(host)
     }
 
-    pub fn phase(&self, host: &Identity) -> Option<Phase> {
+    pub fn phase(&self, host: &Identity) -> Option<RecordPhase> {
         self.get(host).map(ServerRecord::phase)
     }
 
@@ -99,7 +99,9 @@ impl Records {
 
     /// Notes what an answer or a failed call says. This is not worth a write.
     pub fn note(&mut self, host: &Identity, seen: Option<i64>, failure: Option<&str>) {
-        if let Some(record) = self.servers.get_mut(host).filter(|record| record.phase() == Phase::Serving) {
+        if let Some(record) =
+            self.servers.get_mut(host).filter(|record| record.phase() == RecordPhase::Serving)
+        {
             record.seen = seen.unwrap_or(record.seen);
             record.failure = failure.map(str::to_owned).or(record.failure.take().filter(|_| seen.is_none()));
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use super::record::{Phase, ServerRecord};
+use super::record::{RecordPhase, ServerRecord};
 use super::schedule::DAY;
 use super::{Rollout, RolloutState, seconds};
 use crate::model::{CredentialView, CredentialsView, EXPIRY_DAYS, HostState, OwnCredential, RolloutView};
@@ -30,7 +30,7 @@ pub struct RecordView {
 
 fn is_stranded(record: &ServerRecord, now: i64) -> bool {
     let has_expired = record.credential.expires.is_some_and(|expires| expires <= now);
-    record.phase().is_stranded() || (has_expired && record.phase() != Phase::Absent)
+    record.phase().is_stranded() || (has_expired && record.phase() != RecordPhase::Absent)
 }
 
 impl Rollout {
@@ -77,7 +77,9 @@ impl Rollout {
     }
 
     fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
-        self.settings.issues_credentials && record.credential.issued == 0 && record.phase() == Phase::Serving
+        self.settings.issues_credentials
+            && record.credential.issued == 0
+            && record.phase() == RecordPhase::Serving
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
@@ -98,7 +100,7 @@ impl Rollout {
                 view.stranded += 1;
                 continue;
             }
-            let Some(expires) = credential.expires.filter(|_| record.phase() != Phase::Absent) else {
+            let Some(expires) = credential.expires.filter(|_| record.phase() != RecordPhase::Absent) else {
                 continue;
             };
             view.token_unknown += usize::from(credential.provisioning_expires.is_none());
@@ -135,7 +137,7 @@ impl Rollout {
         let state = self.lock();
         let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
         // While it restarts, it still answers in provisioning mode.
-        (record.phase() != Phase::Configuring).then_some(record.seen)
+        (record.phase() != RecordPhase::Configuring).then_some(record.seen)
     }
 
     pub(crate) fn knows(&self, host: &Identity) -> bool {
@@ -173,10 +175,14 @@ impl Rollout {
             }
         });
         let note = match (record.phase(), &record.serves_as) {
-            (Phase::Absent, _) => Some("it has not answered for long".to_owned()),
-            (Phase::Called, _) if record.called_back => Some("called back into provisioning mode".to_owned()),
-            (Phase::Lost | Phase::Returned, _) => record.failure.clone(),
-            (Phase::Unverified, _) => Some("only its credentials are known; it is not monitored".to_owned()),
+            (RecordPhase::Absent, _) => Some("it has not answered for long".to_owned()),
+            (RecordPhase::Called, _) if record.called_back => {
+                Some("called back into provisioning mode".to_owned())
+            }
+            (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.clone(),
+            (RecordPhase::Unverified, _) => {
+                Some("only its credentials are known; it is not monitored".to_owned())
+            }
             _ if self.has_unknown_expiry(record) => {
                 Some("it is running, but the expiry of its credentials is unknown".to_owned())
             }
@@ -196,7 +202,9 @@ impl Rollout {
         let (now, until) = (self.now(), self.now().saturating_add(seconds(within)));
         let expires =
             |record: &ServerRecord| record.credential.expires.is_some_and(|expires| expires <= until);
-        self.select(|record| is_stranded(record, now) || (expires(record) && record.phase() != Phase::Absent))
+        self.select(|record| {
+            is_stranded(record, now) || (expires(record) && record.phase() != RecordPhase::Absent)
+        })
     }
 
     /// The running servers without a record.
@@ -218,7 +226,7 @@ impl Rollout {
     pub fn called(&self) -> usize {
         let state = self.lock();
         let is_called = |record: &ServerRecord| {
-            record.phase() == Phase::Called && record.called_back && self.is_own(record)
+            record.phase() == RecordPhase::Called && record.called_back && self.is_own(record)
         };
         state.records.awaited_records().filter(|(_, record)| is_called(record)).count()
     }

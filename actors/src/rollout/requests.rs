@@ -41,9 +41,9 @@ pub struct LeftOut {
 impl RolloutState {
     pub(super) fn obstacle(&self, host: &Identity, requested: bool, now: i64) -> Option<RenewalObstacle> {
         let record = self.records.get(host);
-        if record
-            .is_some_and(|record| record.phase().is_pending() || record.phase() == super::Phase::Returned)
-        {
+        if record.is_some_and(|record| {
+            record.phase().is_pending() || record.phase() == super::RecordPhase::Returned
+        }) {
             return Some(RenewalObstacle::InProgress);
         }
         self.records.schedule.blocks(

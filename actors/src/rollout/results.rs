@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::Identity;
 
-use super::record::{Phase, ServerChange, ServerRecord};
+use super::record::{RecordPhase, ServerChange, ServerRecord};
 
 /// Number of finished results that are kept.
 pub(super) const WINDOW: usize = 200;
@@ -28,9 +28,13 @@ pub(super) struct ChangeResult {
 impl ChangeResult {
     pub fn of(record: &ServerRecord) -> Option<Self> {
         let outcome = match record.phase() {
-            Phase::Called | Phase::Configuring | Phase::Restarting => ChangeOutcome::Pending,
-            Phase::Serving | Phase::Unverified | Phase::Absent => ChangeOutcome::Confirmed,
-            Phase::Returned | Phase::Lost => ChangeOutcome::Lost(record.failure.clone().unwrap_or_default()),
+            RecordPhase::Called | RecordPhase::Configuring | RecordPhase::Restarting => {
+                ChangeOutcome::Pending
+            }
+            RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => ChangeOutcome::Confirmed,
+            RecordPhase::Returned | RecordPhase::Lost => {
+                ChangeOutcome::Lost(record.failure.clone().unwrap_or_default())
+            }
         };
         Some(Self { change: record.change.clone()?, outcome, at: record.since })
     }

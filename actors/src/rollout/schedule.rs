@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use quartermaster_proto::choria::Identity;
 
 use super::pace::Urgency;
-use super::record::{Phase, ServerCredential, ServerRecord};
+use super::record::{RecordPhase, ServerCredential, ServerRecord};
 use super::{Percent, RenewalSettings};
 
 pub(super) const DAY: i64 = 86_400;
@@ -185,5 +185,5 @@ fn wait(expires: i64, now: i64, most: i64) -> i64 {
 }
 
 fn is_running(record: &ServerRecord) -> bool {
-    matches!(record.phase(), Phase::Serving | Phase::Unverified)
+    matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified)
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::brake::{Brake, Clearance};
 use super::bucket::SharedStore;
-use super::record::{Phase, PlannedChange, RecordEvent, ServerChange, StagingSlot};
+use super::record::{PlannedChange, RecordEvent, RecordPhase, ServerChange, StagingSlot};
 use super::servers::PingResult;
 use super::{Rollout, RolloutState};
 use crate::discovery::SeenHost;
@@ -353,7 +353,10 @@ impl Rollout {
         // A server that the helper has renamed returns under its new name.
         let recorded = state.records.recorded_name(host).clone();
         self.move_record(state, &recorded, host);
-        state.records.get(host).is_some_and(|record| record.called_back && record.phase() != Phase::Serving)
+        state
+            .records
+            .get(host)
+            .is_some_and(|record| record.called_back && record.phase() != RecordPhase::Serving)
     }
 
     /// Continues the record of a server that was called back under another name than the one with which it has returned.

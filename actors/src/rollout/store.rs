@@ -6,7 +6,7 @@ use quartermaster_proto::choria::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::record::{Phase, ServerRecord};
+use super::record::{RecordPhase, ServerRecord};
 use super::{Rollout, RolloutState, millis};
 use crate::model::PausedBy;
 
@@ -67,8 +67,8 @@ impl Rollout {
     }
 
     /// The phase of a server whose change went well.
-    pub(super) const fn settled_phase(&self) -> Phase {
-        if self.settings.servers.is_some() { Phase::Serving } else { Phase::Unverified }
+    pub(super) const fn settled_phase(&self) -> RecordPhase {
+        if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
     }
 
     /// Completes a record that an instance of an earlier release may have written just now.

@@ -15,7 +15,7 @@ use super::connection::{Connector, FleetConnectError};
 use super::fault::FaultPlan;
 use super::group::{Group, GroupTask, PowerCommand};
 use super::network::{KeyPool, Network};
-use super::record::{FleetStats, FleetTimes, ServerPhase, ServerRecord, Totals};
+use super::record::{EmulatedHistory, FleetStats, FleetTimes, ServerPhase, Totals};
 use super::server::EmulatedServer;
 
 /// Maximum number of queued commands per connection.
@@ -313,7 +313,7 @@ fn identities(format: &str, servers: usize) -> Result<Vec<Identity>, FleetError>
 #[derive(Debug, Clone, Serialize)]
 pub struct ServerReport {
     #[serde(flatten)]
-    pub record: ServerRecord,
+    pub record: EmulatedHistory,
     /// `configure` calls after the first one, except those after a return to provisioning mode.
     pub duplicate_configures: u32,
     /// The server's faults, as text.

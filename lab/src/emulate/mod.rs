@@ -27,7 +27,7 @@ pub(crate) use network::{Certified, NetworkError, sign_request};
 pub use prepare::{NetworkFiles, PrepareSettings, prepare};
 pub(crate) use prepare::{PrepareError, PreparedNetworks};
 pub(crate) use record::FleetTimes;
-pub use record::{FleetStats, ServerPhase, ServerRecord};
+pub use record::{EmulatedHistory, FleetStats, ServerPhase};
 pub use reply::Malformation;
 
 use std::fmt::Write as _;

@@ -49,7 +49,7 @@ pub struct Configured {
 }
 
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct ServerRecord {
+pub struct EmulatedHistory {
     pub phase: ServerPhase,
     pub configures: u32,
     pub configured: Vec<Configured>,
@@ -88,7 +88,7 @@ pub struct ServerRecord {
     pub cycle_ms: Option<u64>,
 }
 
-impl ServerRecord {
+impl EmulatedHistory {
     /// How often it returned to provisioning mode, for any reason.
     pub(super) fn returns(&self) -> u32 {
         self.relapses + self.resets

@@ -19,7 +19,7 @@ use super::agents::{self, Refusal};
 use super::fault::{DrawnFault, ServerFault};
 use super::fleet::EmulatorSettings;
 use super::network::seeded;
-use super::record::{Configured, FleetEvent, ServerPhase, ServerRecord};
+use super::record::{Configured, EmulatedHistory, FleetEvent, ServerPhase};
 use super::reply;
 use super::reply::Malformation;
 
@@ -71,7 +71,7 @@ pub struct EmulatedServer {
     pub(super) identity: Identity,
     pub(super) settings: Arc<EmulatorSettings>,
     pub(super) random: Xoshiro256PlusPlus,
-    pub(super) record: ServerRecord,
+    pub(super) record: EmulatedHistory,
     pub(super) memory: ServerMemory,
     pub(super) disk: ServerDisk,
     pub(super) faults: Box<[DrawnFault]>,
@@ -118,7 +118,7 @@ impl EmulatedServer {
             faults: settings.faults.draw(settings.seed, identity.as_str()).into(),
             identity,
             settings,
-            record: ServerRecord::default(),
+            record: EmulatedHistory::default(),
             memory: ServerMemory::default(),
             disk: ServerDisk::default(),
             powered_at: None,
@@ -135,7 +135,7 @@ impl EmulatedServer {
         self.memory.serving.as_ref().map_or(self.identity.as_str(), |serving| &serving.identity)
     }
 
-    pub fn record(&self) -> &ServerRecord {
+    pub fn record(&self) -> &EmulatedHistory {
         &self.record
     }
 

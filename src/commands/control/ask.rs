@@ -12,10 +12,8 @@ use tokio::time::Instant;
 use super::args::AccessArgs;
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
-use crate::operate::RequestFields;
+use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 
-/// Hosts per request, few enough for the default message size limit of brokers.
-const PAGE: usize = 500;
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete.
 const QUIET: Duration = Duration::from_millis(300);
 /// Maximum number of replies, far above any real number of instances.
@@ -176,7 +174,7 @@ impl<'a> Instances<'a> {
     pub async fn hosts(&self, mut fields: RequestFields) -> Result<InstanceReplies, AskFault> {
         let most = fields.get("most").and_then(Value::as_u64).unwrap_or(100);
         let wanted = if most == 0 { usize::MAX } else { usize::try_from(most).unwrap_or(usize::MAX) };
-        fields.insert("most".to_owned(), wanted.min(PAGE).into());
+        fields.insert("most".to_owned(), wanted.min(HOSTS_PER_MESSAGE).into());
         let mut replies = self.ask("hosts", fields.clone()).await?;
         let mut errors = Vec::new();
         for reply in &mut replies.replies {
@@ -185,7 +183,7 @@ impl<'a> Instances<'a> {
                 let left = wanted.saturating_sub(listed(body).len());
                 let Some(next) = body.get("next").filter(|next| !next.is_null() && left > 0) else { break };
                 fields.insert("after".to_owned(), next.clone());
-                fields.insert("most".to_owned(), left.min(PAGE).into());
+                fields.insert("most".to_owned(), left.min(HOSTS_PER_MESSAGE).into());
                 let more = self.request(Some(&reply.instance), "hosts", fields.clone()).await;
                 let mut more = match more.ok().and_then(|replies| replies.replies.into_iter().next()) {
                     Some(InstanceReply { body: Ok(more), .. }) => more,

@@ -18,7 +18,9 @@ use serde_json::{Value, json};
 
 use super::ask::{InstanceReplies, InstanceReply};
 use crate::operate::compat::json::with_exit;
-use crate::operate::{ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, retry_summary};
+use crate::operate::{
+    ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, counts_of, retry_summary,
+};
 
 /// All replies as one JSON object, for scripts.
 pub fn json(replies: &InstanceReplies) -> String {
@@ -102,19 +104,13 @@ fn escaped(value: &Value) -> Value {
 
 /// The servers of all instances of one cluster, each once.
 fn total(replies: &InstanceReplies) -> Option<String> {
-    let all: Vec<_> =
-        replies.bodies().filter_map(|body| Some(read::<StatusReply>(body).ok()?.status)).collect();
-    let [first, _, ..] = all.as_slice() else { return None };
-    let count = |state| {
-        let counts = all.iter().map(|status| status.fleet.counts.of(state));
-        let is_recorded = matches!(
-            state,
-            HostState::Restarting | HostState::Serving | HostState::Unconfirmed | HostState::Absent
-        );
-        if is_recorded && !first.rollout.is_partial { counts.max().unwrap_or(0) } else { counts.sum() }
-    };
-    let is_one_cluster = all.iter().all(|status| status.cluster != "off" && status.site == first.site);
-    is_one_cluster.then(|| format!("all {} instances: {}\n", all.len(), by_state(count)))
+    let all: Vec<StatusReply> = replies.bodies().filter_map(|body| read(body).ok()).collect();
+    let (first, others) = all.split_first().filter(|(_, others)| !others.is_empty())?;
+    let mut counts = first.status.fleet.counts;
+    counts.join(&counts_of(others));
+    let is_one_cluster =
+        all.iter().all(|one| one.status.cluster != "off" && one.status.site == first.status.site);
+    is_one_cluster.then(|| format!("all {} instances: {}\n", all.len(), by_state(|state| counts.of(state))))
 }
 
 fn by_state(count: impl Fn(HostState) -> usize) -> String {
@@ -228,12 +224,7 @@ fn hosts(replies: &InstanceReplies) -> String {
         .iter()
         .flat_map(|report| report.page.hosts.iter().map(|host| (host, &report.instance)))
         .collect();
-    let is_settled = |host: &HostView| {
-        matches!(host.state, HostState::Serving | HostState::Unconfirmed | HostState::Absent)
-    };
-    rows.sort_by_key(|(host, _)| {
-        (&host.identity, host.failure.is_none(), is_settled(host), host.result.is_none())
-    });
+    rows.sort_by_key(|(host, _)| (&host.identity, host.rank()));
     rows.dedup_by_key(|(host, _)| &host.identity);
     for (host, instance) in rows {
         let failure = host.failure.as_ref().map(|failure| failure.error.as_str());

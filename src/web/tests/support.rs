@@ -151,7 +151,7 @@ fn found(query: &HostQuery) -> HostsReport {
     let mut hosts: Vec<_> = all.into_iter().filter(after).collect();
     let next = (hosts.len() > query.most).then(|| hosts[query.most - 1].identity.clone());
     hosts.truncate(query.most);
-    HostsReport { instance: "prov1.example.net".to_owned(), page: HostPage { hosts, next, total } }
+    HostsReport { instance: "prov1.example.net".to_owned(), page: HostPage { hosts, next, total, shared: 0 } }
 }
 
 fn host(name: &str) -> Result<Value, OperateError> {

@@ -119,7 +119,7 @@ async fn a_frozen_leader_that_wakes_sends_nothing_and_no_server_is_configured_by
     members[0].process().signal(Signal::CONT);
     members[0].becomes("standby").await;
     eventually_within(PATIENCE, "the cycles of the first one have ended", || {
-        let fleet = &members[0].process().status()["fleet"];
+        let fleet = &members[0].process().status()["fleet"]["own"];
         fleet["provisioning"] == 0 && fleet["waiting"] == 0
     })
     .await;

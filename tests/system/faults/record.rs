@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use quartermaster_actors::journal::{AttemptRecord, HistoryLimits, JournalHandle, StepRecord};
 use quartermaster_actors::model::AttemptResult;
-use quartermaster_lab::emulate::{ServerRecord, ServerReport};
+use quartermaster_lab::emulate::{EmulatedHistory, ServerReport};
 use quartermaster_proto::choria::Identity;
 
 use crate::support::proxy::now_ms;
@@ -86,7 +86,7 @@ fn account_of_several<'a>(attempts: impl Iterator<Item = (usize, &'a AttemptReco
 }
 
 /// What is wrong with a host according to the records, if anything.
-fn complaint(record: &ServerRecord, account: &Account) -> Option<String> {
+fn complaint(record: &EmulatedHistory, account: &Account) -> Option<String> {
     let relapses = usize::try_from(record.relapses).unwrap();
     let repeated = record.repetitions().count();
     let unanswered = usize::try_from(account.sent - account.answered).unwrap();
@@ -124,7 +124,7 @@ pub fn complaints(journals: &[PathBuf], servers: &BTreeMap<String, ServerReport>
 }
 
 /// The history of a host, from the host itself and from the records, one event per line.
-fn told(record: &ServerRecord, attempts: &[(usize, AttemptRecord)]) -> String {
+fn told(record: &EmulatedHistory, attempts: &[(usize, AttemptRecord)]) -> String {
     let done =
         record.configured.iter().map(|one| format!("  configured at {}, sent at {}", one.at_ms, one.sent_ms));
     let noted = attempts.iter().map(|(instance, one)| {
@@ -217,7 +217,7 @@ fn what_one_instance_noted_before_it_died_another_cannot_know() {
 
 #[test]
 fn a_configure_that_is_on_no_record_is_found() {
-    let mut server = ServerRecord { configures: 2, ..ServerRecord::default() };
+    let mut server = EmulatedHistory { configures: 2, ..EmulatedHistory::default() };
     let account = Account { again: 0, sent: 1, answered: 1, trimmed: false };
     assert_eq!(complaint(&server, &account).unwrap(), "configured 2 times, of 1 on record");
     server.configures = 1;

@@ -177,7 +177,7 @@ impl Field {
         assert_eq!(panics["panicked"], 0, "an actor panicked");
     }
 
-    fn record(&self, name: &str) -> quartermaster_lab::emulate::ServerRecord {
+    fn record(&self, name: &str) -> quartermaster_lab::emulate::EmulatedHistory {
         let stranger = self.strangers.iter().find(|(known, _)| known == name).map(|(_, fleet)| fleet);
         stranger.unwrap_or(&self.fleet).server(name).unwrap().record
     }

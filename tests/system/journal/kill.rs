@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quartermaster_lab::emulate::{FaultPlan, Fleet, ServerPhase, ServerRecord};
+use quartermaster_lab::emulate::{EmulatedHistory, FaultPlan, Fleet, ServerPhase};
 use rustix::process::Signal;
 
 use crate::support::site::{PATIENCE, Process, Site};
@@ -135,7 +135,7 @@ impl Bench {
 /// A server whose provisioner was killed.
 struct Killed {
     server: String,
-    record: ServerRecord,
+    record: EmulatedHistory,
     at_ms: i64,
 }
 

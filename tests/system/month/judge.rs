@@ -112,7 +112,9 @@ impl Account {
             let listed = self.hosts.values().filter(|host| host["state"] == state).count();
             let (counted, measured) =
                 (&self.status["fleet"][state], self.metric("quartermaster_hosts", &format!("\"{state}\"")));
-            (*counted != listed || counted.as_f64() != Some(measured)).then(|| {
+            // In a cluster, the metrics of an instance only have what it knows by itself.
+            let own = self.status["fleet"].get("own").map_or(counted, |own| &own[state]);
+            (*counted != listed || own.as_f64() != Some(measured)).then(|| {
                 format!("{state}: {listed} listed, {counted} in the status, {measured} in the metrics")
             })
         })

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::{EmulatorSettings, FaultPlan, Fleet, ServerPhase, ServerRecord};
+use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, FaultPlan, Fleet, ServerPhase};
 
 use super::events::is_running;
 use crate::support::proxy::now_ms;
@@ -41,7 +41,7 @@ const GROUPS: [(Group, &str, usize, u64, &str); 7] = [
 #[derive(Debug)]
 pub struct Machine {
     pub group: Group,
-    pub record: ServerRecord,
+    pub record: EmulatedHistory,
     /// When it was first seen in this phase with this configuration.
     pub since: Instant,
     pub is_broken: bool,
@@ -72,7 +72,7 @@ pub struct Machines {
     fleets: BTreeMap<Group, (Fleet, usize)>,
     /// All that were started, except clones.
     pub all: BTreeMap<String, Machine>,
-    pub clones: BTreeMap<String, ServerRecord>,
+    pub clones: BTreeMap<String, EmulatedHistory>,
     /// Names of two provisioned machines. Nothing is expected of these.
     pub ambiguous: BTreeSet<String>,
 }
@@ -165,7 +165,7 @@ impl Machines {
                 }
                 let machine = self.all.entry(name).or_insert_with(|| Machine {
                     group: *group,
-                    record: ServerRecord::default(),
+                    record: EmulatedHistory::default(),
                     since: Instant::now(),
                     is_broken: server.faults.iter().any(|fault| fault == "NoReturn"),
                     has_served: false,

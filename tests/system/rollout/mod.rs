@@ -4,3 +4,4 @@ mod cluster;
 mod duplicates;
 mod running;
 mod staging;
+mod whole;

@@ -226,9 +226,20 @@ impl Process {
 
     /// Status and body of a page; `None` while it doesn't listen.
     pub fn get(&self, path: &str) -> Option<(u16, String)> {
+        self.request(&format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n"))
+    }
+
+    /// Like [`Self::get`], for a change with this admin token.
+    pub fn post(&self, path: &str, token: &str, body: &str) -> Option<(u16, String)> {
+        let head =
+            format!("Host: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: {}", body.len());
+        self.request(&format!("POST {path} HTTP/1.0\r\n{head}\r\n\r\n{body}"))
+    }
+
+    fn request(&self, request: &str) -> Option<(u16, String)> {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.monitor)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
+        stream.write_all(request.as_bytes()).ok()?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).ok()?;
         let (head, body) = answer.split_once("\r\n\r\n")?;

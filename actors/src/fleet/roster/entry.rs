@@ -8,7 +8,7 @@ use quartermaster_providers::steps::StepLog;
 
 use super::Sighting;
 use super::queue::QueuePosition;
-use crate::host::Resume;
+use crate::host::Commitment;
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
 use crate::model::{AttemptResult, CycleError, HostState};
 
@@ -115,8 +115,7 @@ pub struct RosterEntry {
     pub waited: Duration,
     /// The helper's decision, kept while another provisioner holds the server's lock.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// Where the next cycle continues, because the server may be configured already. `None`: it starts with the first step.
-    pub(super) resume: Option<Resume>,
+    pub(super) commitment: Commitment,
     /// The log of provider steps, until they are finished or undone.
     pub steps: Option<StepLog>,
     /// True if `Counts::pending_undo` includes this server.
@@ -133,13 +132,13 @@ pub struct RosterEntry {
 
 impl RosterEntry {
     /// Creates an entry with a placeholder state. The caller must set the real one.
-    pub const fn new(now: Instant) -> Self {
+    pub fn new(now: Instant) -> Self {
         Self {
             state: ServerState::Unconfirmed { command: LastCommand::Restart, since: now, began: now },
             history: ServerHistory::new(now),
             waited: Duration::ZERO,
             decision: None,
-            resume: None,
+            commitment: Commitment::default(),
             steps: None,
             counted: false,
             due: None,

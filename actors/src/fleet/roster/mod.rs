@@ -27,7 +27,7 @@ pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
 pub use self::sightings::Sighting;
 pub(crate) use self::sightings::SightingOutcome;
-use crate::host::Resume;
+use crate::host::Commitment;
 use crate::journal::LastCommand;
 use crate::model::Counts;
 pub use settings::{RetryPolicy, RosterSettings};
@@ -60,8 +60,8 @@ pub struct Admission {
     pub attempt: u32,
     /// The helper's decision from an earlier cycle in which the server was busy.
     pub decision: Option<Arc<HelperReply>>,
-    /// Where to continue an interrupted cycle.
-    pub resume: Option<Resume>,
+    /// It is revoked when the cycle ends or is replaced.
+    pub commitment: Commitment,
     /// Time in the queue.
     pub waited: Duration,
 }
@@ -192,7 +192,7 @@ impl Roster {
                 cycle,
                 attempt: entry.attempt(),
                 decision: entry.decision.take(),
-                resume: entry.resume.clone(),
+                commitment: entry.commitment.clone(),
                 waited: entry.waited,
             };
             let (since, phase) = (now, ContactPhase::Contacting);
@@ -233,17 +233,11 @@ impl Roster {
         });
     }
 
-    /// Records that this cycle is about to change its server. `resume` is where the next cycle continues if this one is
-    /// interrupted; `None` means that it starts over. Returns false if the cycle no longer belongs to the roster. Then
-    /// the server must not be configured.
-    pub fn commit(&mut self, cycle: u64, resume: impl Into<Option<Resume>>) -> bool {
-        let Some(identity) = self.cycles.get(&cycle) else { return false };
-        let Some(entry) = self.hosts.get_mut(identity) else { return false };
-        let is_in_cycle = matches!(entry.state, ServerState::Provisioning { .. });
-        if is_in_cycle {
-            entry.resume = resume.into();
-        }
-        is_in_cycle
+    /// Commits as this cycle would.
+    #[cfg(test)]
+    pub(crate) fn commit(&self, cycle: u64, resume: crate::host::Resume) -> bool {
+        let entry = self.cycles.get(&cycle).and_then(|identity| self.hosts.get(identity));
+        entry.is_some_and(|entry| entry.commitment.commit(Some(resume)))
     }
 
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
@@ -270,7 +264,7 @@ impl Roster {
     fn enqueue(&mut self, identity: &Identity, now: Instant, priority: Priority) {
         let Some(entry) = self.hosts.get(identity) else { return };
         let priority = match entry.state {
-            _ if entry.resume.is_some() => Priority::Unfinished,
+            _ if entry.commitment.resume().is_some() => Priority::Unfinished,
             ServerState::Restarting { command: LastCommand::Update | LastCommand::Reprovision, .. } => {
                 Priority::Returned
             }

@@ -76,17 +76,17 @@ impl Roster {
     pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
         let entry = self.hosts.get(identity)?;
         let is_at_work = matches!(entry.state, ServerState::Provisioning { phase, .. }
-            if phase == ContactPhase::Talking || entry.resume.is_some());
+            if phase == ContactPhase::Talking || entry.commitment.resume().is_some());
         if is_at_work { None } else { self.forget(identity).1 }
     }
 
     /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns the number
     /// of the cycle, which no longer belongs to the roster.
     pub fn forget(&mut self, identity: &Identity) -> (ForgetOutcome, Option<u64>) {
-        let Some(entry) = self.hosts.get(identity) else { return (ForgetOutcome::Unknown, None) };
+        let Some(entry) = self.hosts.get_mut(identity) else { return (ForgetOutcome::Unknown, None) };
         let mut ended = None;
         if let ServerState::Provisioning { cycle, .. } = entry.state {
-            if entry.must_continue() {
+            if !entry.commitment.revoke_unless_unfinished() {
                 return (ForgetOutcome::Committed, None);
             }
             self.cycles.remove(&cycle);

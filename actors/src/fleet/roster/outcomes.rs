@@ -38,14 +38,14 @@ pub enum AfterCycle {
 
 impl Roster {
     /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something. Must be called
-    /// before [`Self::finish`]. If a cycle's actor ends without a result, this is not called, and `resume` is kept.
+    /// before [`Self::finish`]. If a cycle's actor ends without a result, this is not called, and its commitment is kept.
     pub(crate) fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
         if let Some(identity) = self.cycles.get(&cycle)
             && let Some(entry) = self.hosts.get_mut(identity)
         {
             entry.decision = decision;
             if !unfinished {
-                entry.resume = None;
+                entry.commitment.set(None);
             }
         }
     }
@@ -53,7 +53,8 @@ impl Roster {
     /// Handles the end of a cycle.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
         let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
-        let Some(entry) = self.hosts.get(&identity) else { return AfterCycle::Unknown };
+        let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
+        entry.commitment.revoke();
         let (began, phase, serves) = match entry.state {
             ServerState::Provisioning { cycle: current, since, phase, serves } if current == cycle => {
                 (since, phase, serves)
@@ -68,7 +69,7 @@ impl Roster {
             // provider steps until the next discovery: if the server answers it, undo them.
             CycleOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
                 entry.succeed();
-                entry.resume = Some(Resume::Undo);
+                entry.commitment.set(Some(Resume::Undo));
                 self.settle(&identity, ServerState::Serving { since: now, by_event: true });
                 self.schedule(&identity, now + 2 * self.settings.interval);
                 AfterCycle::Done { serves }
@@ -149,7 +150,7 @@ impl Roster {
     fn is_probably_forged(&self, identity: &Identity) -> bool {
         let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
         self.hosts.get(identity).is_some_and(|entry| {
-            (is_crowded || !entry.answered) && entry.resume.is_none() && entry.steps.is_none()
+            (is_crowded || !entry.answered) && entry.commitment.resume().is_none() && entry.steps.is_none()
         })
     }
 
@@ -177,7 +178,8 @@ impl Roster {
         self.keepers += 1;
         let lost: Vec<_> = self.cycles.drain().collect();
         for (_, identity) in &lost {
-            let Some(entry) = self.hosts.get(identity) else { continue };
+            let Some(entry) = self.hosts.get_mut(identity) else { continue };
+            entry.commitment.revoke();
             let ServerState::Provisioning { since, .. } = entry.state else { continue };
             let committed = entry.must_continue();
             self.update_steps(identity, &CycleOutcome::Interrupted, false);

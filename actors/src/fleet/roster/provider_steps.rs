@@ -8,7 +8,7 @@ use quartermaster_providers::steps::{Ledger, StepLog, UnresolvedStep};
 
 use super::queue::Priority;
 use super::{Roster, RosterEntry, ServerState};
-use crate::host::Resume;
+use crate::host::{Commitment, Resume};
 use crate::journal::{LastCommand, SavedState, UNREADABLE_CAUSE};
 use crate::model::{Counts, CycleOutcome};
 
@@ -22,12 +22,12 @@ pub struct AbandonedSteps {
 impl RosterEntry {
     /// The next cycle continues where the last one was interrupted.
     pub(crate) fn must_continue(&self) -> bool {
-        self.resume.as_ref().is_some_and(|resume| *resume != Resume::Undo)
+        self.commitment.must_continue()
     }
 
     /// The next cycle only undoes provider steps.
     pub(super) fn must_undo(&self) -> bool {
-        self.resume == Some(Resume::Undo)
+        self.commitment.resume() == Some(Resume::Undo)
     }
 
     /// An operator must decide how to continue.
@@ -56,7 +56,7 @@ impl RosterEntry {
         self.steps = Some(StepLog::of(ledger));
         let restarts = matches!(state, SavedState::Restarting { command: LastCommand::Restart, .. });
         if undoing || !(restarts || self.must_continue()) {
-            self.resume = Some(Resume::Undo);
+            self.commitment.set(Some(Resume::Undo));
         }
         true
     }
@@ -71,7 +71,7 @@ impl RosterEntry {
 
     /// Discards the interrupted cycle. If it has executed provider steps, they are undone.
     pub(super) fn drop_resume(&mut self) {
-        self.resume = self.has_steps_to_undo().then_some(Resume::Undo);
+        self.commitment.set(self.has_steps_to_undo().then_some(Resume::Undo));
     }
 }
 
@@ -127,7 +127,7 @@ impl Roster {
             return self.finish_steps(identity);
         }
         if !provisioned && (undoing || !entry.must_continue()) {
-            entry.resume = Some(Resume::Undo);
+            entry.commitment.set(Some(Resume::Undo));
         }
     }
 
@@ -138,7 +138,7 @@ impl Roster {
         {
             entry.uncount(&mut self.counts);
             if entry.must_undo() {
-                entry.resume = None;
+                entry.commitment.set(None);
             }
             self.finished_steps.push(identity.clone());
         }
@@ -163,7 +163,7 @@ impl Roster {
             self.finish_steps(identity);
             return false;
         }
-        entry.resume = Some(Resume::Undo);
+        entry.commitment.set(Some(Resume::Undo));
         true
     }
 
@@ -182,8 +182,8 @@ impl Roster {
             self.finished_steps.push(host);
             return;
         }
-        let (steps, resume) = (Some(StepLog::of(ledger)), Some(Resume::Undo));
-        let entry = RosterEntry { steps, resume, answered: true, ..RosterEntry::new(now) };
+        let (steps, commitment) = (Some(StepLog::of(ledger)), Commitment::new(Some(Resume::Undo)));
+        let entry = RosterEntry { steps, commitment, answered: true, ..RosterEntry::new(now) };
         self.insert(&host, entry);
         self.enqueue(&host, now, Priority::Unfinished);
     }

@@ -6,7 +6,7 @@ use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
 use super::{RESTART_GRACE, Roster, RosterEntry, ServerState, UPDATE_GRACE};
-use crate::host::{Material, Resume};
+use crate::host::{Commitment, Material, Resume};
 use crate::journal::{Clocks, LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
 use crate::model::Step;
 
@@ -37,14 +37,15 @@ impl Roster {
             },
             ServerState::Failed { since } => SavedState::Failed { since_ms: wall(since) },
         };
-        let is_new = entry.history.failures == 0 && entry.history.lost == 0 && entry.resume.is_none();
+        let is_new =
+            entry.history.failures == 0 && entry.history.lost == 0 && entry.commitment.resume().is_none();
         if matches!(entry.state, ServerState::Waiting { .. }) && is_new {
             return None;
         }
         Some(SavedServer {
             state,
             history: entry.history.clone().map_times(wall),
-            unfinished: match entry.resume {
+            unfinished: match entry.commitment.resume() {
                 Some(Resume::Configure(_)) => Some(Unfinished::Configure),
                 Some(Resume::Restart { sent: false }) => Some(Unfinished::Restart),
                 Some(Resume::Restart { sent: true }) => Some(Unfinished::Restarted),
@@ -59,20 +60,20 @@ impl Roster {
         let RestoredServer { host, server, interrupted, material, steps } = restored;
         let mut entry = RosterEntry {
             history: server.history.map_times(|wall_ms| clocks.past(wall_ms)),
-            resume: match server.unfinished {
+            commitment: Commitment::new(match server.unfinished {
                 // Without the saved data, the cycle starts over.
                 Some(Unfinished::Configure) => material.map(|json| Resume::Configure(Material::new(json))),
                 Some(Unfinished::Restart) => Some(Resume::Restart { sent: false }),
                 Some(Unfinished::Restarted) => Some(Resume::Restart { sent: true }),
                 None => None,
-            },
+            }),
             answered: true,
             ..RosterEntry::new(clocks.now)
         };
         if steps.is_some_and(|ledger| !entry.restore_steps(ledger, &server.state)) {
             self.finished_steps.push(host.clone());
         }
-        let unfinished = entry.resume.is_some();
+        let unfinished = entry.commitment.resume().is_some();
         self.insert(&host, entry);
         if let Some(interrupted) = interrupted {
             return self.restore_interrupted(&host, interrupted.last_change, unfinished, clocks);

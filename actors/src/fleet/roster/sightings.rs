@@ -267,7 +267,7 @@ impl Roster {
             entry.decision = None;
             // A pending undo is cleared together with the step log below.
             if entry.must_continue() {
-                entry.resume = None;
+                entry.commitment.set(None);
             }
         }
         self.finish_steps(identity);

@@ -27,9 +27,9 @@ use tokio::time::Instant;
 
 use crate::control::{LeadingUntil, RunState};
 use crate::host::{
-    ClaimPort, ClaimedHost, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport, CycleSettings,
-    CycleStart, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner, LinkPort, Resume,
-    SiteSteps, VaultPort,
+    ClaimPort, ClaimedHost, Commitment, CycleContext, CycleEnd, CycleEvent, CycleProgress, CycleReport,
+    CycleSettings, CycleStart, Features, HelperAnswer, HelperFailure, HelperPort, HostProvisioner, LinkPort,
+    Resume, SiteSteps, VaultPort,
 };
 use crate::journal::JournalHandle;
 use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
@@ -220,6 +220,8 @@ struct Stage {
     flag: Mutex<Option<ConflictFlag>>,
     run_state: watch::Sender<RunState>,
     end: Mutex<Option<CycleEnd>>,
+    commitment: Commitment,
+    /// What was committed when `configure` was last sent.
     unfinished: Mutex<Option<Resume>>,
 }
 
@@ -267,11 +269,11 @@ impl Stage {
             flag: Mutex::default(),
             run_state,
             end: Mutex::default(),
+            commitment: Commitment::new(resume),
             unfinished: Mutex::default(),
         });
         stage.turn(Step::Jwt, true);
         let owner = Owner(Arc::clone(&stage)).start();
-        let committed = Arc::clone(&stage);
         let context = CycleContext {
             settings: Arc::new(settings),
             link: stage.clone(),
@@ -290,13 +292,7 @@ impl Stage {
             number: 1,
             context,
             decision,
-            resume,
-            commit: Arc::new(move |_, resume| {
-                if let Some(Resume::Configure(_)) = resume {
-                    *committed.unfinished.lock().unwrap() = resume;
-                }
-                true
-            }),
+            commitment: stage.commitment.clone(),
             progress: CycleProgress::default(),
             steps,
             owner: owner.clone().recipient(),
@@ -324,7 +320,11 @@ impl Stage {
     }
 
     fn ask(&self, what: impl Into<String>) {
-        self.asked.lock().unwrap().push(what.into());
+        let what = what.into();
+        if what == "configure" {
+            *self.unfinished.lock().unwrap() = self.commitment.resume();
+        }
+        self.asked.lock().unwrap().push(what);
     }
 
     fn note(&self, step: Step, data: Value) {
@@ -430,7 +430,7 @@ fn earlier_step() -> StepLog {
 }
 
 impl ClaimPort for Stage {
-    fn take(&self, _: Identity, _: bool) -> Boxed<Option<Arc<dyn ClaimedHost>>> {
+    fn take(&self, _: Identity, _: bool, _: Commitment) -> Boxed<Option<Arc<dyn ClaimedHost>>> {
         Box::pin(async { None })
     }
 }

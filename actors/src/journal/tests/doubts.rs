@@ -112,7 +112,7 @@ fn check_waits(folder: &Path, row: &str) {
             assert_eq!(roster.counts().undecided, 1);
         }
         assert!(roster.retry(&web1(), now));
-        assert_eq!(roster.admit(now).unwrap().resume, Some(Resume::Undo));
+        assert_eq!(roster.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
     }
     let (journal, _) = start(folder, Instant::now());
     journal.forget(&web1());
@@ -125,7 +125,7 @@ fn check_waits(folder: &Path, row: &str) {
 fn readable_steps_are_undone() {
     for in_cycle in [false, true] {
         let (home, now) = (journal(in_cycle, |_| {}), Instant::now());
-        assert_eq!(start(home.path(), now).1.admit(now).unwrap().resume, Some(Resume::Undo));
+        assert_eq!(start(home.path(), now).1.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
     }
 }
 
@@ -164,7 +164,7 @@ fn unreadable_cycle_of_another_server_holds_nothing() {
     let row = r#"{"entry":"planned","host":"web2"}"#;
     let home = journal(false, |rows| drop(rows.open_table(CYCLES).unwrap().insert((2, 0), row).unwrap()));
     let now = Instant::now();
-    assert_eq!(start(home.path(), now).1.admit(now).unwrap().resume, Some(Resume::Undo));
+    assert_eq!(start(home.path(), now).1.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
 }
 
 #[test]

@@ -168,7 +168,7 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
         rollout.adopt(&mut rollout.lock(), &host(1), serde_json::from_str(&stored).unwrap());
         rollout.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
-        assert_eq!(rollout.lock().records.phase(&host(1)), Some(Phase::Lost));
+        assert_eq!(rollout.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
 }
 

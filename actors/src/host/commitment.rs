@@ -1,0 +1,146 @@
+//! Whether a server may be configured already, and what is then left to do.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use zeroize::Zeroizing;
+
+/// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the same data
+/// again. `Debug` does not print the content, because it contains secrets.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Material(Arc<Zeroizing<String>>);
+
+impl Material {
+    pub fn new(json: Zeroizing<String>) -> Self {
+        Self(Arc::new(json))
+    }
+
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Material {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Material(..)")
+    }
+}
+
+/// Where a cycle continues, instead of starting with the first step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Resume {
+    /// `configure` may have been sent, but no reply arrived: send the same data again.
+    Configure(Material),
+    /// The server is configured: only finish the steps after `configure` and restart it.
+    Restart {
+        /// The restart may have been sent already, so a missing reply is not a failure.
+        sent: bool,
+    },
+    /// Only undo the provider steps of the earlier cycle.
+    Undo,
+}
+
+#[derive(Debug, Default)]
+enum Progress {
+    /// The next cycle starts with the first step.
+    #[default]
+    Open,
+    Resume(Resume),
+    /// The server is configured for a key that it no longer has. The cycle must not stop, but the next one would start over.
+    Outdated,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    progress: Progress,
+    is_revoked: bool,
+}
+
+impl Shared {
+    const fn must_continue(&self) -> bool {
+        matches!(self.progress, Progress::Resume(Resume::Configure(_) | Resume::Restart { .. }))
+    }
+}
+
+/// The one place that knows whether a server may be configured already. The server's entry in the roster owns it, and lends it
+/// to the running cycle and its claim. The journal and the claim's key are written from it.
+#[derive(Debug, Clone, Default)]
+pub struct Commitment(Arc<Mutex<Shared>>);
+
+impl Commitment {
+    pub fn new(resume: Option<Resume>) -> Self {
+        let commitment = Self::default();
+        commitment.set(resume);
+        commitment
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Shared> {
+        // Every change is one assignment.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Where the next cycle continues. `None`: it starts with the first step.
+    pub fn resume(&self) -> Option<Resume> {
+        match &self.lock().progress {
+            Progress::Resume(resume) => Some(resume.clone()),
+            Progress::Open | Progress::Outdated => None,
+        }
+    }
+
+    /// Whether the server may be configured. From then on, neither a pause nor a stop ends its cycle.
+    pub fn is_made(&self) -> bool {
+        let shared = self.lock();
+        shared.must_continue() || matches!(shared.progress, Progress::Outdated)
+    }
+
+    /// Whether the next cycle would only finish what an earlier one began.
+    pub fn must_continue(&self) -> bool {
+        self.lock().must_continue()
+    }
+
+    pub fn set(&self, resume: Option<Resume>) {
+        self.lock().progress = resume.map_or(Progress::Open, Progress::Resume);
+    }
+
+    /// Records that the cycle is about to change its server, and where the next one continues if it is interrupted. Returns
+    /// false if the roster has replaced the cycle, so that another one may be running.
+    pub fn commit(&self, resume: Option<Resume>) -> bool {
+        let shared = &mut *self.lock();
+        match resume {
+            Some(resume) => shared.progress = Progress::Resume(resume),
+            None if shared.must_continue() => shared.progress = Progress::Outdated,
+            None => {}
+        }
+        !shared.is_revoked
+    }
+
+    /// Takes it back from a cycle, whose later commits then fail and reach nobody.
+    pub fn revoke(&mut self) {
+        self.revoke_if(|_| true);
+    }
+
+    /// Like [`Self::revoke`], but returns false and changes nothing if the cycle has to finish.
+    pub(crate) fn revoke_unless_unfinished(&mut self) -> bool {
+        self.revoke_if(|shared| !shared.must_continue())
+    }
+
+    fn revoke_if(&mut self, may: impl FnOnce(&Shared) -> bool) -> bool {
+        let mut shared = self.lock();
+        if !may(&shared) {
+            return false;
+        }
+        // A cycle that has configured its server still restarts it.
+        let left = match shared.progress {
+            Progress::Open | Progress::Resume(Resume::Undo) => Progress::Open,
+            Progress::Resume(_) | Progress::Outdated => Progress::Outdated,
+        };
+        shared.is_revoked = true;
+        let resume = match std::mem::replace(&mut shared.progress, left) {
+            Progress::Resume(resume) => Some(resume),
+            Progress::Open | Progress::Outdated => None,
+        };
+        drop(shared);
+        *self = Self::new(resume);
+        true
+    }
+}

@@ -1,0 +1,114 @@
+//! Tests that the page and the HTTP API of every instance show the whole fleet of a cluster.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use quartermaster_lab::emulate::Fleet;
+use quartermaster_testkit::wait::eventually_equals;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::staging::FLEET_LOGIN;
+use crate::cluster::shared::{share, site};
+use crate::cluster::site::{Member, members};
+use crate::support::eventually;
+use crate::support::site::Site;
+
+const TOKEN: &str = "an-admin-token-of-sufficient-length";
+
+/// Two instances, four servers that serve, and twelve for which the helper fails while the file `broken` exists.
+async fn cluster() -> (Vec<Member>, [Fleet; 2], Site, TempDir) {
+    let (site, dir) = site();
+    let (broken, token) = (site.path("broken"), site.path("admin.token"));
+    std::fs::write(&broken, "").unwrap();
+    std::fs::write(&token, TOKEN).unwrap();
+    std::fs::set_permissions(&token, std::fs::Permissions::from_mode(0o600)).unwrap();
+    site.helper_also(&format!("case $identity in db*) [ -e {} ] && exit 3;; esac", broken.display()));
+    let yaml = format!(
+        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{admin_token_file: {}}}\n{FLEET_LOGIN}",
+        token.display()
+    );
+    let mut members = members(&site, &dir, 2, &yaml);
+    share(&mut members).await;
+    let fleets = [site.servers("web", 4, |_| ()).await, site.servers("db", 12, |_| ()).await];
+    for member in &mut members {
+        eventually("each instance counts all servers", || {
+            let fleet = &member.process().status()["fleet"];
+            fleet["serving"] == 4 && fleet["retrying"] == 12 && fleet["own"]["retrying"] != 12
+        })
+        .await;
+    }
+    (members, fleets, site, dir)
+}
+
+fn get(member: &Member, path: &str) -> Value {
+    let (code, body) = member.process.as_ref().unwrap().get(path).unwrap();
+    assert_eq!(code, 200, "{path}: {body}");
+    serde_json::from_str(&body).unwrap()
+}
+
+/// The names on all pages of five, and the total that each page gives.
+fn paged(member: &Member) -> Value {
+    let (mut names, mut totals, mut after) = (Vec::new(), Vec::new(), String::new());
+    loop {
+        let page = get(member, &format!("/api/v1/hosts?most=5{after}"));
+        names.extend(page["hosts"].as_array().unwrap().iter().map(|host| host["identity"].clone()));
+        totals.push(page["total"].clone());
+        let Some(next) = page["next"].as_str() else { return json!([names, totals]) };
+        after = format!("&after={next}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn every_instance_shows_and_retries_all_servers() {
+    let (members, [web, db], site, _dir) = cluster().await;
+    let names: Vec<_> = db.report().servers.into_keys().chain(web.report().servers.into_keys()).collect();
+    for member in &members {
+        eventually_equals(json!([names, [16, 16, 16, 16]]), || async { paged(member) }).await;
+        eventually_equals(json!(12), || async {
+            get(member, "/api/v1/overview")["failures"][0]["hosts"].clone()
+        })
+        .await;
+        for name in &names[..12] {
+            let path = format!("/api/v1/hosts/{name}");
+            let process = member.process.as_ref().unwrap();
+            eventually("it shows the server's failure", || {
+                process.get(&path).is_some_and(|(_, host)| host.contains(r#""cause":"helper""#))
+            })
+            .await;
+        }
+        eventually("the page lists all", || {
+            let (_, page) = member.process.as_ref().unwrap().get("/hosts").unwrap();
+            names.iter().all(|name| page.contains(name.as_str()))
+        })
+        .await;
+    }
+    std::fs::remove_file(site.path("broken")).unwrap();
+    let process = members[0].process.as_ref().unwrap();
+    let (code, body) =
+        process.post("/api/v1/failures/helper/retry", TOKEN, r#"{"who":"ann","why":"repaired"}"#).unwrap();
+    assert_eq!(
+        (code, &serde_json::from_str::<Value>(&body).unwrap()["retried"]["hosts"]),
+        (200, &json!(12)),
+        "{body}"
+    );
+    db.wait_until_all_provisioned(crate::support::site::PATIENCE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn silent_instance_is_named() {
+    let (mut members, _fleets, _site, _dir) = cluster().await;
+    members[1].process().signal(Signal::STOP);
+    eventually("the other says that it shows a part", || {
+        let status = members[0].process().status();
+        status["warnings"].to_string().contains("may be missing here, because p2.example.net did not answer")
+            && status["fleet"]["retrying"] == status["fleet"]["own"]["retrying"]
+    })
+    .await;
+    members[1].process().signal(Signal::CONT);
+    eventually("it shows all again", || {
+        let status = members[0].process().status();
+        !status["warnings"].to_string().contains("may be missing") && status["fleet"]["retrying"] == 12
+    })
+    .await;
+}
