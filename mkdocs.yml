@@ -27,8 +27,11 @@ nav:
       - tutorial-mesh.md
   - Provision servers:
       - operations.md
+      - init.md
       - upgrading.md
       - configuration.md
+      - rules.md
+      - certificates.md
       - helpers.md
       - renewal.md
       - watching.md

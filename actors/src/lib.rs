@@ -29,6 +29,7 @@ pub mod election;
 pub mod service;
 
 pub mod helper;
+pub mod rules;
 
 pub mod discovery;
 pub mod fleet;

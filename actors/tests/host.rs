@@ -14,7 +14,7 @@ use quartermaster_actors::host::{
 use quartermaster_actors::link::{AgentCall, LinkError};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::testing::{FakeFleet, FakeHelper, FakeHost, run_local};
-use quartermaster_actors::vault::SealedKey;
+use quartermaster_actors::vault::{IssuedCertificate, SealedKey};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
@@ -300,6 +300,10 @@ impl VaultPort for LateKey {
 
     fn issue(&self, _: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
         Box::pin(async { Ok(SecretString::from("token")) })
+    }
+
+    fn certify(&self, _: Identity, _: String) -> Boxed<Result<IssuedCertificate, String>> {
+        Box::pin(async { Err("there is no CA".to_owned()) })
     }
 
     fn seal(&self, _: SecretString, _: String) -> Boxed<Result<SealedKey, String>> {

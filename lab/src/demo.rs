@@ -1,4 +1,4 @@
-//! `quartermaster-lab demo`: one run of `bench` with the sample helper, explained as it goes.
+//! `quartermaster-lab demo`: one run of `bench` in a network of `quartermaster init`, explained as it goes.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -11,9 +11,11 @@ use serde_json::json;
 use crate::bench::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures};
 use crate::program;
 use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_interrupted, work_dir};
+use crate::terminal::wait_for_key;
 
 /// Maximum number of the provisioner's error messages to show.
 const REASONS: usize = 5;
+const NEXT_STEP: &str = "Next, real servers: quartermaster init --broker choria.example.net --names '*.example.net', see docs/tutorial.md";
 
 /// Arguments of `quartermaster-lab demo`.
 #[derive(Debug, Clone, clap::Args)]
@@ -27,12 +29,12 @@ pub struct DemoArgs {
     /// Connections of the fleet
     #[arg(long, value_name = "C", default_value_t = 1)]
     connections: usize,
-    /// The kind of network
-    #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer"])]
-    network: String,
-    /// Use this helper instead of the sample
-    #[arg(long, value_name = "COMMAND", default_value = "sample", hide_default_value = true)]
-    helper: String,
+    /// Use a test network of this kind and a sample helper, instead of `quartermaster init` and rules
+    #[arg(long, value_name = "KIND", value_parser = ["plain", "issuer"])]
+    network: Option<String>,
+    /// Use this helper, in a plain test network by default
+    #[arg(long, value_name = "COMMAND")]
+    helper: Option<String>,
     /// Faults of the servers, see `quartermaster-lab emulate`
     #[arg(long, value_name = "FAULTS")]
     fault: Vec<String>,
@@ -72,8 +74,8 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
         servers: args.servers,
         workers: args.workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)),
         connections: args.connections,
-        network: args.network.clone(),
-        helper: args.helper.clone(),
+        network: args.network.clone().unwrap_or_else(|| "plain".to_owned()),
+        helper: args.helper.clone().unwrap_or_else(|| "sample".to_owned()),
         fault: args.fault.clone(),
         restart_delay: args.restart_delay,
         timeout: args.timeout,
@@ -84,17 +86,33 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
     let mut run =
         BenchRun { programs: &programs, setting: &setting, other: None, dir: &dir, view: &mut view };
     let outcome = until_interrupted(Box::pin(async {
-        let setup = run.stage(&mut children).await?;
+        let uses_rules = args.network.is_none() && args.helper.is_none();
+        let setup =
+            if uses_rules { run.initialise(&mut children).await? } else { run.stage(&mut children).await? };
+        let page = format!("http://127.0.0.1:{}/", setup.monitor);
+        let decided =
+            if uses_rules { "decided by rules".to_owned() } else { format!("helper {}", setting.helper) };
         run.view.say(&format!("broker       {} on 127.0.0.1:{}", programs.nats_server.display(), setup.port));
-        run.view.say(&format!("provisioner  metrics on http://127.0.0.1:{}/metrics", setup.monitor));
-        run.view.say(&format!("fleet        {} servers, helper {}", args.servers, setting.helper));
-        run.measure(&setup, &mut children).await
+        run.view.say(&format!("provisioner  {}, page on {page}", setup.network.config.display()));
+        run.view.say(&format!("fleet        {} servers, {decided}", args.servers));
+        let figures = run.measure(&setup, &mut children).await?;
+        run.view.clear();
+        let _ =
+            writeln!(std::io::stdout(), "{}", if args.json { as_json(&figures) } else { as_text(&figures) });
+        if !args.json && figures.complete() {
+            let _ = writeln!(
+                std::io::stdout(),
+                "
+{NEXT_STEP}"
+            );
+            wait_for_key(&format!("The page stays open on {page} until you press a key.")).await;
+        }
+        Ok(figures)
     }))
     .await;
     view.clear();
     children.stop().await;
     let Some(figures) = outcome? else { return Ok(Exit::Failure) };
-    let _ = writeln!(std::io::stdout(), "{}", if args.json { as_json(&figures) } else { as_text(&figures) });
     if figures.complete() {
         return Ok(Exit::Success);
     }

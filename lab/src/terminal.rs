@@ -1,10 +1,11 @@
 //! Errors and stop signals of the commands.
 
 use std::error::Error;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::text::causes;
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Writes the error with its causes to stderr.
@@ -26,4 +27,26 @@ pub(crate) fn interrupted() -> io::Result<impl Future<Output = ()>> {
             _ = hangup.recv() => {}
         }
     })
+}
+
+/// If a person is at the terminal, shows `prompt` and waits for a key.
+pub(crate) async fn wait_for_key(prompt: &str) {
+    /// Puts the terminal back, also after Ctrl-C.
+    struct Restore(Termios);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            let _ = tcsetattr(std::io::stdin(), OptionalActions::Flush, &self.0);
+        }
+    }
+    let Some(mut mode) = tcgetattr(std::io::stdin()).ok().filter(|_| std::io::stdout().is_terminal()) else {
+        return;
+    };
+    let _restore = Restore(mode.clone());
+    mode.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
+    let _ = tcsetattr(std::io::stdin(), OptionalActions::Flush, &mode);
+    let _ = writeln!(std::io::stdout(), "{prompt}");
+    // A blocking read could not be interrupted.
+    while rustix::io::ioctl_fionread(std::io::stdin()) == Ok(0) {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
 }

@@ -6,12 +6,13 @@ use quartermaster_actors::control::{ControlHandle, LeadingUntil, RunState};
 use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrived, SeenPort};
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot, SharedRoster};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
-use quartermaster_actors::host::CycleContext;
+use quartermaster_actors::host::{CycleContext, ReplyCheck};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, LinkParts, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
+use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::subject;
@@ -51,6 +52,8 @@ pub(super) struct AppParts {
     pub providers: Vec<ProviderHandle>,
     /// Cleans up processes that helpers and providers leave behind.
     pub orphans: Orphans,
+    pub rules: Option<Arc<Rules>>,
+    pub replies: Arc<ReplyCheck>,
     pub slots: ActorSlots,
     /// Empty once the actors are started.
     pub children: Vec<Box<dyn SupervisedChild>>,
@@ -88,7 +91,12 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let link = build_link(config, options.network, &vault, &recorder, &discovery_slot);
 
     let mut factory = ProviderFactory::new(&recorder, options.trace_wire.as_deref())?;
-    let helper = build_helper(config, &control, &mut factory)?;
+    let (rules, faults) = settings::rules(config);
+    if let Some(fault) = faults.errors().next() {
+        return Err(AppError::Rules(fault.to_string()));
+    }
+    let rules = rules.map(Arc::new);
+    let helper = build_helper(config, rules.clone(), &control, &mut factory)?;
     let helper_runner = helper.child(RestartPolicy::standard().at_once());
     let step_providers = step_providers(config, &found, &mut factory)?;
     let ProviderFactory { orphans, handles: providers, children: provider_runners, .. } = factory;
@@ -116,7 +124,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let instance = rollout::Instance {
         identity: config.identity.clone(),
         vault: vault.clone(),
-        digest: rollout::RevisionDigest::new(config),
+        digest: rollout::RevisionDigest::new(config).with(rules.clone()),
         logins: rollout::logins(config),
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
@@ -162,6 +170,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         recorder: recorder.clone(),
         wall_ms: unix_ms,
     };
+    let replies = Arc::clone(&cycles.settings.replies);
     let fleet_settings = FleetSettings {
         cycles,
         threads: HOST_THREADS,
@@ -209,6 +218,8 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         service,
         providers,
         orphans,
+        rules,
+        replies,
         slots,
         children,
     })
@@ -269,15 +280,18 @@ fn discoverer(
     .below("fleet")
 }
 
-/// Creates the site's helper, which runs either as one process per request or as a provider.
+/// Creates the site's helper, which is a process for each request, a provider or rules.
 fn build_helper(
     config: &Config,
+    rules: Option<Arc<Rules>>,
     control: &ControlHandle,
     factory: &mut ProviderFactory,
 ) -> Result<HelperHandle, MetricsError> {
     let (recorder, orphans) = (factory.recorder.clone(), factory.orphans.clone());
     let mut parts = HelperParts::new(settings::helper(config), control.subscribe(), recorder, orphans);
-    if config.helper_protocol == HelperProtocol::Provider {
+    if let Some(rules) = rules {
+        parts = parts.ruled(rules);
+    } else if config.helper_protocol == HelperProtocol::Provider {
         parts = parts.provided(factory.create("provider", settings::helper_provider(config), redact)?);
     }
     Ok(HelperHandle::new(parts))

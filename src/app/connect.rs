@@ -56,7 +56,13 @@ pub(crate) fn connect_check(config: &Config) -> Result<ConnectReport, ConnectErr
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
         overseer.stop(STOP_WITHIN).await;
-        report
+        let report = report?;
+        vault.probe_certificates().await.map_err(|error| ConnectError {
+            key: "certificates.vault",
+            what: quartermaster_runtime::text::chain(&error),
+            help: "see docs/certificates.md#vault".to_owned(),
+        })?;
+        Ok(report)
     })
 }
 

@@ -55,6 +55,8 @@ pub enum AppError {
     /// A step in the configuration is invalid.
     #[error(transparent)]
     Steps(#[from] quartermaster_providers::steps::StepError),
+    #[error("{0}")]
+    Rules(String),
     #[error(transparent)]
     State(#[from] quartermaster_actors::journal::StateDirError),
     #[error("could not set up the metrics")]

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle, LinkParts};
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{InstancePort, SharedStore};
+use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{LoginFile, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
@@ -118,13 +119,16 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
 
 /// Inode, size and time of the last change of a file.
 type FileStamp = Option<(u64, u64, i64, i64)>;
+/// The stamps of all files, and the digest of the rules.
+type RevisionStamp = (Vec<FileStamp>, Vec<u8>);
 
 /// The digest of the configuration and the files that decide what servers get, which are read again when they change.
 pub(super) struct RevisionDigest {
     base: Context,
-    /// The helper, and `jwt_verify_cert` if it is a file.
+    /// The helper, and `jwt_verify_cert` and the CA if they are files.
     files: Vec<PathBuf>,
-    last: Mutex<Option<(Vec<FileStamp>, String)>>,
+    rules: Option<Arc<Rules>>,
+    last: Mutex<Option<(RevisionStamp, String)>>,
 }
 
 impl RevisionDigest {
@@ -136,6 +140,7 @@ impl RevisionDigest {
                 "identity",
                 "files",
                 "choria_config",
+                "choria_cfg",
                 "state_dir",
                 "listen",
                 "monitor_port",
@@ -148,24 +153,39 @@ impl RevisionDigest {
         let mut base = Context::new(&SHA256);
         base.update(format!("{settings}{:?}", config.helper.arguments).as_bytes());
         let key = config.vault.jwt_verify_cert.iter().map(PathBuf::from).filter(|path| path.is_file());
+        let helper = config.rules.is_none().then(|| helper_file(&config.helper));
+        let ca = config
+            .vault
+            .certificates
+            .as_ref()
+            .and_then(|certificates| Some(certificates.ca.as_ref()?.certificate.clone()));
         Self {
             base,
-            files: std::iter::once(helper_file(&config.helper)).chain(key).collect(),
+            files: helper.into_iter().chain(key).chain(ca).collect(),
+            rules: None,
             last: Mutex::new(None),
         }
     }
 
+    pub fn with(self, rules: Option<Arc<Rules>>) -> Self {
+        Self { rules, ..self }
+    }
+
     fn current(&self) -> String {
-        let Self { base, files, last } = self;
+        let Self { base, files, rules, last } = self;
         let metas: Vec<_> = files.iter().map(|file| std::fs::metadata(file).ok()).collect();
         let stamp = |meta: &Option<Metadata>| {
             meta.as_ref().map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec()))
         };
-        let stamps: Vec<_> = metas.iter().map(stamp).collect();
+        let stamps: RevisionStamp = (
+            metas.iter().map(stamp).collect(),
+            rules.as_ref().map(|rules| rules.digest()).unwrap_or_default(),
+        );
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
         last.take_if(|(seen, _)| *seen != stamps);
         let (_, digest) = last.get_or_insert_with(|| {
             let mut digest = base.clone();
+            digest.update(&stamps.1);
             for (file, meta) in files.iter().zip(&metas) {
                 digest.update(&match meta {
                     Some(meta) if meta.len() > MAX_HASHED => {

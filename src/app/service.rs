@@ -98,6 +98,7 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
     let (link, cluster) = (parts.link.clone(), parts.cluster.clone());
     let (discovery, service) = (parts.slots.discovery.clone(), parts.service.handle.clone());
     let journal = config.state_dir.is_some().then(|| parts.journal.clone());
+    let (rules, replies) = (parts.rules.clone(), Arc::clone(&parts.replies));
     Arc::new(Operator {
         instance: config.identity.clone(),
         site: config.site.clone(),
@@ -119,7 +120,15 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
             let open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
             let unsaved = journal.as_ref().is_some_and(|journal| !journal.is_durable());
             let unsaved = unsaved.then_some("the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`");
-            open.then_some(OPEN_TO_ALL).into_iter().chain(unsaved).map(str::to_owned).collect()
+            let broken = rules.as_ref().and_then(|rules| rules.warning());
+            let unfit = replies.warning(quartermaster_runtime::clock::now().seconds());
+            open.then_some(OPEN_TO_ALL)
+                .into_iter()
+                .chain(unsaved)
+                .map(str::to_owned)
+                .chain(broken)
+                .chain(unfit)
+                .collect()
         }),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
         started: Instant::now(),

@@ -1,20 +1,24 @@
 //! Creates the settings of each actor from the configuration, with hints about what to change when no broker can be reached.
 
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
-use quartermaster_actors::host::{CycleSettings, SiteSteps};
+use quartermaster_actors::host::{CycleSettings, ReplyCheck, SiteSteps};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
-use quartermaster_actors::vault::{PROVISIONER_USER, Security, TlsMode, VaultSettings};
+use quartermaster_actors::rules::{Rules, RulesSite};
+use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, StartMode};
 
-use crate::config::{Config, ControlConfig, FleetConfig};
+use quartermaster_runtime::config::Faults;
+
+use crate::config::{Brokers, Config, ControlConfig, FleetConfig};
 
 /// A helper's provider process exits after being idle for this long.
 const IDLE_STOP: Duration = Duration::from_mins(5);
@@ -36,8 +40,38 @@ pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -
         csr: CsrPolicy { deny, names: config.csr_names.clone() },
         reserved_names,
         steps,
+        replies: Arc::new(ReplyCheck::new(network(config), config.strict)),
         ..config.cycle.clone()
     }
+}
+
+/// The network that servers are to join.
+pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
+    let fleet = config.fleet.as_ref();
+    let collectives = fleet.map(|fleet| fleet.collectives.clone()).unwrap_or_default();
+    let lists_brokers = matches!(config.broker.servers, Servers::List(_));
+    let token = fleet.and_then(|fleet| fleet.token_file.as_ref());
+    Arc::new(KnownNetwork::new(&vault(config)).with(lists_brokers, collectives, token))
+}
+
+/// Reads the rules, if there are some and they have no errors.
+pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
+    let Some(path) = &config.rules else { return Default::default() };
+    let listed = |addresses: &[ServerAddress]| {
+        // Choria servers only know this scheme, and always use TLS.
+        let url = |address: &ServerAddress| address.to_string().replacen("tls://", "nats://", 1);
+        let urls = addresses.iter().map(url).collect::<Vec<_>>().join(",");
+        vec![("plugin.choria.middleware_hosts", urls), ("plugin.choria.use_srv", "false".to_owned())]
+    };
+    let brokers =
+        match (config.fleet.as_ref().and_then(|fleet| fleet.server.as_ref()), &config.broker.servers) {
+            (Some(Brokers(addresses)), _) | (None, Servers::List(addresses)) => listed(addresses),
+            (None, Servers::Srv { domain, .. }) if !domain.is_empty() => {
+                vec![("plugin.choria.srv_domain", domain.clone())]
+            }
+            (None, Servers::Srv { .. }) => Vec::new(),
+        };
+    Rules::open(path, RulesSite { network: network(config), brokers, is_insecure: config.choria_insecure })
 }
 
 /// The largest possible number of cycles at the same time.
@@ -52,7 +86,10 @@ fn workers(config: &Config) -> NonZeroUsize {
 /// The helper and its limits. The queue has room for every possible cycle, so the runner never refuses a request.
 pub fn helper(config: &Config) -> HelperSettings {
     HelperSettings {
-        program: config.helper.program.clone(),
+        program: config
+            .rules
+            .as_ref()
+            .map_or_else(|| config.helper.program.clone(), |file| file.display().to_string()),
         arguments: config.helper.arguments.clone(),
         slots: workers(config),
         queue: max_cycles(config),

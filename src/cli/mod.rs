@@ -21,9 +21,11 @@ use quartermaster_runtime::text::causes;
 use crate::app::RunOptions;
 use crate::commands::check::{CheckArgs, Style, load_and_examine, render};
 use crate::commands::helper::HelperTestArgs;
+use crate::commands::init::InitArgs;
 use crate::commands::provider::ProviderCommand;
 use crate::commands::steps::StepsCommand;
-use crate::commands::{check, control, helper, provider, steps};
+use crate::commands::{check, control, helper, init, provider, steps};
+use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::{app, machine};
 
 /// When started under this name, the program accepts the command line of the Choria Provisioner.
@@ -31,11 +33,13 @@ pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
+    /// Create a network: keys, logins, configuration and rules
+    Init(Box<InitArgs>),
     /// Provision servers: the fleet provisioner
     Run(RunArgs),
     /// Check the configuration and show all errors
     Check(CheckArgs),
-    /// Test the site's helper
+    /// Test the site's helper or rules
     Helper {
         /// What to do with it.
         #[command(subcommand)]
@@ -72,6 +76,7 @@ pub enum HelperSubcommand {
 /// The Choria Provisioning Framework: provisions Choria servers as the site's helper decides.
 #[derive(Debug, Parser)]
 #[command(name = "choria-provisioner", version, disable_help_subcommand = true)]
+#[command(mut_arg("config", |arg| arg.required(true).help("YAML configuration file")))]
 struct ChoriaCli {
     /// Runs the provisioner
     #[arg(value_enum, default_value = "run", hide_default_value = true, value_name = "COMMAND")]
@@ -101,6 +106,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
             log_to_stderr(log);
         }
         match self {
+            Self::Init(args) => init::run(args, &mut out),
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),
             Self::Helper { command: HelperSubcommand::Test(args) } => helper::run(args, &mut out),
@@ -124,9 +130,9 @@ Started under the name choria-provisioner, it takes the command line of the Chor
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RunArgs {
-    /// YAML configuration file
+    /// YAML configuration file [default: that of `init` in this folder]
     #[arg(long, value_name = "FILE")]
-    pub config: PathBuf,
+    pub config: Option<PathBuf>,
     /// Choria client configuration file [default: the user's or the system's]
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
@@ -140,7 +146,13 @@ pub struct RunArgs {
 
 fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     let system = machine::system_context();
-    let (config, faults) = load_and_examine(&args.config, args.choria_config.as_deref(), &system);
+    let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
+        say(&format!(
+            "error: you own no {INITIALISED_FILE} here: use --config <FILE>, or run `quartermaster init` first\n"
+        ));
+        return Exit::Usage;
+    };
+    let (config, faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);
     let Some(config) = config.filter(|_| faults.may_start()) else {
         let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
         say(&format!("{}not started, because the configuration has errors\n", render(&faults, style)));

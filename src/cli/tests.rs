@@ -34,7 +34,7 @@ fn the_command_line_of_the_choria_provisioner_works_under_its_name() {
         "choria-provisioner --config p.yaml run --debug --choria-config c.cfg --pid p.pid",
     ] {
         let (args, log) = run_args(line);
-        assert_eq!(args.config, Path::new("p.yaml"), "{line}");
+        assert_eq!(args.config.as_deref(), Some(Path::new("p.yaml")), "{line}");
         assert_eq!(args.choria_config.as_deref(), Some(Path::new("c.cfg")), "{line}");
         assert_eq!(args.pid.as_deref(), Some(Path::new("p.pid")), "{line}");
         assert!(log.debug, "{line}");
@@ -45,7 +45,7 @@ fn the_command_line_of_the_choria_provisioner_works_under_its_name() {
 fn our_own_command_is_the_same() {
     let (args, log) = run_args("quartermaster run --config p.yaml --debug --log-format json");
     assert_eq!(
-        (args.config.to_str(), log.debug, log.log_format),
+        (args.config.as_deref().and_then(Path::to_str), log.debug, log.log_format),
         (Some("p.yaml"), true, Some(LogFormat::Json))
     );
 }
@@ -61,7 +61,7 @@ mod debug_can_be_undone {
 #[rustfmt::skip]
 mod refused {
     use super::*;
-    #[test] fn no_config() { refused("choria-provisioner", "--config"); refused("quartermaster run", "--config"); }
+    #[test] fn no_config() { refused("choria-provisioner", "--config"); }
     #[test] fn no_command() { assert!(parsed("quartermaster").is_err()) }
     #[test] fn our_commands_under_the_name_choria_provisioner() { refused("choria-provisioner check --config p", "check") }
     #[test] fn unknown_flags() { refused("quartermaster run --config p --confg q", "--config") }

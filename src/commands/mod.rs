@@ -3,5 +3,6 @@
 pub mod check;
 pub mod control;
 pub mod helper;
+pub mod init;
 pub mod provider;
 pub mod steps;

@@ -37,7 +37,7 @@ pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {
 
 /// The headings of the default file and the reference, each with the first key below it.
 pub const HEADINGS: [(&str, &str); 7] = [
-    ("helper", "Provisioning"),
+    ("rules", "Provisioning"),
     ("staging", "Staging and renewal"),
     ("jwt_verify_cert", "Tokens and certificates"),
     ("broker_provisioning_password", "Broker and cluster"),
@@ -51,8 +51,11 @@ section! {
     /// The configuration of one instance, from the YAML file and choria.cfg. Its `Debug` output contains no secrets.
     #[derive(Debug)]
     pub struct Config {
+        /// (+) File with the rules that decide what a server becomes, relative to this file. Set either this or `helper`. See
+        /// docs/rules.md.
+        rules: Option<PathBuf> = None, example "rules.yaml";
         /// Your helper, which decides what a server becomes: program and arguments, with shell quoting but run without
-        /// a shell. Required. See docs/helpers.md.
+        /// a shell. See docs/helpers.md.
         helper: HelperCommand = HelperCommand::default(), example "/etc/quartermaster/helper --site london";
         /// Helpers that run at once, or concurrent calls if the helper is a provider. 0: one for each processor.
         workers: usize = 0, in 0..=10_000;
@@ -90,6 +93,8 @@ section! {
         /// Password of the broker user `provisioner`: the broker's `plugin.choria.network.provisioning.client_password`. Broker
         /// addresses, identity and keys are in choria.cfg, see docs/configuration.md#choriacfg.
         broker_provisioning_password: SecretString = SecretString::default();
+        /// (+) The choria.cfg of this instance, relative to this file. `--choria-config` takes precedence.
+        choria_cfg: Option<PathBuf> = None, example "choria.cfg";
         /// Connect without TLS and sign nothing. Stock brokers don't let such an instance meet servers.
         choria_insecure: bool = false;
         /// Several instances, of which one works while the others stand by.
@@ -128,7 +133,8 @@ section! {
         /// (+) Folder for data that must survive a restart, one for each instance, see docs/configuration.md#the-state-folder.
         /// Default: systemd's `STATE_DIRECTORY`. Without either, this data is in memory only.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
-        /// (+) Treat unknown, duplicate and differently capitalized keys as errors instead of warnings.
+        /// (+) Treat unknown, duplicate and differently capitalized keys as errors instead of warnings, and refuse replies with
+        /// which a server would not come into service.
         strict: bool = false;
         /// Accepted for the Choria Provisioner's files, without effect.
         broker_port: i64 = 0;

@@ -6,6 +6,7 @@
 
 pub mod choria_cfg;
 pub mod compat;
+mod decisions;
 pub mod keys;
 mod network;
 #[cfg(test)]
@@ -22,7 +23,8 @@ mod steps_tests;
 #[path = "load_tests.rs"]
 mod tests;
 
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
@@ -47,6 +49,18 @@ pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
 /// The choria.cfg of the packaged service.
 pub(crate) const PACKAGED_CHORIA_FILE: &str = "/etc/quartermaster/choria.cfg";
 
+/// Where `init` writes the configuration.
+pub(crate) const INITIALISED_FILE: &str = "provisioner/provisioner.yaml";
+
+/// The configuration that `init` wrote in the working directory. That of another user is ignored, because it can name programs.
+pub(crate) fn initialised_file(system: &SystemContext<'_>) -> Option<PathBuf> {
+    let file = system.absolute(Path::new(INITIALISED_FILE));
+    let is_own = |path: &Path| {
+        path.symlink_metadata().is_ok_and(|meta| meta.uid() == rustix::process::geteuid().as_raw())
+    };
+    file.ancestors().take(2).all(is_own).then_some(file)
+}
+
 #[derive(Debug)]
 pub struct Loaded {
     /// `None` if a file can't be read or has no valid identity. Otherwise present even if there are errors; invalid values are
@@ -68,11 +82,14 @@ impl Loaded {
     }
 }
 
-/// Reads the YAML file and choria.cfg (by default the standard one) with the files it includes.
+/// Reads the YAML file and choria.cfg (by default the one that it names, or the standard one) with the files it includes.
 pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
-    let choria = choria.map_or_else(|| choria_cfg::default_path(system), Path::to_owned);
-    let mut faults = schema::faults(yaml, &choria);
+    let mut faults = schema::faults(yaml, Path::new(""));
     let config = read_yaml(yaml, &mut faults);
+    let named = || Some(yaml.parent()?.join(config.as_ref()?.choria_cfg.as_ref()?));
+    let choria =
+        choria.map(Path::to_owned).or_else(named).unwrap_or_else(|| choria_cfg::default_path(system));
+    faults.use_choria_file(&choria);
     let cfg = choria_cfg::read(&choria, system, &mut faults);
     let config = config.zip(cfg).and_then(|(mut config, cfg)| {
         config.yaml_file = system.absolute(yaml);

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quartermaster_actors::link::{ServerAddress, Servers};
-use quartermaster_actors::vault::{ClientTls, PROVISIONER_USER, Security};
+use quartermaster_actors::vault::{ClientTls, PROVISIONER_USER, Security, own_certificate};
 use quartermaster_proto::choria::{Generation, Identity};
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::suggest::near;
@@ -150,12 +150,22 @@ impl NetworkCheck<'_, '_> {
         }
         match self.cfg.text(KEY).unwrap_or("puppet") {
             "file" => {
+                let certificate = self.required("plugin.security.file.certificate");
+                let mut certname = self.certname(identity, false);
+                // Choria derives the name from the user, but the user of a service is rarely in its certificate.
+                let is_derived = self.system.variable("MCOLLECTIVE_CERTNAME").is_none();
+                if is_derived
+                    && own_certificate(&certificate)
+                        .is_some_and(|own| !own.has_name(&certname) && own.has_name(identity))
+                {
+                    identity.clone_into(&mut certname);
+                }
                 let security = Security::File {
-                    certificate: self.required("plugin.security.file.certificate"),
+                    certificate,
                     key: self.required("plugin.security.file.key"),
                     ca: self.required("plugin.security.file.ca"),
                 };
-                (security, self.certname(identity, false))
+                (security, certname)
             }
             "puppet" => self.puppet(identity),
             "choria" => (self.choria(), identity.to_owned()),

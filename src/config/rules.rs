@@ -40,7 +40,10 @@ impl Config {
             self.cert_deny_list = default_deny_list();
         }
         self.complete_steps(faults);
+        self.complete_rules(faults);
         self.complete_helper(faults);
+        self.complete_state_dir(system, faults);
+        self.complete_certificates(faults);
         self.complete_features(faults);
         self.check_network(faults);
         self.check_verify_key(system, faults);
@@ -51,7 +54,6 @@ impl Config {
         self.complete_rollout(faults);
         self.complete_listen(faults);
         self.complete_web(faults);
-        self.complete_state_dir(system, faults);
     }
 
     /// Checks `providers` and `steps`.
@@ -87,11 +89,11 @@ impl Config {
                 let program = provider.program().to_string_lossy().into_owned();
                 self.helper = HelperCommand { program, arguments: Vec::new() };
             }
-            None if !faults.is_set("helper") => {
+            None if !faults.is_set("helper") && !faults.is_set("rules") => {
                 faults.error(
                     "helper",
                     "it is not set",
-                    "set it to the path of your helper, see docs/helpers.md",
+                    "set it to the path of your helper, see docs/helpers.md; or set `rules`, see docs/rules.md",
                 );
             }
             None => {}

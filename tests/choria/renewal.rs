@@ -50,7 +50,7 @@ fn network(kind: Kind, life: &str, callers: &str) -> Network {
 }
 
 /// The section `fleet`, with this token in an issuer network.
-fn login(network: &Network, token: &str) -> String {
+pub fn login(network: &Network, token: &str) -> String {
     let seed = network.file("fleet.seed");
     if seed.exists() {
         format!("fleet: {}\n", json!({"token_file": network.file(token), "seed_file": seed}))
@@ -72,7 +72,7 @@ fn provision(network: &mut Network, lines: &str) -> Provisioner {
     provisioner
 }
 
-fn renewals(result: &str) -> String {
+pub fn renewals(result: &str) -> String {
     format!(r#"quartermaster_renewals_total{{result="{result}",site="lab"}}"#)
 }
 

@@ -1,10 +1,13 @@
-//! Tests the sample helpers and the replies shown in docs/helpers.md: real servers must accept them and run in normal mode.
+//! Tests the sample helpers and the replies shown in docs/helpers.md: real servers must accept them and run in normal mode. Each sample also
+//! goes through a renewal.
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quartermaster_testkit::require;
 use serde_json::Value;
 
+use super::control::answered;
+use super::renewal::{login, renewals};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
@@ -60,11 +63,41 @@ fn documented(network: &Network, kind: Kind) -> String {
 
 /// Lets each server be decided by its command, and waits until all of them run in normal mode.
 fn serve(network: &mut Network, site: &Site, commands: &[(&'static str, String)]) {
+    start(network, site, commands);
+    back_in_service(network, "provisioner.yaml", commands.iter().map(|(server, _)| *server));
+}
+
+/// Provisions with `strict`, and with certificates from Quartermaster where the reply has none. Then renews these servers.
+fn serve_and_renew(
+    network: &Network,
+    change: impl FnOnce(String) -> String,
+    renewed: &[&str],
+) -> Provisioner {
+    let signs = "certificates: {names: ['*.example.net'], ca: {certificate: ca.pem, key: ca.key}}\n";
+    let signs = if network.file("ca.key").exists() { signs } else { "" };
+    // A server whose credentials end with their signer is not called back.
+    network.expire(if signs.is_empty() { "signer.jwt" } else { "ca.pem" }, "30000h");
+    let more = format!("strict: true\n{signs}{}", login(network, "fleet.jwt"));
+    Provisioner::configure(network, "renewing.yaml", |yaml| change(yaml) + &more);
+    let mut provisioner = Provisioner::start_with(network, "renewing.yaml");
+    let count = f64::from(u8::try_from(renewed.len()).unwrap());
+    provisioner.shows(r#"quartermaster_hosts_confirmed_total{site="lab"}"#, count);
+    for server in renewed {
+        provisioner.says(&["Confirmed", server]);
+    }
+    answered(network, &[&["reprovision", "--why", "a test"], renewed].concat());
+    provisioner.shows(&renewals("renewed"), count);
+    for server in renewed {
+        network.tap().startup(server, "server", 2);
+    }
+    provisioner
+}
+
+fn start(network: &mut Network, site: &Site, commands: &[(&'static str, String)]) {
     for (server, command) in commands {
         site.answer_by_script(server, command);
         network.start_server(server);
     }
-    back_in_service(network, "provisioner.yaml", commands.iter().map(|(server, _)| *server));
 }
 
 fn back_in_service(network: &mut Network, yaml: &str, servers: impl Iterator<Item = &'static str>) {
@@ -114,7 +147,7 @@ fn helpers_for_x509_networks_bring_servers_back() {
     let lab = lab();
     require::programs(&["jq", "python3"]);
     let kind = Kind::X509;
-    let mut network = Network::prepare(lab, kind, &[SIGNED, DOCUMENTED]);
+    let mut network = Network::prepare(lab, kind, &[SIGNED, SIMPLE, DECIDE, DOCUMENTED]);
     let site = Site::open(network.path());
     let (folder, brokers) = (network.path().display(), broker(&network, kind));
     let sign = sample("python/x509.py", &format!("--ca '{folder}' --domain example.net --brokers {brokers}"));
@@ -122,8 +155,35 @@ fn helpers_for_x509_networks_bring_servers_back() {
     let certified =
         format!("jq --slurpfile shown '{folder}/documented.json' '$shown[0] + {{certificate, ca}}'");
     std::fs::write(network.file("documented.json"), documented(&network, kind)).unwrap();
-    let commands = [(SIGNED, sign.clone()), (DOCUMENTED, format!("{sign} | {certified}"))];
-    serve(&mut network, &site, &commands);
+    let inventory =
+        serde_json::json!({"version": "", "brokers": brokers, "servers": {DECIDE: {"state": "active"}}});
+    std::fs::write(network.file("site.json"), inventory.to_string()).unwrap();
+    let commands = [
+        (SIGNED, sign.clone()),
+        (SIMPLE, sample("shell/simple.sh", &brokers)),
+        (DECIDE, sample("python/decide.py", &format!("--site '{folder}/site.json'"))),
+        (DOCUMENTED, format!("{sign} | {certified}")),
+    ];
+    start(&mut network, &site, &commands);
+    serve_and_renew(&network, |yaml| yaml, &[SIGNED, SIMPLE, DECIDE, DOCUMENTED]).stop();
+}
+
+#[test]
+fn helpers_that_are_providers_allow_renewal() {
+    let lab = lab();
+    require::programs(&["python3"]);
+    let rust = Path::new(env!("CARGO_BIN_EXE_quartermaster")).with_file_name("examples/provision-provider");
+    for program in [repository("examples/providers/python/provision.py"), rust] {
+        let mut network = Network::prepare(lab, Kind::X509, &[PROVIDER]);
+        network.start_server(PROVIDER);
+        let brokers = broker(&network, Kind::X509);
+        let provider = serde_json::json!({"helper": {"source": format!("exec:{}", program.display()), "config": {"brokers": brokers}}});
+        let change = |yaml: String| {
+            let lines: Vec<_> = yaml.lines().filter(|line| !line.starts_with("helper:")).collect();
+            format!("{}\nhelper_protocol: provider\nproviders: {provider}\n", lines.join("\n"))
+        };
+        serve_and_renew(&network, change, &[PROVIDER]).stop();
+    }
 }
 
 #[test]
@@ -145,5 +205,6 @@ fn helpers_for_issuer_networks_bring_servers_back() {
         (GO, format!("'{}' {arguments} < \"$1\"", program.display())),
         (DOCUMENTED, format!("cat '{}'", network.file("documented.json").display())),
     ];
-    serve(&mut network, &site, &commands);
+    start(&mut network, &site, &commands);
+    serve_and_renew(&network, |yaml| yaml, &[RUBY, GO, DOCUMENTED]).stop();
 }

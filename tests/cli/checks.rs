@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
-use super::site::{BINARY, CFG, Site, YAML, code, stderr, stdout};
+use super::site::{BINARY, CFG, FLEET, Site, YAML, code, stderr, stdout};
 
 /// Runs `check` with these files and expects this exit code and these words in its output.
 #[track_caller]
@@ -13,13 +13,14 @@ fn checked(yaml: &str, cfg: &str, exit: i32, words: &[&str]) {
 
 #[test]
 fn a_sound_site_has_no_faults() {
-    checked(YAML, CFG, 0, &["No problems found"]);
+    checked(&format!("{YAML}{FLEET}"), CFG, 0, &["No problems found"]);
+    checked(YAML, CFG, 0, &["warning: `fleet`: it is not set", "0 errors, 1 warning"]);
 }
 
 #[test]
 fn a_warning_is_no_error() {
     checked(
-        &format!("{YAML}workerz: 1\n"),
+        &format!("{YAML}workerz: 1\n{FLEET}"),
         CFG,
         0,
         &["p.yaml:4:1: warning: `workerz`", "`workers`", "0 errors, 1 warning"],
@@ -110,7 +111,7 @@ fn a_wrong_command_line_is_2() {
 
 #[test]
 fn loose_modes_are_warned_about() {
-    let site = Site::new(&format!("{YAML}logfile: FOLDER/q.log\n"), CFG);
+    let site = Site::new(&format!("{YAML}{FLEET}logfile: FOLDER/q.log\n"), CFG);
     site.write("q.log", "", 0o644);
     for name in ["p.yaml", "key.pem"] {
         fs::set_permissions(site.path(name), fs::Permissions::from_mode(0o644)).unwrap();
@@ -126,7 +127,7 @@ fn loose_modes_are_warned_about() {
 /// A site whose web listener has a token file and a certificate.
 fn guarded() -> Site {
     let yaml = format!(
-        "{YAML}listen: 0.0.0.0:9090\nlisten_tls:\n  certificate: FOLDER/cert.pem\n  key: FOLDER/key.pem\n\
+        "{YAML}{FLEET}listen: 0.0.0.0:9090\nlisten_tls:\n  certificate: FOLDER/cert.pem\n  key: FOLDER/key.pem\n\
          web:\n  admin_token_file: FOLDER/admin\n  read_token_file: FOLDER/read\n"
     );
     let site = Site::new(&yaml, CFG);
@@ -169,7 +170,7 @@ fn a_web_listener_that_others_reach_is_warned_about() {
         0,
         &["warning: `monitor_port`", "without TLS and without a read token"],
     );
-    checked(&format!("{YAML}listen: 9090\n"), CFG, 0, &["No problems found"]);
+    checked(&format!("{YAML}{FLEET}listen: 9090\n"), CFG, 0, &["No problems found"]);
 }
 
 #[test]

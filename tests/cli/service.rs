@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use super::site::{BINARY, CFG, Site, YAML, code, stdout};
+use super::site::{BINARY, CFG, FLEET, Site, YAML, code, stdout};
 
 /// A change that makes the configuration wrong.
 type Mistake = fn(&Site);
@@ -16,7 +16,7 @@ const NOBODY: u32 = 65534;
 
 /// A site whose files `nobody` can read, and whose state and log directories belong to that user.
 fn site(more: &str) -> Site {
-    let yaml = format!("{YAML}state_dir: FOLDER/state\nlogfile: FOLDER/log/q.log\n{more}");
+    let yaml = format!("{YAML}state_dir: FOLDER/state\nlogfile: FOLDER/log/q.log\n{more}{FLEET}");
     let site = Site::new(&yaml, CFG);
     mode(site.folder.path(), 0o755);
     for file in ["p.yaml", "choria.cfg", "key.pem", "cert.pem", "ca.pem"] {
@@ -195,7 +195,7 @@ fn a_port_that_another_program_uses_is_told() {
 #[test]
 fn a_network_without_security_is_told_which_key_it_needs() {
     let plain = "identity = prov.example.net\nplugin.choria.middleware_hosts = 127.0.0.1:1\n";
-    let output = Site::new(YAML, plain).check(&["--connect"]);
+    let output = Site::new(&format!("{YAML}{FLEET}"), plain).check(&["--connect"]);
     code(&output, 1);
     let said = stdout(&output);
     assert!(said.contains("choria.cfg: error: `plugin.security.provider`"), "{said}");

@@ -15,6 +15,8 @@ pub struct Site {
 
 pub const YAML: &str =
     "helper: FOLDER/helper --site london\ntoken: s3cret-token\nbroker_provisioning_password: s3cret-pass\n";
+/// Without it, `check` warns.
+pub const FLEET: &str = "fleet: {collectives: [mcollective]}\n";
 pub const CFG: &str = "identity = prov.example.net\nplugin.choria.middleware_hosts = 127.0.0.1:1\n\
                    plugin.security.provider = file\nplugin.security.file.certificate = FOLDER/cert.pem\n\
                    plugin.security.file.key = FOLDER/key.pem\nplugin.security.file.ca = FOLDER/ca.pem\n";

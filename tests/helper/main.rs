@@ -3,6 +3,7 @@
 
 mod init;
 mod provided;
+mod rules;
 mod samples;
 mod support;
 mod verb;

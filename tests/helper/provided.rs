@@ -104,7 +104,11 @@ fn the_python_sample_decides() {
     assert_eq!((report["decision"].as_str(), code), (Some("configure"), Some(0)), "{report:#}");
     assert_eq!(report["ended"], "answered");
     assert_eq!(report["stderr"], json!(["[helper] web1.example.net becomes web"]));
-    assert_eq!(report["warnings"], json!([]));
+    let warnings = report["warnings"].as_array().unwrap();
+    assert!(
+        warnings.len() == 1 && warnings[0].to_string().contains("unless it runs with --disable-tls"),
+        "{report:#}"
+    );
     assert_eq!(
         report["stdout"]["configuration"]["plugin.choria.middleware_hosts"],
         "nats://broker.example.net:4222"

@@ -93,6 +93,21 @@ async fn shell_simple_configures_a_machine_with_a_role_and_defers_one_without() 
         let deferred = reply(&program, &[BROKERS], input).await;
         assert!(deferred.defer && deferred.msg == "the machine has no role yet", "{deferred:?}");
     }
+    check_foreign_names(&program, &[BROKERS], "v1-insecure").await;
+}
+
+async fn check_foreign_names(program: &Path, arguments: &[&str], recorded: &str) {
+    for identity in [
+        "root.privileged.mcollective",
+        "web1.example.net.evil.org",
+        "web1xexample.net",
+        "web1.example.net\n",
+        "a.b.example.net",
+    ] {
+        let input = changed(recorded, |input| input["identity"] = identity.into());
+        let error = run_sample(program, arguments, input).await.unwrap_err().chain();
+        assert!(error.contains("is not a host name in example.net"), "{identity:?}: {error}");
+    }
 }
 
 /// Runs `python/x509.py` for this server and certificate request.
@@ -195,6 +210,7 @@ async fn check_claims_of_a_liar(program: &Path) {
     assert_eq!(claims.collectives, ["choria"]);
     let permissions = claims.permissions.unwrap();
     assert!(permissions.submission && !permissions.streams && !permissions.governor);
+    check_foreign_names(program, &ISSUER, "v2").await;
 }
 
 #[actix::test]

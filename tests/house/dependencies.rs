@@ -112,8 +112,8 @@ const KEEPERS: [(&str, &[&str], &str); 7] = [
     (
         "std::fs",
         // `metrics` reads `/proc`.
-        &["actors/src/vault/", "actors/src/journal/", "actors/src/metrics/process.rs"],
-        "files belong to the vault, the state folder to the journal",
+        &["actors/src/vault/", "actors/src/journal/", "actors/src/rules/", "actors/src/metrics/process.rs"],
+        "files belong to the vault and the rules, the state folder to the journal",
     ),
 ];
 

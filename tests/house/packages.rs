@@ -34,13 +34,13 @@ pub fn check(packages: &Packages) -> Vec<String> {
     let mut offences = Vec::new();
     for (package, dependencies) in packages {
         let allowed: &[&str] = match package.trim_start_matches("quartermaster") {
-            "" => &["actors", "providers", "proto", "runtime", "kit"],
-            "-actors" => &["providers", "proto", "runtime", "kit"],
+            "" => &["actors", "providers", "vault-client", "proto", "runtime", "kit"],
+            "-actors" => &["providers", "vault-client", "proto", "runtime", "kit"],
             "-lab" => &["mesh", "proto", "runtime", "kit"],
-            "-mesh" => &["proto", "runtime", "kit"],
+            "-mesh" => &["vault-client", "proto", "runtime", "kit"],
             "-providers" => &["runtime", "kit"],
             "-proto" | "-runtime" => &["kit"],
-            "-testkit" => &["runtime"],
+            "-testkit" | "-vault-client" => &["runtime"],
             "-kit" => &[],
             _ => {
                 offences.push(format!(

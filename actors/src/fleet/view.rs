@@ -99,16 +99,8 @@ impl HostQuery {
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().is_none_or(|wanted| Some(wanted) == cause)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
-            && self.pattern.as_ref().is_none_or(|pattern| fits(pattern, identity.as_str()))
+            && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
     }
-}
-
-/// Whether the name matches the pattern, in which `*` stands for any text.
-fn fits(pattern: &str, name: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
-    parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)).is_some_and(|rest| rest.ends_with(last))
 }
 
 /// One page of hosts.

@@ -1,5 +1,5 @@
 //! Runs the site's helper once per host. Each run is a process that reads its input from standard input and writes the reply to
-//! standard output, or a call to a provider that keeps running.
+//! standard output, a call to a provider that keeps running, or an evaluation of the site's rules.
 //!
 //! [`HelperRunner`] manages the slots and the queue, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
 //! content of the reply is not interpreted here.

@@ -18,6 +18,7 @@ use zeroize::Zeroizing;
 
 use super::HelperSettings;
 use crate::control::RunStateReceiver;
+use crate::rules::RulesError;
 
 /// How often a paused instance checks whether the provider's process is still running.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
@@ -199,6 +200,9 @@ pub enum HelperError {
     /// The helper is a provider, and the call failed.
     #[error("helper `{program}` returned no decision{}", last_stderr_line(.stderr))]
     Provider { program: String, source: CallError, stderr: Vec<String> },
+    /// Rules take the place of the helper.
+    #[error(transparent)]
+    Rules(#[from] RulesError),
     /// Its output is not a valid reply.
     #[error("the reply of helper `{program}` is invalid{}", last_stderr_line(.stderr))]
     Reply { program: String, source: HelperReplyError, stderr: Vec<String> },
@@ -224,6 +228,7 @@ impl HelperError {
             | Self::QueueFull { .. }
             | Self::Down
             | Self::Lost
+            | Self::Rules(_)
             | Self::Start { .. }
             | Self::Follow { .. } => &[],
         }

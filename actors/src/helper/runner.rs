@@ -20,10 +20,18 @@ use super::run::{HelperError, execute, provision};
 use super::{FailedRun, HelperRun, HelperSettings};
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
+use crate::rules::{Rules, RulesDecision};
 
 /// How long to retry if a helper can't be started, since its file may be being replaced.
 const START_RETRY_LIMIT: Duration = Duration::from_secs(5);
 const START_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// What a run does.
+enum HelperKind {
+    Process,
+    Provider(ProviderHandle),
+    Rules(Arc<Rules>),
+}
 
 /// What survives a restart of the runner.
 pub struct HelperParts {
@@ -33,8 +41,7 @@ pub struct HelperParts {
     orphans: Orphans,
     pub(super) running: RunCounter,
     pub(super) queued: RunCounter,
-    /// Set if the helper is a provider. Otherwise each run starts a process.
-    provider: Option<ProviderHandle>,
+    kind: HelperKind,
     /// One permit for each caller that runs or waits. Callers hold them, so they aren't lost with the runner.
     pub(super) places: Semaphore,
 }
@@ -49,13 +56,20 @@ impl HelperParts {
         let places = settings.slots.get().saturating_add(settings.queue).min(Semaphore::MAX_PERMITS);
         let places = Semaphore::new(places);
         let (running, queued) = (RunCounter::default(), RunCounter::default());
-        Self { settings, run_state, recorder, orphans, running, queued, provider: None, places }
+        Self { settings, run_state, recorder, orphans, running, queued, kind: HelperKind::Process, places }
     }
 
     /// Uses a provider as the helper: each run is a call to it.
     #[must_use]
     pub fn provided(mut self, provider: ProviderHandle) -> Self {
-        self.provider = Some(provider);
+        self.kind = HelperKind::Provider(provider);
+        self
+    }
+
+    /// Uses rules as the helper.
+    #[must_use]
+    pub fn ruled(mut self, rules: Arc<Rules>) -> Self {
+        self.kind = HelperKind::Rules(rules);
         self
     }
 }
@@ -100,6 +114,12 @@ impl HelperRunner {
 
 impl Actor for HelperRunner {
     type Context = Context<Self>;
+
+    fn started(&mut self, _: &mut Self::Context) {
+        if let HelperKind::Rules(rules) = &self.parts.kind {
+            self.runs.spawn_local(Arc::clone(rules).watch());
+        }
+    }
 }
 
 quartermaster_runtime::supervised!(HelperRunner);
@@ -154,7 +174,7 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
     let error = result.as_ref().err().map(HelperError::chain);
     parts.recorder.helper_ended(&host, took, waited, error.as_deref());
     drop(running);
-    let exited = parts.provider.is_none();
+    let exited = matches!(parts.kind, HelperKind::Process);
     let answer = match result {
         Ok((reply, stderr_tail)) => Ok(HelperRun { reply, exited, took, waited, stderr_tail }),
         Err(error) => Err(FailedRun { error, took }),
@@ -174,10 +194,18 @@ async fn perform(
         if may_start { Ok(()) } else { Err(HelperError::Paused { program: settings.program.clone() }) }
     };
     check_not_paused()?;
-    if let Some(provider) = &parts.provider {
-        fail_point(must_panic);
-        let reply = provision(settings, provider, &parts.run_state, host, input).await?;
-        return Ok((reply, Vec::new()));
+    match &parts.kind {
+        HelperKind::Process => {}
+        HelperKind::Provider(provider) => {
+            fail_point(must_panic);
+            let reply = provision(settings, provider, &parts.run_state, host, input).await?;
+            return Ok((reply, Vec::new()));
+        }
+        HelperKind::Rules(rules) => {
+            let RulesDecision { verdicts, reply } = rules.decide(&input).await;
+            let matched = verdicts.iter().filter(|verdict| verdict.matches).map(ToString::to_string);
+            return Ok((reply?.reply, matched.collect()));
+        }
     }
     let retry_until = Instant::now() + START_RETRY_LIMIT;
     loop {

@@ -9,6 +9,7 @@ mod ports;
 mod progress;
 mod provider_steps;
 mod provision;
+mod reply_check;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ pub(crate) use ports::HelperAnswer;
 pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperPort};
 pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
 pub use progress::CycleProgress;
+pub use reply_check::ReplyCheck;
 pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 
 use std::sync::Arc;

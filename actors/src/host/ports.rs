@@ -18,7 +18,7 @@ use crate::helper::{FailedRun, HelperError, HelperHandle, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
 use crate::model::RetryRule;
-use crate::vault::{SealedKey, VaultHandle};
+use crate::vault::{IssuedCertificate, SealedKey, VaultHandle};
 
 pub trait LinkPort: Send + Sync {
     /// Calls a server and returns the payload of its reply. Completes within the agent's timeout.
@@ -103,6 +103,7 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
         HelperError::TooMuchOutput { .. } => (None, "stopped: too much output".to_owned()),
         HelperError::Silent { .. } => (Some(0), "exited with status 0 without output".to_owned()),
         HelperError::Reply { .. } => (Some(0), "exited with status 0 and an invalid reply".to_owned()),
+        HelperError::Rules(_) => (None, "gave no decision".to_owned()),
         HelperError::Start { .. } => (None, "could not be started".to_owned()),
         HelperError::Follow { .. } | HelperError::Lost => (None, "was lost".to_owned()),
     };
@@ -113,6 +114,8 @@ pub trait VaultPort: Send + Sync {
     /// Verifies a provisioning token.
     fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>>;
     fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>>;
+    /// Signs a certificate for the key in this request.
+    fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>>;
     /// Encrypts a private key, so that only the server can read it.
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
 }
@@ -128,6 +131,11 @@ impl VaultPort for VaultHandle {
     fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
         let handle = self.clone();
         Box::pin(async move { handle.issue_server_token(*order).await.map_err(|error| chain(&error)) })
+    }
+
+    fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>> {
+        let handle = self.clone();
+        Box::pin(async move { Self::certify(&handle, name, csr).await.map_err(|error| chain(&error)) })
     }
 
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {

@@ -162,15 +162,8 @@ impl Cycle {
     }
 
     fn server_root(&self) -> Result<Value, CycleError> {
-        let inventory = self.server.inventory.as_ref();
-        let raw = inventory.and_then(|inventory| Value::from_json(inventory.raw.get(), &LIMITS).ok());
-        let facts = raw.as_ref().and_then(Value::as_object).and_then(|raw| raw.get("facts")).cloned();
-        let mut server = self.server_input(String::new())?.members(&LIMITS);
-        let mut put = |name: &str, value: Value| server.insert(name.to_owned(), value);
-        put("version", inventory.map_or("", |inventory| inventory.version.as_str()).into());
-        put("facts", facts.unwrap_or_else(Value::empty));
-        put("inventory", raw.unwrap_or_else(Value::empty));
-        Ok(Value::Object(server))
+        let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get());
+        Ok(self.server_input(String::new())?.server_value(inventory, &LIMITS))
     }
 
     fn helper_root(&self) -> Value {

@@ -14,7 +14,7 @@ use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::csr::{self, CheckedCsr};
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::{Identity, sign};
-use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_proto::helper::{HelperInput, HelperReply, ReplyTarget};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
@@ -30,7 +30,7 @@ use crate::model::{
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
 };
 use crate::rollout::{DuplicateAction, DuplicateCheck, PlannedChange, ServerCredential};
-use crate::vault::SealedKey;
+use crate::vault::{IssuedCertificate, SealedKey};
 
 /// Maximum length of the helper's message, in characters.
 const MAX_MESSAGE: usize = 300;
@@ -87,14 +87,23 @@ impl Cycle {
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
             return self.shutdown(&decision.msg).await;
         }
+        let upgrades = features.upgrades && self.update_request(&decision).is_some();
+        // The reply only has to work if the server isn't upgraded first.
+        if !upgrades {
+            self.check_reply(&decision)?;
+        }
+        let decision = self.with_certificate(decision).await?;
         let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
         let key = match &decision.key {
             Some(pem) => Some(self.encrypt_key(pem).await?),
             None => None,
         };
         self.take_slot(digest, &decision, server_token.as_ref()).await?;
-        if features.upgrades && self.update(&decision).await? {
-            return Ok(CycleOutcome::Updating);
+        if upgrades {
+            if self.update(&decision).await? {
+                return Ok(CycleOutcome::Updating);
+            }
+            self.check_reply(&decision)?;
         }
         self.run_steps(Step::Before).await?;
         let material = self.material(&decision, server_token.as_ref(), key.as_ref());
@@ -245,6 +254,37 @@ impl Cycle {
         }
     }
 
+    /// With `strict`, ends the cycle if the server would not come into service with this reply.
+    fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
+        let (settings, ServerData { claims, key, csr, .. }) = (&self.context.settings, &self.server);
+        let server = ReplyTarget {
+            identity: &self.identity,
+            token_folder: key.as_ref().map(|key| key.reply.directory.as_str()),
+            csr: csr.as_ref(),
+            organisation: claims.as_ref().map(|claims| claims.ou.as_str()),
+            will_be_certified: settings.certifies(&self.identity, decision)?,
+        };
+        settings.replies.check(decision, &server, (self.context.wall_ms)() / 1000)
+    }
+
+    /// Adds a certificate if the reply has none and the site lets Quartermaster sign.
+    async fn with_certificate(&mut self, decision: Arc<HelperReply>) -> Result<Arc<HelperReply>, CycleStop> {
+        let certifies = self.context.settings.certifies(&self.identity, &decision)?;
+        let Some(csr) = self.server.csr.as_ref().filter(|_| certifies).map(|csr| csr.csr.clone()) else {
+            return Ok(decision);
+        };
+        self.enter(Step::Certificate)?;
+        let issued = self.context.vault.certify(self.identity.clone(), csr);
+        let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
+        let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
+        let mut decision = Arc::unwrap_or_clone(decision);
+        decision.certificate = certificate;
+        if decision.ca.is_empty() {
+            decision.ca = ca;
+        }
+        Ok(Arc::new(decision))
+    }
+
     async fn issue_token(&mut self, decision: &HelperReply) -> Result<SecretString, CycleStop> {
         self.enter(Step::ServerToken)?;
         let Some(ServerKey { proven, .. }) = self.server.key else {
@@ -303,17 +343,19 @@ impl Cycle {
         if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
     }
 
-    /// Updates the server's software. Returns false if the helper wants no other version, or if the update failed and
-    /// updates are optional.
-    async fn update(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
+    /// The input of `release_update`, or why the update is impossible. `None` if the helper wants no other version.
+    fn update_request(&self, decision: &HelperReply) -> Option<Result<Zeroizing<String>, &'static str>> {
         let software = self.server.inventory.as_ref().map_or_else(ServerSoftware::default, |inventory| {
             ServerSoftware { version: &inventory.version, is_upgradable: inventory.upgradable }
         });
-        let repository = self.context.settings.repository();
-        let Some(request) = update_request(decision, software, repository, self.token()) else {
-            return Ok(false);
-        };
-        let request = request.map(|input| input.to_json());
+        let request = update_request(decision, software, self.context.settings.repository(), self.token())?;
+        Some(request.map(|input| input.to_json()))
+    }
+
+    /// Updates the server's software. Returns false if the helper wants no other version, or if the update failed and
+    /// updates are optional.
+    async fn update(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
+        let Some(request) = self.update_request(decision) else { return Ok(false) };
         self.enter(Step::Update)?;
         let reason = match request {
             Err(reason) => reason.to_owned(),

@@ -3,13 +3,16 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::csr::CsrPolicy;
-use quartermaster_proto::helper::Features;
+use quartermaster_proto::helper::{Features, HelperReply};
 use quartermaster_providers::steps::StepSpec;
 use quartermaster_runtime::section;
 use secrecy::SecretString;
 
+use super::ReplyCheck;
 use crate::link::ReservedNames;
+use crate::model::CycleError;
 
 section! {
     #[derive(Debug)]
@@ -29,10 +32,23 @@ section! {
         /// Names for which no server may get a certificate.
         reserved_names: ReservedNames = ReservedNames::default();
         steps: SiteSteps = SiteSteps::default();
+        /// `certificates.names`; `None` if Quartermaster signs no certificates.
+        certified_names: Option<Vec<String>> = None;
+        replies: Arc<ReplyCheck> = Arc::default();
     }
 }
 
 impl CycleSettings {
+    /// Whether Quartermaster signs the certificate for this reply. Fails if the server's name may not get one.
+    pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
+        let is_needed = reply.certificate.is_empty() && reply.key.is_none();
+        match self.certified_names.as_ref().filter(|_| is_needed) {
+            None => Ok(false),
+            Some(names) if names.iter().any(|pattern| name.matches(pattern)) => Ok(true),
+            Some(_) => Err(CycleError::Csr(format!("{name} matches none of `certificates.names`"))),
+        }
+    }
+
     /// The address from which servers download updates, if there is one.
     pub fn repository(&self) -> Option<&str> {
         Some(self.upgrades_repository.as_str()).filter(|address| !address.is_empty())

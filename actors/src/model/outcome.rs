@@ -164,6 +164,11 @@ pub enum CycleError {
     EmptyConfiguration,
     #[error("could not issue its server token: {0}")]
     ServerToken(String),
+    #[error("could not issue its certificate: {0}")]
+    Certificate(String),
+    /// Only with `strict`.
+    #[error("it would not come into service with this reply: {0}")]
+    UnfitReply(String),
     #[error("could not encrypt its private key: {0}")]
     SealKey(String),
     #[error("could not update it to version {version}: {reason}")]
@@ -218,7 +223,8 @@ fn attempts(count: u32) -> String {
 
 impl CycleError {
     /// All values of [`Self::cause`] that aren't names of steps.
-    const CAUSES: [&str; 12] = [
+    const CAUSES: [&str; 13] = [
+        "unfit_reply",
         "duplicate",
         "connection",
         "token",
@@ -244,6 +250,8 @@ impl CycleError {
             Self::Helper { .. } => Step::Helper.name(),
             Self::EmptyConfiguration => "empty_configuration",
             Self::ServerToken(_) => Step::ServerToken.name(),
+            Self::Certificate(_) => Step::Certificate.name(),
+            Self::UnfitReply(_) => "unfit_reply",
             Self::SealKey(_) => Step::SealKey.name(),
             Self::Update { .. } => Step::Update.name(),
             Self::ProviderStep { .. } => "step",
@@ -269,6 +277,8 @@ impl CycleError {
             | Self::Csr(_)
             | Self::EmptyConfiguration
             | Self::ServerToken(_)
+            | Self::Certificate(_)
+            | Self::UnfitReply(_)
             | Self::SealKey(_)
             | Self::Update { .. }
             | Self::ProviderStep { .. }
@@ -290,7 +300,12 @@ impl CycleError {
     pub(crate) const fn is_ours(&self) -> bool {
         matches!(
             self,
-            Self::Helper { .. } | Self::EmptyConfiguration | Self::ServerToken(_) | Self::SealKey(_)
+            Self::Helper { .. }
+                | Self::EmptyConfiguration
+                | Self::ServerToken(_)
+                | Self::Certificate(_)
+                | Self::UnfitReply(_)
+                | Self::SealKey(_)
         )
     }
 

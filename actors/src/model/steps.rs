@@ -18,6 +18,8 @@ named_enum! {
         /// Shut the server down at the helper's request.
         Shutdown = "shutdown",
         ServerToken = "server_token",
+        /// Sign its certificate, because the reply has none.
+        Certificate = "certificate",
         /// Encrypt the private key that the helper returned.
         SealKey = "seal_key",
         /// Wait until enough earlier servers are confirmed.

@@ -102,9 +102,11 @@ impl RenewalSchedule {
     ) -> Option<RenewalObstacle> {
         let soon = now.saturating_add(self.margin);
         let old = credential.expires.unwrap_or(now).max(now);
-        let new_token = self
-            .token_validity
-            .map(|validity| now.saturating_add(validity).min(self.signer_expires.unwrap_or(i64::MAX)));
+        let signer_ends = self.signer_expires.unwrap_or(i64::MAX);
+        // An operator may call a server for a new configuration, even if its next token is shorter.
+        let new_token = self.token_validity.map(|validity| {
+            if requested { signer_ends } else { now.saturating_add(validity).min(signer_ends) }
+        });
         if credential.provisioning_expires.is_some_and(|expires| expires <= soon) {
             Some(RenewalObstacle::ProvisioningExpired)
         } else if new_token.is_some_and(|new| new <= old) {

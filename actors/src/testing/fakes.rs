@@ -22,7 +22,7 @@ use crate::journal::{HelperRecord, JournalHandle};
 use crate::link::{AgentCall, LinkError};
 use crate::metrics::Recorder;
 use crate::model::RetryRule;
-use crate::vault::SealedKey;
+use crate::vault::{IssuedCertificate, SealedKey};
 
 /// How long a call to an unreachable host takes: the timeouts of the Choria Provisioner, 20 s and 2 s.
 const NO_REPLY_AFTER: Duration = Duration::from_secs(22);
@@ -204,6 +204,10 @@ impl VaultPort for FakeVault {
     }
 
     fn issue(&self, _: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {
+        Box::pin(async { Err("this vault is empty".to_owned()) })
+    }
+
+    fn certify(&self, _: Identity, _: String) -> Boxed<Result<IssuedCertificate, String>> {
         Box::pin(async { Err("this vault is empty".to_owned()) })
     }
 

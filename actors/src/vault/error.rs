@@ -3,12 +3,14 @@
 use std::io;
 use std::path::PathBuf;
 
+use quartermaster_proto::choria::authority::AuthorityError;
 use quartermaster_proto::choria::chain::{ChainError, IssueError};
 use quartermaster_proto::choria::ecdh::EcdhError;
 use quartermaster_proto::choria::pem::PemError;
 use quartermaster_proto::choria::sign::SignError;
 use quartermaster_proto::choria::token::TokenError;
 use quartermaster_runtime::supervise::AskError;
+use quartermaster_vault_client::{RequestError, SetupError};
 
 use super::settings::NoRandomness;
 
@@ -56,6 +58,16 @@ pub enum VaultError {
     /// A server token could not be issued.
     #[error("failed to issue the server token")]
     Issue(#[source] IssueError),
+    #[error("the CA `{}` cannot be used", path.display())]
+    Authority { path: PathBuf, source: AuthorityError },
+    #[error("`certificates.vault` cannot be used")]
+    PkiSetup(#[source] SetupError),
+    #[error("failed to ask Vault for a certificate")]
+    PkiRequest(#[source] RequestError),
+    #[error("the request was refused by Vault with status {status}: {message}")]
+    PkiRefused { status: u16, message: String },
+    #[error("the certificate from Vault cannot be used: {0}")]
+    PkiAnswer(String),
     #[error("failed to sign")]
     Sign(#[source] SignError),
     /// The host's public key is invalid.

@@ -6,17 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::time::{WallClock, rounded};
-use quartermaster_proto::choria::certificate;
+use quartermaster_proto::choria::certificate::{self, CERTIFICATE, CertificateFacts, blocks};
 use quartermaster_proto::choria::chain::TokenIssuer;
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey};
+use quartermaster_proto::choria::token::{ClientPermissions, StandardClaims, VerifyKey, issuer_of_client};
+use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_runtime::text::causes;
 
+use super::certificates::{self, CA_CERTIFICATE, CA_KEY};
 use super::files::{NatsCredentials, Token, belongs, parse_key, parse_token, parse_verify_key};
-use super::{ClientTls, Security, TlsMode, VaultError, VaultSettings, files, tls};
-
-/// Permission bits that private files should not have. Group read access is allowed: services read files owned by root this way.
-const OPEN_TO_OTHERS: u32 = 0o027;
+use super::{ClientTls, KnownNetwork, Security, TlsMode, VaultError, VaultSettings, files, tls};
 
 /// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,6 +59,8 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
         faults.verify_key(given);
     }
     faults.issuer(settings);
+    faults.trusted_signer(settings);
+    faults.certificates(settings);
     faults.found
 }
 
@@ -80,6 +81,11 @@ pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: Wal
         }
     }
     faults.found
+}
+
+/// What the first certificate in this file says. `None` if it can't be read, which [`examine`] reports.
+pub fn own_certificate(path: &Path) -> Option<CertificateFacts> {
+    CertificateFacts::first(&files::read("", path).ok()?.1)
 }
 
 struct VaultFaults {
@@ -119,7 +125,7 @@ impl VaultFaults {
         let value = files::read(key, path).and_then(|(_, text)| parse(&text, path));
         let value = self.need(key, path, value);
         if let Ok(meta) = std::fs::metadata(path)
-            && meta.mode() & OPEN_TO_OTHERS != 0
+            && !files::is_closed_to_others(path, meta.mode())
         {
             let message = format!(
                 "mode {:04o} allows everybody to access this private file: chmod 0640",
@@ -270,6 +276,67 @@ impl VaultFaults {
             && let Err(error) = TokenIssuer::new(Arc::new(key), Some(claims))
         {
             self.refuse(token_key, token_file, causes(&error));
+        }
+    }
+
+    /// Checks that the broker will accept the tokens that are signed for servers.
+    fn trusted_signer(&mut self, settings: &VaultSettings) {
+        let NetworkTrust::Issuer { public_key: Some(issuer) } = KnownNetwork::new(settings).current().trust
+        else {
+            return;
+        };
+        let Some(key_file) = settings.jwt_signing_key.as_deref() else { return };
+        let effect = "so the broker would refuse every server";
+        if let Some(path) = &settings.jwt_signing_token {
+            let of_token = files::read("", path).ok().and_then(|(_, text)| issuer_of_client(&text, None));
+            if of_token.is_some_and(|of_token| of_token != issuer) {
+                self.refuse(
+                    "jwt_signing_token",
+                    path,
+                    format!("it is from another issuer than the token of choria.cfg, {effect}"),
+                );
+            }
+            return;
+        }
+        let key = files::read("", key_file).and_then(|(_, text)| parse_key("")(&text, key_file));
+        if key.is_ok_and(|key| key.ed25519_public() != Some(issuer)) {
+            let message = format!(
+                "it is not the issuer's key, {effect}: set `jwt_signing_token` to the token of this key"
+            );
+            self.refuse("jwt_signing_key", key_file, message);
+        }
+    }
+
+    fn certificates(&mut self, settings: &VaultSettings) {
+        let Some(certificates) = &settings.certificates else { return };
+        if let Some(vault) = &certificates.vault
+            && let Err(error) = vault.client()
+        {
+            self.add(VaultSeverity::Refuse, "certificates.vault", None, causes(&error));
+        }
+        let Some(ca) = &certificates.ca else { return };
+        let path = &ca.certificate;
+        let chain = self.need(CA_CERTIFICATE, path, files::read(CA_CERTIFICATE, path));
+        let key = self.private(CA_KEY, &ca.key, certificates::secret_text);
+        let Some(((_, chain), key)) = chain.zip(key) else { return };
+        let Some(authority) = self.need(CA_CERTIFICATE, path, ca.authority(&chain, &key)) else { return };
+        let (now, left) = (self.now.seconds(), authority.expires().saturating_sub(self.now.seconds()));
+        if left <= 0 {
+            return self.warn(CA_CERTIFICATE, path, format!("the CA expired {} ago", duration_text(left)));
+        }
+        if left.unsigned_abs() < certificates.validity.as_secs() {
+            let message =
+                format!("the CA expires in {}, and all new certificates expire with it", duration_text(left));
+            self.warn(CA_CERTIFICATE, path, message);
+        }
+        let NetworkTrust::Certificates { ca: trusted } = KnownNetwork::new(settings).current().trust else {
+            return;
+        };
+        let trusted = blocks(&trusted, CERTIFICATE);
+        if !trusted.is_empty() && !certificate::leads_to(&blocks(&chain, CERTIFICATE), &trusted, now) {
+            let message = "it does not lead to the CA of choria.cfg, so the broker would refuse every server: append the \
+                           missing intermediate certificates, or add its root to the CA files of broker and choria.cfg";
+            self.refuse(CA_CERTIFICATE, path, message.to_owned());
         }
     }
 }

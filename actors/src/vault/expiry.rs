@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use quartermaster_proto::choria::certificate;
 
+use super::certificates::CA_CERTIFICATE;
 use super::examine::tls_keys;
 use super::{ClientTls, Security, VaultSettings, files};
 use crate::model::OwnCredential;
@@ -40,7 +41,13 @@ impl LoginFile {
         };
         let certificate = certificate.map(|path| Self { key: certificate_key, path, kind: LoginKind::Chain });
         let ca = ca.map(|path| Self { key: ca_key, path, kind: LoginKind::Authorities });
-        [token, certificate, ca].into_iter().flatten().collect()
+        let signer = settings.certificates.as_ref().and_then(|certificates| certificates.ca.as_ref());
+        let signer = signer.map(|ca| Self {
+            key: CA_CERTIFICATE,
+            path: ca.certificate.clone(),
+            kind: LoginKind::Chain,
+        });
+        [token, certificate, ca, signer].into_iter().flatten().collect()
     }
 
     /// `None` if it never expires, or can't be read. The login that uses it reports the latter.

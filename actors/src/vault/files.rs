@@ -22,9 +22,17 @@ pub(super) const MAX_FILE: u64 = 1 << 20;
 /// system's timestamps could not be detected.
 const SETTLING: i64 = 2_000_000_000;
 
+/// Permission bits that private files should not have. Group read access is allowed: services read files owned by root this way.
+const OPEN_TO_OTHERS: u32 = 0o027;
+
+/// Whether a file with this mode may hold a secret.
+pub(crate) const fn is_closed_to_others(_: &Path, mode: u32) -> bool {
+    mode & OPEN_TO_OTHERS == 0
+}
+
 /// Metadata that shows whether the content of a file has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(crate) struct Stamp {
     device: u64,
     inode: u64,
     length: u64,
@@ -33,7 +41,7 @@ pub(super) struct Stamp {
 }
 
 impl Stamp {
-    fn of(meta: &Metadata) -> Self {
+    pub(crate) fn of(meta: &Metadata) -> Self {
         Self {
             device: meta.dev(),
             inode: meta.ino(),

@@ -8,10 +8,12 @@
 //!
 //! Nothing here reveals a secret: no `Debug` output and no error contains key material, tokens or passwords.
 
+mod certificates;
 mod error;
 mod examine;
 mod expiry;
 mod files;
+mod network;
 mod settings;
 mod store;
 mod tls;
@@ -19,9 +21,12 @@ mod tls;
 #[cfg(test)]
 mod tests;
 
+pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, VaultPki};
 pub use self::expiry::LoginFile;
+pub(crate) use self::files::{Stamp, is_closed_to_others};
+pub use self::network::{FLEET_CALLER, KnownNetwork};
 pub use error::VaultError;
-pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet};
+pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, own_certificate};
 pub use settings::{
     ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
 };
@@ -34,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::{Actor, Addr, Context, Handler, Message, ResponseFuture, SyncArbiter, SyncContext};
+use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
@@ -43,6 +49,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
+use self::certificates::Signing;
 use self::store::Store;
 
 /// How long callers wait for a response. Many times what a full queue needs.
@@ -172,6 +179,26 @@ impl VaultHandle {
     pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
         let cycle = tracing::Span::current();
         self.ask(move |store| cycle.in_scope(|| store.issue_server_token(&order))).await
+    }
+
+    /// Issues and records the certificate of a server. Nothing but the key is taken from `csr`, which is PEM.
+    pub async fn certify(&self, name: Identity, csr: String) -> Result<IssuedCertificate, VaultError> {
+        let request = (name.clone(), csr.clone());
+        let remote = match self.ask(move |store| store.certifier()?.begin(&request.0, &request.1)).await? {
+            Signing::Done(issued) => return Ok(issued),
+            Signing::Remote(remote) => remote,
+        };
+        // No signing thread waits for the network.
+        let answer = remote.sign(&name, &csr).await?;
+        self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await
+    }
+
+    /// Checks that `certificates.vault`, if it is set, lets us ask for certificates. None is issued.
+    pub async fn probe_certificates(&self) -> Result<(), VaultError> {
+        match self.ask(|store| store.certifier().map_or(Ok(None), certificates::Certifier::remote)).await? {
+            Some(remote) => remote.probe().await,
+            None => Ok(()),
+        }
     }
 
     /// Encrypts a private key (PEM) for the host with this public key (64 hexadecimal digits).

@@ -10,6 +10,8 @@ use quartermaster_runtime::section;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
+use super::CertificateSettings;
+
 /// The files for TLS. Each is optional.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClientTls {
@@ -67,6 +69,9 @@ section! {
         jwt_signing_token: Option<PathBuf> = None, example "/etc/quartermaster/signer.jwt";
         /// Validity of a server JWT if the helper doesn't set one.
         server_jwt_validity: Duration = Duration::from_hours(365 * 24), in Duration::from_secs(1)..;
+        /// (+) Signs the certificate of a server if the reply of helper or rules has none, see docs/certificates.md. Turns on
+        /// `features.pki`.
+        certificates: Option<CertificateSettings> = None, example "{names: ['*.example.net'], ca: {certificate: signer.pem, key: signer.key}}";
     }
     and {
         /// The name of its actor.

@@ -16,6 +16,7 @@ use quartermaster_proto::choria::token::{
 };
 use secrecy::{ExposeSecret as _, SecretString};
 
+use super::certificates::Certifier;
 use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};
 use super::settings::PROVISIONER_USER;
 use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, VaultSettings, tls};
@@ -57,6 +58,7 @@ pub(super) struct Store {
     verified: TokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
     signing_token: Option<WatchedFile<Token>>,
+    certifier: Option<Certifier>,
 }
 
 enum Verify {
@@ -88,6 +90,7 @@ impl Store {
             nats: WatchedFile::optional("NATS credentials", settings.nats_credentials.as_deref()),
             signing_key: WatchedFile::optional("jwt_signing_key", settings.jwt_signing_key.as_deref()),
             signing_token: WatchedFile::optional("jwt_signing_token", settings.jwt_signing_token.as_deref()),
+            certifier: Certifier::new(&settings, environment.clone()),
             settings,
             environment,
         }
@@ -196,6 +199,10 @@ impl Store {
             tracing::warn!(target: "quartermaster::vault", host = %order.identity, "{warning}");
         }
         Ok(token.jwt)
+    }
+
+    pub(super) fn certifier(&self) -> Result<&Certifier, VaultError> {
+        self.certifier.as_ref().ok_or(VaultError::NotConfigured { what: "certificates" })
     }
 
     pub(super) fn seal_private_key(

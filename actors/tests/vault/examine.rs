@@ -124,6 +124,8 @@ fn expired_and_future_tokens_cause_warnings() {
         ],
     );
     settings.jwt_signing_token = None;
+    check(&settings, &[(Refuse, "jwt_signing_key", "it is not the issuer's key")]);
+    settings.jwt_signing_key = None;
     check_at(&settings, WallClock::from_seconds(ISSUED - 60), &[(Warn, TOKEN, "will be valid in 1 min")]);
 }
 

@@ -1,7 +1,7 @@
 // A helper in Go for issuer networks. It sets the permissions in the server's token, defers machines that are still being built, and
 // upgrades old versions. A compiled helper starts in about a millisecond, which matters when thousands of servers start at once.
 //
-//	helper: /opt/helpers/issuer --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --version 0.30.2
+//	helper: /opt/helpers/issuer --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --domain example.net --version 0.30.2
 package main
 
 import (
@@ -9,6 +9,7 @@ import (
 	"flag"
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
 )
 
@@ -37,6 +38,7 @@ type reply struct {
 	Msg           string            `json:"msg,omitempty"`
 	ServerClaims  *claims           `json:"server_claims,omitempty"`
 	Configuration map[string]string `json:"configuration,omitempty"`
+	Policies      map[string]string `json:"action_policies,omitempty"`
 	Upgrade       string            `json:"upgrade,omitempty"`
 }
 
@@ -46,13 +48,15 @@ type claims struct {
 	Permissions map[string]bool `json:"permissions,omitempty"`
 }
 
-type site struct{ brokers, issuer, version string }
+type site struct{ brokers, issuer, version, domain, renewer string }
 
 func main() {
 	var site site
 	flag.StringVar(&site.brokers, "brokers", "", "where servers connect to")
 	flag.StringVar(&site.issuer, "issuer", "", "the issuer's public key, in hexadecimal")
 	flag.StringVar(&site.version, "version", "", "version of Choria all servers should run")
+	flag.StringVar(&site.domain, "domain", "example.net", "domain of the servers; no other name gets a token")
+	flag.StringVar(&site.renewer, "renewer", "choria=quartermaster", "caller ID of the provisioner's login fleet")
 	flag.Parse()
 
 	answer, err := site.decide()
@@ -80,6 +84,10 @@ func (s site) decide() (*reply, error) {
 	if node.Ed25519 == nil {
 		return nil, fmt.Errorf("no ed25519 key in the input: is features.ed25519 on?")
 	}
+	// Servers choose their names themselves.
+	if !regexp.MustCompile(`^[a-z0-9-]+\.` + regexp.QuoteMeta(s.domain) + `$`).MatchString(node.Identity) {
+		return nil, fmt.Errorf("%q is not a host name in %s", node.Identity, s.domain)
+	}
 	if facts.Facts.Build == "running" {
 		return &reply{Defer: true, Msg: "the machine is still being built"}, nil
 	}
@@ -106,6 +114,8 @@ func (s site) decide() (*reply, error) {
 			"plugin.security.issuer.names":         "choria",
 			"plugin.security.issuer.choria.public": s.issuer,
 		},
+		// Without it, the server can never be renewed.
+		Policies: map[string]string{"choria_provision.policy": "policy default deny\nallow\t" + s.renewer + "\treprovision\t*\t*\n"},
 	}
 	if facts.Upgradable && s.version != "" && facts.Version != s.version {
 		answer.Upgrade = s.version

@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
 """Defers, shuts down or upgrades servers, based on a file. In production, use your inventory system instead.
 
+It is for a network with certificates, which the section `certificates` signs, or for a plain one.
+
     helper: /opt/helpers/decide.py --site /etc/choria/site.json
 
 site.json: {"version": "0.30.2", "brokers": "nats://broker.example.net:4222", "servers": {"web1.example.net": {"state": "active"}}}
-States: active, hold (deferred), retired (shut down).
+States: active, hold (deferred), retired (shut down). "renewer" is the caller ID of the provisioner.
 """
 import argparse
 import json
@@ -23,14 +25,20 @@ def decide(site, server):
     if known["state"] == "retired":
         return {"shutdown": True, "msg": "retired machine came up"}
 
+    renewer = site.get("renewer", "choria=provisioner.mcollective")
     reply = {
         "configuration": {
             "identity": identity,
             "plugin.choria.middleware_hosts": site["brokers"],
             "plugin.choria.server.provision": "false",
             "plugin.security.provider": "file",
-        }
+        },
+        # Without it, the server can never be renewed.
+        "action_policies": {"choria_provision.policy": f"policy default deny\nallow\t{renewer}\treprovision\t*\t*\n"},
     }
+    if server["csr"]:
+        for key, name in [("certificate", "certificate.pem"), ("key", "private.pem"), ("ca", "ca.pem")]:
+            reply["configuration"][f"plugin.security.file.{key}"] = f"{server['csr']['ssldir']}/{name}"
     # With features.upgrades, a server with another version is upgraded first. Then it restarts and is provisioned again, so the rest of
     # the reply is used only when the versions match.
     if inventory.get("upgradable") and inventory.get("version") != site["version"]:

@@ -52,6 +52,7 @@ def main():
     parser.add_argument("--ca", required=True, help="directory with ca.pem and ca.key")
     parser.add_argument("--domain", required=True, help="domain of the servers; no other name gets a certificate")
     parser.add_argument("--brokers", required=True)
+    parser.add_argument("--renewer", default="choria=provisioner.mcollective", help="caller ID of the provisioner")
     options = parser.parse_args()
 
     server = json.load(sys.stdin)
@@ -82,6 +83,8 @@ def main():
         },
         # File name on the server, and content.
         "action_policies": {
+            # Without it, the server can never be renewed.
+            "choria_provision.policy": f"policy default deny\nallow\t{options.renewer}\treprovision\t*\t*\n",
             "rpcutil.policy": "policy default deny\nallow\t*\tping inventory\t*\t*\n",
         },
     }

@@ -4,20 +4,26 @@
 # For issuer networks: sets the permissions in the server's token, which the provisioner signs, and returns policies for both of Choria's
 # authorisation systems.
 #
-#   helper: /opt/helpers/issuer.rb --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY
+#   helper: /opt/helpers/issuer.rb --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --domain example.net
 require "json"
 require "optparse"
 
-options = {}
+options = { domain: "example.net", renewer: "choria=quartermaster" }
 OptionParser.new do |parser|
   parser.on("--brokers URLS", "where servers connect to")
   parser.on("--issuer KEY", "the issuer's public key, in hexadecimal")
+  parser.on("--domain NAME", "domain of the servers; no other name gets a token")
+  parser.on("--renewer ID", "caller ID of the provisioner's login `fleet`")
 end.parse!(into: options)
 abort "--brokers and --issuer are required" unless options[:brokers] && options[:issuer]
 
 server = JSON.parse($stdin.read)
 # With an exit status other than 0, this server fails and is retried later.
 abort "no ed25519 key in the input: is features.ed25519 on?" if server["ed25519_pubkey"].nil?
+# Servers choose their names themselves.
+unless /\A[a-z0-9-]+\.#{Regexp.escape(options[:domain])}\z/.match?(server["identity"])
+  abort "#{server["identity"].inspect} is not a host name in #{options[:domain]}"
+end
 
 # The inventory is a string that contains JSON. Servers choose their own facts, so only accept known roles, and base no permission on them.
 role = JSON.parse(server["inventory"]).dig("facts", "role")
@@ -44,6 +50,8 @@ puts JSON.generate(
     "plugin.security.issuer.choria.public" => options[:issuer]
   },
   "action_policies" => {
+    # Without it, the server can never be renewed.
+    "choria_provision.policy" => "policy default deny\nallow\t#{options[:renewer]}\treprovision\t*\t*\n",
     "rpcutil.policy" => "policy default deny\nallow\t*\tping\t*\t*\n"
   },
   "opa_policies" => {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The site's helper as a provider, for a plain network: decides what each server becomes. docs/helpers.md shows how to configure it."""
+"""The site's helper as a provider, for a plain network or one with `certificates`: decides what each server becomes. docs/helpers.md shows how to configure it."""
 import json
 import sys
 
@@ -9,7 +9,7 @@ from provider_kit import Failure
 # The input of a helper. Values of type `any` are not checked.
 SCHEMA = {
     "name": "site-helper", "version": "1.0.0", "protocol": "1",
-    "config": {"brokers": {"type": "string", "required": True}},
+    "config": {"brokers": {"type": "string", "required": True}, "renewer": {"type": "string"}},
     "actions": {"provision": {
         "description": "decide what a server becomes",
         "attrs": {"identity": {"type": "string", "required": True}, "inventory": {"type": "string", "required": True},
@@ -27,7 +27,12 @@ def provision(server):
     # Servers choose their own facts, so only accept known roles.
     role = facts.get("role") if facts.get("role") in ("web", "db") else "plain"
     print("%s becomes %s" % (server["identity"], role), file=sys.stderr)
-    return {"configuration": {
+    csr = server.get("csr")
+    files = {"certificate": "certificate.pem", "key": "private.pem", "ca": "ca.pem"} if csr else {}
+    # Without this policy, the server can never be renewed.
+    policy = "policy default deny\nallow\t%s\treprovision\t*\t*\n" % (config.get("renewer") or "choria=provisioner.mcollective")
+    return {"action_policies": {"choria_provision.policy": policy}, "configuration": {
+        **{"plugin.security.file." + key: csr["ssldir"] + "/" + name for key, name in files.items()},
         "identity": server["identity"],
         "collectives": "mcollective," + role,
         "registerinterval": "300",

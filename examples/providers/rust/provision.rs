@@ -12,6 +12,9 @@ const SCHEMA: &str = r#"{"name":"site-helper","version":"1.0.0","protocol":"1",
 "inventory":{"type":"string","required":true},"csr":{"type":"any"},"ed25519_pubkey":{"type":"any"},"jwt":{"type":"any"}},
 "outputs":{"type":"any"},"x_idempotent":true}},"x_extensions":{"max_in_flight":64}}"#;
 
+/// The caller ID of the provisioner.
+const RENEWER: &str = "choria=provisioner.mcollective";
+
 #[derive(Default)]
 struct Helper {
     brokers: String,
@@ -45,9 +48,20 @@ impl Provider for Helper {
                 ("plugin.choria.server.provision", "false"),
                 ("plugin.security.provider", "file"),
             ];
-            let configuration =
-                configuration.into_iter().map(|(key, text)| (key, Value::from(text))).collect();
-            [("configuration", configuration)].into_iter().collect()
+            let mut configuration: Members =
+                configuration.into_iter().map(|(key, text)| (key.to_owned(), Value::from(text))).collect();
+            if let Some(folder) = call.attrs.get("csr").and_then(|csr| csr.get("ssldir")?.as_str()) {
+                for (key, file) in
+                    [("certificate", "certificate.pem"), ("key", "private.pem"), ("ca", "ca.pem")]
+                {
+                    configuration
+                        .insert(format!("plugin.security.file.{key}"), format!("{folder}/{file}").into());
+                }
+            }
+            // Without this policy, the server can never be renewed.
+            let policy = format!("policy default deny\nallow\t{RENEWER}\treprovision\t*\t*\n");
+            let policies = Value::object([("choria_provision.policy", policy.into())]);
+            Value::object([("configuration", configuration.into()), ("action_policies", policies)])
         } else {
             [("defer", Value::from(true)), ("msg", "not one of ours".into())].into_iter().collect()
         };

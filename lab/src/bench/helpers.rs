@@ -38,7 +38,8 @@ fn signed_decision(dir: &Path, request: &Json) -> Result<Json, String> {
         std::fs::read_to_string(dir.join(name)).map_err(|error| format!("could not read {name}: {error}"))
     };
     let authority = Certified { certificate: read("ca.pem")?, key: read("ca.key")? };
-    let certificate = sign_request(&authority, text("/csr/csr")).map_err(|error| error.to_string())?;
+    let certificate =
+        sign_request(&authority, text("/identity"), text("/csr/csr")).map_err(|error| error.to_string())?;
     let ssldir = text("/csr/ssldir");
     Ok(json!({
         "defer": false,
@@ -47,6 +48,7 @@ fn signed_decision(dir: &Path, request: &Json) -> Result<Json, String> {
         "ssldir": ssldir,
         "configuration": {
             "identity": text("/identity"),
+            "plugin.choria.middleware_hosts": read("brokers")?,
             "plugin.choria.server.provision": "false",
             "plugin.choria.use_srv": "false",
             "plugin.security.provider": "file",

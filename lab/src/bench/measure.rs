@@ -42,7 +42,7 @@ pub(crate) struct BenchPrograms {
 /// The processes of a run. They are stopped in the reverse order of their start.
 #[derive(Default)]
 pub(crate) struct Children {
-    broker: Option<ChildProcess>,
+    pub(super) broker: Option<ChildProcess>,
     pub(crate) provisioner: Option<ChildProcess>,
     pub(super) fleet: Option<ChildProcess>,
     lone: Option<ChildProcess>,
@@ -154,6 +154,8 @@ impl BenchRun<'_> {
         let setting = self.setting;
         let mut helper = match setting.helper.as_str() {
             // Other provisioners only support a process per server.
+            "rules" if self.other.is_none() => PathBuf::new(),
+            "rules" => super::rules::example_helper(network, &setting.network)?,
             "provider" if self.other.is_none() => {
                 set_key(&network.config, "helper_protocol", &"provider".into())?;
                 let provider = network.dir.join("provider.sh");
@@ -177,6 +179,9 @@ impl BenchRun<'_> {
             }
         }
         set_key(&network.config, "helper", &helper.to_string_lossy().into())?;
+        if setting.helper == "rules" && self.other.is_none() {
+            super::rules::use_rules(network, &setting.network)?;
+        }
         if setting.state && self.other.is_none() {
             set_key(&network.config, "state_dir", &self.dir.join("state").to_string_lossy().into())?;
         }
@@ -409,7 +414,7 @@ pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Resu
     changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
 }
 
-fn write_script(file: &Path, text: &str) -> Result<(), StageError> {
+pub(super) fn write_script(file: &Path, text: &str) -> Result<(), StageError> {
     use std::os::unix::fs::PermissionsExt as _;
     std::fs::write(file, format!("#!/bin/sh\n{text}\n"))
         .and_then(|()| std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o755)))

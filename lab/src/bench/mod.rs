@@ -7,6 +7,7 @@ mod helpers;
 mod measure;
 mod probe;
 mod report;
+mod rules;
 mod soak;
 
 pub(crate) use figures::RunFigures;
@@ -90,8 +91,8 @@ pub fn run(args: &BenchArgs) -> Exit {
 
 /// The words of `--against` and `--broker`.
 fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
-    if args.setting.helper == "provider" && !args.setting.helper_delay.is_zero() {
-        return Err("--helper-delay cannot be used with the long-running helper".to_owned());
+    if ["provider", "rules"].contains(&args.setting.helper.as_str()) && !args.setting.helper_delay.is_zero() {
+        return Err("--helper-delay cannot be used with the long-running helper, or with rules".to_owned());
     }
     let against = words("--against", args.against.as_deref(), &["{config}", "{choria_config}"])?;
     Ok([against, words("--broker", args.broker.as_deref(), &[])?])
@@ -265,8 +266,8 @@ pub struct BenchSetting {
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,
-    /// The helper: a small shell script for each server (exec), a long-running one (provider), or your own program
-    #[arg(long, value_name = "exec|provider|PATH", default_value = "exec")]
+    /// The helper: a small shell script for each server (exec), a long-running one (provider), rules (the other provisioner gets the example x509.py or issuer.rb), or your own program
+    #[arg(long, value_name = "exec|provider|rules|PATH", default_value = "exec")]
     pub(crate) helper: String,
     /// Additional run time of the helper
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_kit::time::{WallClock, whole_ms};
 use quartermaster_proto::choria::Generation;
+use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Request;
 use quartermaster_proto::choria::event::EventKind;
@@ -195,7 +196,7 @@ fn gen25519(server: &mut EmulatedServer, nonce: &str) -> String {
     format!(r#"{{"public_key":"{public}","directory":"{CONFIG_DIR}","signature":"{signature}"}}"#)
 }
 
-fn gencsr(server: &EmulatedServer, mut subject: CsrSubject) -> Outputs {
+fn gencsr(server: &mut EmulatedServer, mut subject: CsrSubject) -> Outputs {
     if subject.cn.is_empty() {
         subject.cn = server.identity.to_string();
     }
@@ -203,6 +204,8 @@ fn gencsr(server: &EmulatedServer, mut subject: CsrSubject) -> Outputs {
     let request =
         request.map_err(|error| Refusal::failed(format!("Could not create private key: {error}")))?;
     let (csr, public_key) = (json!(request.csr), json!(request.public_key));
+    server.disk.csr =
+        Some(Box::new(CsrReply { csr: request.csr, public_key: String::new(), ssldir: SSL_DIR.to_owned() }));
     Ok(format!(r#"{{"csr":{csr},"public_key":{public_key},"ssldir":"{SSL_DIR}"}}"#))
 }
 
@@ -304,6 +307,7 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
         server.disk.server_jwt = Some(arguments.server_jwt.clone());
     }
     server.disk.config = Some(written_and_read(&config));
+    server.disk.defect = server.defect(arguments, now);
     server.record.expires = expiry(arguments);
     server.record.config_digest = Some(hex::encode(Sha256::digest(text.as_bytes())));
     for (policies, suffix, what) in [

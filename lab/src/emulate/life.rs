@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::chain::ServerClaimsOrder;
 use quartermaster_proto::choria::event::EventKind;
+use quartermaster_proto::choria::token::parse_server;
+use quartermaster_proto::helper::{HelperReply, NetworkTrust, ReplyTarget, ServerNetwork, judge_reply};
 
+use super::agents::{Arguments, CONFIG_DIR};
 use super::fault::ServerFault;
 use super::record::{FleetEvent, ServerPhase};
 use super::server::{EmulatedServer, ServerAction, ServerMemory, Serving, after};
@@ -113,8 +117,9 @@ impl EmulatedServer {
     fn boot(&mut self, relapses: bool, now: WallClock) {
         self.powered_at = None;
         if let Some(serving) = self.serving().filter(|_| !relapses) {
-            if self.has_dead_brokers() {
-                self.record.last_error = Some("none of the configured brokers exists".to_owned());
+            let dead = self.has_dead_brokers().then(|| "none of the configured brokers exists".to_owned());
+            if let Some(error) = dead.or_else(|| self.disk.defect.clone()) {
+                self.record.last_error = Some(error);
                 return self.vanish(None, now);
             }
             self.memory.serving = Some(serving.clone());
@@ -132,6 +137,39 @@ impl EmulatedServer {
         self.act(ServerAction::ComeBack);
         self.enter(ServerPhase::Provisioning);
         self.announce(EventKind::Startup, None, now);
+    }
+
+    /// In a network with TLS: why a real server would not come into service after this `configure`.
+    pub(super) fn defect(&self, sent: &Arguments, own_time: WallClock) -> Option<String> {
+        let network = &self.settings.network;
+        if network.trust == NetworkTrust::Unknown {
+            return None;
+        }
+        let reply = HelperReply {
+            configuration: self.disk.config.clone()?,
+            key: (!sent.key.is_empty()).then(Default::default),
+            certificate: sent.certificate.clone(),
+            ca: sent.ca.clone(),
+            ssldir: sent.ssldir.clone(),
+            server_claims: parse_server(&sent.server_jwt).ok().map(|token| ServerClaimsOrder {
+                collectives: token.collectives,
+                ou: Some(token.ou),
+                ..ServerClaimsOrder::default()
+            }),
+            ..HelperReply::default()
+        };
+        let server = ReplyTarget {
+            identity: &self.identity,
+            token_folder: (!sent.server_jwt.is_empty()).then_some(CONFIG_DIR),
+            csr: self.disk.csr.as_deref(),
+            organisation: Some(&network.claims.ou),
+            will_be_certified: false,
+        };
+        // It is the broker's clock that counts.
+        let now = own_time.seconds() - self.own_time(WallClock::from_seconds(0)).seconds();
+        let network =
+            ServerNetwork { trust: network.trust.clone(), lists_brokers: true, collectives: Vec::new() };
+        judge_reply(&reply, &server, &network, now).errors.into_iter().next()
     }
 
     /// Whether all configured brokers are in the reserved domain `invalid`. Any other name stands for the emulator's broker.

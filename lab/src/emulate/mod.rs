@@ -54,7 +54,7 @@ pub struct EmulateArgs {
     /// Create keys, tokens, a helper and configuration files for three test networks in DIR, and exit
     #[arg(long, value_name = "DIR", conflicts_with_all = ["network", "jwt"])]
     pub prepare: Option<PathBuf>,
-    /// The network to join: DIR/plain, DIR/issuer or DIR/x509, as created by --prepare
+    /// The network to join: DIR/plain, DIR/issuer or DIR/x509, as created by --prepare; or the folder of `quartermaster init`
     #[arg(long, value_name = "DIR", required_unless_present_any = ["prepare", "jwt"], conflicts_with = "jwt")]
     pub network: Option<PathBuf>,
     /// Join an existing network with this provisioning.jwt

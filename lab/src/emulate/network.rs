@@ -6,17 +6,16 @@ use std::sync::{Mutex, PoisonError};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ed25519_dalek::{Signer as _, SigningKey};
-use quartermaster_kit::time::WallClock;
-use quartermaster_proto::choria::Generation;
-use quartermaster_proto::choria::ksuid::Ksuid;
+use quartermaster_proto::choria::authority::{Authority, AuthorityError, CertificateTerms, CertificateUse};
+use quartermaster_proto::choria::chain::IssueError;
+use quartermaster_proto::choria::network::{ImageToken, TokenTerms};
 use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError, VerifyKey, parse_provisioning};
+use quartermaster_proto::choria::{Generation, sign};
+use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_runtime::clock;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, DnValue,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256, RsaKeySize,
-};
+use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair, PKCS_RSA_SHA256, RsaKeySize};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
@@ -33,6 +32,8 @@ pub struct Network {
     signer: Option<SigningKey>,
     /// The key that verifies server tokens. `None` disables the check.
     pub server_key: Option<VerifyKey>,
+    /// If it is known, servers don't start with a configuration that can't work in it.
+    pub(super) trust: NetworkTrust,
 }
 
 impl std::fmt::Debug for Network {
@@ -50,6 +51,8 @@ pub enum NetworkError {
     Key { path: PathBuf },
     #[error("could not read the provisioning token")]
     Token(#[source] TokenError),
+    #[error("could not sign the provisioning token")]
+    Sign(#[source] IssueError),
 }
 
 impl Network {
@@ -57,7 +60,7 @@ impl Network {
     pub fn from_jwt(jwt: &str) -> Result<Self, NetworkError> {
         let jwt = jwt.trim().to_owned();
         let claims = parse_provisioning(&jwt).map_err(NetworkError::Token)?;
-        Ok(Self { jwt, claims, signer: None, server_key: None })
+        Ok(Self { jwt, claims, signer: None, server_key: None, trust: NetworkTrust::Unknown })
     }
 
     fn with_signer(jwt: &str, signer: SigningKey) -> Result<Self, NetworkError> {
@@ -74,16 +77,25 @@ impl Network {
     ) -> Result<Self, NetworkError> {
         let key = SigningKey::from_bytes(&seeded(seed, "network").random());
         let v2 = generation == Generation::V2;
-        let claims = provisioning_claims(token, "nats://127.0.0.1:4222", v2, upgradable);
-        Self::with_signer(&sign(&claims, &key), key)
+        let jwt = provisioning_jwt(token, "nats://127.0.0.1:4222", v2, upgradable, &key)
+            .map_err(NetworkError::Sign)?;
+        Self::with_signer(&jwt, key)
     }
 
-    /// Loads a network from a directory written by [`super::prepare()`].
+    /// Loads a network from a directory written by [`super::prepare()`] or `quartermaster init`.
     pub fn load(dir: &Path) -> Result<Self, NetworkError> {
+        let find = |names: &[&str]| names.iter().map(|name| dir.join(name)).find(|path| path.exists());
+        let jwt = read(&find(&["image/provisioning.jwt"]).unwrap_or_else(|| dir.join("provisioning.jwt")))?;
         // In an issuer network, the issuer signs the provisioning tokens and the provisioner's client token.
-        let issuer = dir.join("issuer.seed");
-        let key = read_key(if issuer.exists() { issuer } else { dir.join("signer.seed") })?;
-        Self::with_signer(&read(&dir.join("provisioning.jwt"))?, key)
+        if let Some(issuer) = find(&["issuer.seed", "offline/issuer.seed"]) {
+            let key = read_key(issuer)?;
+            let trust = NetworkTrust::Issuer { public_key: Some(key.verifying_key().to_bytes()) };
+            return Ok(Self { trust, ..Self::with_signer(&jwt, key)? });
+        }
+        let key = read_key(find(&["offline/image.seed"]).unwrap_or_else(|| dir.join("signer.seed")))?;
+        let ca = find(&["ca.pem", "provisioner/ca.pem"]).map(|file| read(&file)).transpose()?;
+        let trust = ca.map_or(NetworkTrust::Unknown, |ca| NetworkTrust::Certificates { ca: ca.to_string() });
+        Ok(Self { trust, ..Self::with_signer(&jwt, key)? })
     }
 
     /// The protocol version of its servers.
@@ -101,7 +113,9 @@ impl Network {
             claims.insert("update".to_owned(), json!(upgradable || self.claims.update));
         });
         match jwt.and_then(|jwt| Self::from_jwt(&jwt).ok()) {
-            Some(changed) => Self { signer: self.signer, server_key: self.server_key, ..changed },
+            Some(changed) => {
+                Self { signer: self.signer, server_key: self.server_key, trust: self.trust, ..changed }
+            }
             None => self,
         }
     }
@@ -151,28 +165,32 @@ pub(super) fn read_key(path: PathBuf) -> Result<SigningKey, NetworkError> {
     }
 }
 
-/// The claims of a provisioning token that is valid for a year. `urls` are separated by commas.
-pub(super) fn provisioning_claims(token: &str, urls: &str, v2: bool, upgradable: bool) -> Value {
-    let claims = json!({
-        "cht": token, "chs": false, "chu": urls, "chpd": true, "extensions": {"rack": "r1"}, "v2": v2,
-        "update": upgradable, "purpose": "choria_provisioning", "sub": "choria_provisioning",
-    });
-    issued(claims, clock::now())
+/// A provisioning token. `urls` are separated by commas.
+pub(super) fn provisioning_jwt(
+    token: &str,
+    urls: &str,
+    v2: bool,
+    upgradable: bool,
+    key: &SigningKey,
+) -> Result<String, IssueError> {
+    let extensions = serde_json::value::to_raw_value(&json!({"rack": "r1"})).ok();
+    ImageToken { token, urls, is_protocol_2: v2, is_upgradable: upgradable, extensions }
+        .sign(&signing(key), token_terms())
 }
 
-/// Adds the claims that all tokens have. They are valid for a year.
-pub(super) fn issued(mut claims: Value, now: WallClock) -> Value {
-    let seconds = now.seconds();
-    let common = json!({
-        "ou": "choria", "iss": "quartermaster-lab emulate", "iat": seconds, "nbf": seconds,
-        "exp": seconds + 3650 * 86_400, "jti": Ksuid::new(seconds, rand::random()).to_string(),
-    });
-    if let (Value::Object(claims), Value::Object(common)) = (&mut claims, common) {
-        for (name, value) in common {
-            claims.entry(name).or_insert(value);
-        }
-    }
-    claims
+pub(super) fn signing(key: &SigningKey) -> sign::SigningKey {
+    sign::SigningKey::from_seed(key.as_bytes())
+}
+
+/// All tokens and certificates of a test network are valid for this many seconds.
+const VALIDITY: i64 = 3650 * 86_400;
+
+pub(super) fn token_terms() -> TokenTerms {
+    TokenTerms { now: clock::now(), seconds: Some(VALIDITY), random: rand::random() }
+}
+
+fn certificate_terms() -> CertificateTerms {
+    CertificateTerms { now: clock::now(), seconds: VALIDITY, random: rand::random() }
 }
 
 /// A JSON Web Token, signed with EdDSA.
@@ -193,10 +211,8 @@ pub(super) fn encode(bytes: &[u8]) -> String {
 pub enum CertificateError {
     #[error("could not create or read a private key")]
     Key(#[source] rcgen::Error),
-    #[error("could not create a certificate")]
-    Certificate(#[source] rcgen::Error),
-    #[error("could not read the certificate request")]
-    Read(#[source] rcgen::Error),
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
     #[error("could not create a certificate request")]
     Request(#[source] rcgen::Error),
 }
@@ -212,42 +228,31 @@ pub struct Certified {
 /// signs requests of protocol 1.
 pub(super) fn create_authority() -> Result<[Certified; 3], CertificateError> {
     let key = KeyPair::generate().map_err(CertificateError::Key)?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, "Emulated CA");
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let own = params.self_signed(&key).map_err(CertificateError::Certificate)?;
-    let authority = Certified { certificate: own.pem(), key: key.serialize_pem() };
-    let issuer = Issuer::new(params, key);
-    let broker = KeyPair::generate().map_err(CertificateError::Key)?;
-    let broker = issue(&issuer, &["localhost", "127.0.0.1"], &broker)?;
-    let provisioner = issue(&issuer, &["provisioner.mcollective"], &rsa_key()?)?;
-    Ok([authority, broker, provisioner])
+    let root = Certified {
+        certificate: Authority::root("Emulated CA", &key, certificate_terms())?,
+        key: key.serialize_pem(),
+    };
+    let authority = Authority::from_pem(&root.certificate, &root.key)?;
+    let issue = |name, usage, key: KeyPair| {
+        let certificate = authority.issue(name, usage, &key, certificate_terms())?;
+        Ok::<_, AuthorityError>(Certified { certificate, key: key.serialize_pem() })
+    };
+    let broker =
+        issue("localhost", CertificateUse::Broker, KeyPair::generate().map_err(CertificateError::Key)?)?;
+    Ok([root, broker, issue("provisioner.mcollective", CertificateUse::Client, rsa_key()?)?])
 }
 
 fn rsa_key() -> Result<KeyPair, CertificateError> {
     KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).map_err(CertificateError::Key)
 }
 
-/// Issues a certificate for client and server authentication. The first name is also the common name.
-fn issue(issuer: &Issuer<'_, KeyPair>, names: &[&str], key: &KeyPair) -> Result<Certified, CertificateError> {
-    let all: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-    let mut params = CertificateParams::new(all).map_err(CertificateError::Certificate)?;
-    params.distinguished_name.push(DnType::CommonName, names.first().copied().unwrap_or_default());
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-    let certificate = params.signed_by(key, issuer).map_err(CertificateError::Certificate)?;
-    Ok(Certified { certificate: certificate.pem(), key: key.serialize_pem() })
-}
-
 /// Signs a server's certificate request. Request and certificate are PEM.
-pub fn sign_request(authority: &Certified, request: &str) -> Result<String, CertificateError> {
-    let key = KeyPair::from_pem(&authority.key).map_err(CertificateError::Key)?;
-    let issuer =
-        Issuer::from_ca_cert_pem(&authority.certificate, key).map_err(CertificateError::Certificate)?;
-    let request = CertificateSigningRequestParams::from_pem(request).map_err(CertificateError::Read)?;
-    request.signed_by(&issuer).map(|signed| signed.pem()).map_err(CertificateError::Certificate)
+pub fn sign_request(authority: &Certified, name: &str, request: &str) -> Result<String, CertificateError> {
+    Ok(Authority::from_pem(&authority.certificate, &authority.key)?.certify(
+        name,
+        request,
+        certificate_terms(),
+    )?)
 }
 
 /// The subject that the provisioner asks for in its `gencsr` request. Like real servers, it ignores `ST`.

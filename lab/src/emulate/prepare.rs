@@ -3,14 +3,15 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use ed25519_dalek::{Signer as _, SigningKey};
-use quartermaster_runtime::clock;
+use ed25519_dalek::SigningKey;
+use quartermaster_proto::choria::chain::IssueError;
+use quartermaster_proto::choria::network::{BrokerFile, ClientRole, broker_token};
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::network::{CertificateError, create_authority, issued, provisioning_claims, seeded, sign};
+use super::network::{CertificateError, create_authority, provisioning_jwt, seeded, signing, token_terms};
 
 #[derive(Debug, Clone)]
 pub struct PrepareSettings {
@@ -77,6 +78,8 @@ pub enum PrepareError {
     Write { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Certificate(#[from] CertificateError),
+    #[error(transparent)]
+    Token(#[from] IssueError),
 }
 
 /// Writes all files below `dir`, which is created if necessary.
@@ -87,8 +90,10 @@ pub fn prepare(dir: &Path, settings: &PrepareSettings) -> Result<PreparedNetwork
     let mut folder =
         |name: &str| NetworkFolder { dir: dir.join(name), settings, random: seeded(random.random(), name) };
     let plain = folder("plain").plain()?;
-    let (issuer, choria_broker_config) = folder("issuer").issuer()?;
-    let x509 = folder("x509").x509()?;
+    let (issuer, x509) = (folder("issuer"), folder("x509"));
+    // Both use the broker's certificate of the x509 network.
+    let x509 = x509.x509()?;
+    let (issuer, choria_broker_config) = issuer.issuer()?;
     let broker_config = folder("").broker()?;
     Ok(PreparedNetworks { plain, issuer, x509, broker_config, choria_broker_config })
 }
@@ -118,10 +123,25 @@ impl NetworkFolder<'_> {
         Ok(key)
     }
 
+    /// Writes a key and its client token.
+    fn client(
+        &mut self,
+        file: &str,
+        role: ClientRole,
+        name: &str,
+        issuer: &SigningKey,
+    ) -> Result<PathBuf, PrepareError> {
+        let token = role.token(name, &signing(&self.key(file)?), &signing(issuer), token_terms())?;
+        self.write(&format!("{file}.jwt"), &token, 0o600)
+    }
+
     fn provisioning_token(&self, v2: bool, key: &SigningKey) -> Result<PathBuf, PrepareError> {
         let urls = format!("nats://{}", self.settings.broker);
-        let claims = provisioning_claims(&self.settings.token, &urls, v2, self.settings.upgradable);
-        self.write("provisioning.jwt", &sign(&claims, key), 0o600)
+        self.write(
+            "provisioning.jwt",
+            &provisioning_jwt(&self.settings.token, &urls, v2, self.settings.upgradable, key)?,
+            0o600,
+        )
     }
 
     /// Writes the provisioner's configuration: `choria` and `yaml` are the lines that differ between the networks.
@@ -169,9 +189,7 @@ impl NetworkFolder<'_> {
     /// Also writes the configuration of a Choria broker.
     fn issuer(mut self) -> Result<(NetworkFiles, PathBuf), PrepareError> {
         let issuer = self.key("issuer")?;
-        let signer = self.key("signer")?;
-        let may = ["election_user", "provisioner", "streams_user"];
-        self.write("signer.jwt", &client_token("provisioner_signer", &may, &signer, &issuer), 0o600)?;
+        self.client("signer", ClientRole::SigningProvisioner, "provisioner_signer", &issuer)?;
         self.provisioning_token(true, &issuer)?;
         let public = hex::encode(issuer.verifying_key().to_bytes());
         let helper = self.helpers(&[
@@ -182,9 +200,7 @@ impl NetworkFolder<'_> {
             ("plugin.security.provider", "choria"),
         ])?;
         let broker = self.choria_broker(&issuer)?;
-        let fleet = self.key("fleet")?;
-        let may = ["events_viewer", "fleet_management", "governor", "streams_admin", "streams_user"];
-        let token = self.write("fleet.jwt", &client_token("quartermaster", &may, &fleet, &issuer), 0o600)?;
+        let token = self.client("fleet", ClientRole::Fleet, "quartermaster", &issuer)?;
         self.fleet_login(&json!({"token_file": token, "seed_file": self.dir.join("fleet.seed")}))?;
         let dir = self.dir.display();
         let choria = format!(
@@ -220,6 +236,7 @@ impl NetworkFolder<'_> {
         let script = format!("#!/bin/sh\nexec '{}' bench --sign-as '{dir}'\n", program.display());
         let helper = self.write("helper.sh", &script, 0o755)?;
         let (_, port) = self.settings.host_and_port();
+        self.write("brokers", &format!("nats://localhost:{port}"), 0o644)?;
         let choria = format!(
             "identity = provisioner.mcollective\nplugin.security.provider = file\n\
              plugin.choria.middleware_hosts = nats://localhost:{port}\n\
@@ -244,34 +261,28 @@ impl NetworkFolder<'_> {
         self.write("nats-server.conf", &text, 0o600)
     }
 
-    /// The configuration of a Choria broker that trusts this issuer. Its streams have one replica, because with more the broker waits
-    /// up to a minute for its peers before it creates them.
+    /// The configuration of a Choria broker that trusts this issuer.
     fn choria_broker(&mut self, issuer: &SigningKey) -> Result<PathBuf, PrepareError> {
-        let key = self.key("broker")?;
-        let token = json!({
-            "identity": "localhost", "collectives": ["choria"], "purpose": "choria_server",
-            "public_key": hex::encode(key.verifying_key().to_bytes()),
-        });
-        self.write("broker.jwt", &sign(&issued(token, clock::now()), issuer), 0o600)?;
-        let (host, port) = self.settings.host_and_port();
-        let (dir, x509) = (self.dir.display(), self.dir.with_file_name("x509"));
-        let x509 = x509.display();
-        let mut text = format!(
-            "identity = localhost\nloglevel = warn\nplugin.choria.use_srv = false\nplugin.choria.broker_network = true\n\
-             plugin.choria.network.listen_address = {host}\nplugin.choria.network.client_port = {port}\n\
-             plugin.choria.network.provisioning.client_password = provSecret\nplugin.choria.network.tls_timeout = 30s\n\
-             plugin.choria.network.auth_timeout = 30s\nplugin.choria.network.system.user = system\n\
-             plugin.choria.network.system.password = system\nplugin.choria.network.stream.store = {dir}/streams\n\
-             plugin.security.provider = choria\nplugin.security.choria.certificate = {x509}/broker.pem\n\
-             plugin.security.choria.key = {x509}/broker.key\nplugin.security.choria.seed_file = {dir}/broker.seed\n\
-             plugin.security.choria.token_file = {dir}/broker.jwt\nplugin.security.issuer.names = choria\n\
-             plugin.security.issuer.choria.public = {}\n",
-            hex::encode(issuer.verifying_key().to_bytes())
-        );
-        for stream in ["event", "machine", "advisory", "executor", "leader_election"] {
-            let _ = writeln!(text, "plugin.choria.network.stream.{stream}_replicas = 1");
+        let token =
+            broker_token("localhost", &signing(&self.key("broker")?), &signing(issuer), token_terms())?;
+        self.write("broker.jwt", &token, 0o600)?;
+        for name in ["broker.pem", "broker.key"] {
+            let path = self.dir.join(name);
+            let copied = std::fs::copy(self.dir.with_file_name("x509").join(name), &path);
+            copied.map_err(|source| PrepareError::Write { path, source })?;
         }
-        self.write("broker.conf", &text, 0o600)
+        let (host, port) = self.settings.host_and_port();
+        let file = BrokerFile {
+            name: "localhost",
+            port: port.parse().unwrap_or(4222),
+            listen: Some(host),
+            peers: &[],
+            folder: &self.dir.to_string_lossy(),
+            issuer: Some(issuer.verifying_key().to_bytes()),
+            provisioning_password: "provSecret",
+            system_password: "system",
+        };
+        self.write("broker.conf", &file.text(), 0o600)
     }
 
     /// Writes the sample helper and the simplest ones, for measurements, which give every server the same decision: `static.sh` prints
@@ -294,26 +305,6 @@ impl NetworkFolder<'_> {
             all().map(|(key, value)| format!(",\n    \\\"{key}\\\": \\\"{value}\\\"")).collect();
         self.write("helper.sh", &SAMPLE_HELPER.replace("SETTINGS", &lines.concat()), 0o755)
     }
-}
-
-/// A client token. Its chain data allows it to sign server tokens.
-fn client_token(caller: &str, permissions: &[&str], signer: &SigningKey, issuer: &SigningKey) -> String {
-    let permissions: Value = permissions.iter().map(|name| (*name, true)).collect();
-    let public = hex::encode(signer.verifying_key().to_bytes());
-    let mut claims = issued(
-        json!({
-            "callerid": format!("choria={caller}"), "purpose": "choria_client_id", "public_key": public,
-            "permissions": permissions,
-            "iss": format!("I-{}", hex::encode(issuer.verifying_key().to_bytes())),
-        }),
-        clock::now(),
-    );
-    let id = claims.get("jti").and_then(Value::as_str).unwrap_or_default();
-    let chain = hex::encode(issuer.sign(format!("{id}.{public}").as_bytes()).to_bytes());
-    if let Value::Object(claims) = &mut claims {
-        claims.insert("tcs".to_owned(), json!(chain));
-    }
-    sign(&claims, issuer)
 }
 
 /// A helper in plain shell. It only uses builtins, so each run needs a single process.

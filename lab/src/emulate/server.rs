@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::envelope::{OpenRequest, Request};
 use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
 use quartermaster_proto::choria::identity::Identity;
@@ -97,6 +98,10 @@ pub(super) struct ServerDisk {
     pub(super) server_jwt: Option<String>,
     pub(super) config: Option<BTreeMap<String, String>>,
     pub(super) version: Option<String>,
+    /// Its last certificate request.
+    pub(super) csr: Option<Box<CsrReply>>,
+    /// Why a real server would not come into service with these files.
+    pub(super) defect: Option<String>,
 }
 
 /// How faults change one reply.

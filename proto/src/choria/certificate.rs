@@ -1,6 +1,148 @@
-//! Reads the name and the validity of certificates.
+//! Reads certificates, and follows them to their authorities.
 
+use std::ops::Range;
+
+use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::error::X509Error;
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+/// The label of PEM blocks.
+pub const CERTIFICATE: &str = "CERTIFICATE";
+/// Maximum number of certificates between one and its root.
+const MAX_CHAIN: usize = 8;
+
+/// The decoded contents of the PEM blocks with this label.
+pub fn blocks(pem: &str, label: &str) -> Vec<Vec<u8>> {
+    let all = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
+    all.filter(|block| block.label == label).map(|block| block.contents).collect()
+}
+
+/// A DER certificate in PEM.
+pub fn armour(der: &[u8]) -> String {
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    pem::encode_config(&pem::Pem::new(CERTIFICATE, der), config)
+}
+
+fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
+}
+
+/// The first certificate and those that it leads to, in this order. A bundle may have others.
+pub(crate) fn linked(mut rest: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    let (mut chain, mut next) = (Vec::new(), (!rest.is_empty()).then_some(0));
+    while let Some(index) = next {
+        let der = rest.remove(index);
+        let one = parse(&der).filter(|one| one.subject().as_raw() != one.issuer().as_raw());
+        next = one.and_then(|one| {
+            rest.iter().position(|other| parse(other).is_some_and(|other| has_signed(&other, &one)))
+        });
+        chain.push(der);
+    }
+    chain
+}
+
+/// A signature of an unknown kind counts as good.
+fn has_signed(issuer: &X509Certificate<'_>, one: &X509Certificate<'_>) -> bool {
+    issuer.subject().as_raw() == one.issuer().as_raw()
+        && one.verify_signature(Some(issuer.public_key())) != Err(X509Error::SignatureVerificationError)
+}
+
+/// The certificates that aren't roots, in PEM.
+pub fn intermediates(chain: &[Vec<u8>]) -> String {
+    let is_root = |der: &[u8]| parse(der).is_some_and(|one| one.subject().as_raw() == one.issuer().as_raw());
+    chain.iter().filter(|der| !is_root(der)).map(|der| armour(der)).collect()
+}
+
+/// The public key of a PEM certificate request, as `SubjectPublicKeyInfo`.
+pub fn request_key(csr: &str) -> Option<Vec<u8>> {
+    let der = blocks(csr, "CERTIFICATE REQUEST").into_iter().next()?;
+    let (_, request) = X509CertificationRequest::from_der(&der).ok()?;
+    Some(request.certification_request_info.subject_pki.raw.to_vec())
+}
+
+/// Whether the first certificate of `chain` is one of `roots`, or leads to one through the others, all valid at `now` in Unix
+/// seconds. It finds mistakes and decides on no access: a signature of an unknown kind counts as good.
+pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
+    let [chain, roots] =
+        [chain, roots].map(|all| all.iter().filter_map(|der| parse(der)).collect::<Vec<_>>());
+    let has_signed = |issuer: &X509Certificate<'_>, one: &X509Certificate<'_>| {
+        issuer.validity().not_after.timestamp() >= now && has_signed(issuer, one)
+    };
+    let issuer_of = |one: &&X509Certificate<'_>| chain.iter().skip(1).find(|issuer| has_signed(issuer, one));
+    let is_trusted = |one: &X509Certificate<'_>| {
+        roots.iter().any(|root| root.as_raw() == one.as_raw() || has_signed(root, one))
+    };
+    let mut next = chain.first();
+    for _ in 0..MAX_CHAIN {
+        match next {
+            Some(one) if is_trusted(one) => return true,
+            Some(one) => next = issuer_of(&one),
+            None => break,
+        }
+    }
+    false
+}
+
+/// Unix seconds as a date for messages.
+pub(crate) fn date(seconds: i64) -> String {
+    let date = time::OffsetDateTime::from_unix_timestamp(seconds).ok();
+    date.and_then(|date| date.format(&time::format_description::well_known::Rfc3339).ok()).unwrap_or_default()
+}
+
+/// What a certificate says.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateFacts {
+    /// Hexadecimal, as OpenSSL prints it.
+    pub serial: String,
+    pub subject: String,
+    pub common_name: Option<String>,
+    /// Its alternative names.
+    pub names: Vec<String>,
+    /// As `SubjectPublicKeyInfo`.
+    pub public_key: Vec<u8>,
+    /// Unix seconds.
+    pub validity: Range<i64>,
+    pub is_authority: bool,
+    pub is_for_clients: bool,
+    /// A TLS server, such as a broker, may use it.
+    pub is_for_brokers: bool,
+}
+
+impl CertificateFacts {
+    pub fn of(der: &[u8]) -> Option<Self> {
+        let certificate = parse(der)?;
+        let usage = certificate.extended_key_usage().ok()?.map(|usage| usage.value);
+        let names =
+            certificate.subject_alternative_name().ok()?.map(|names| names.value.general_names.as_slice());
+        let name = |name: &GeneralName<'_>| match name {
+            GeneralName::DNSName(name) => (*name).to_owned(),
+            other => other.to_string(),
+        };
+        Some(Self {
+            serial: format!("{:X}", certificate.serial),
+            subject: certificate.subject().to_string(),
+            common_name: common_name(der),
+            names: names.unwrap_or_default().iter().map(name).collect(),
+            public_key: certificate.public_key().raw.to_vec(),
+            validity: certificate.validity().not_before.timestamp()
+                ..certificate.validity().not_after.timestamp(),
+            is_authority: certificate.is_ca(),
+            is_for_clients: usage.is_none_or(|usage| usage.any || usage.client_auth),
+            is_for_brokers: usage.is_none_or(|usage| usage.any || usage.server_auth),
+        })
+    }
+
+    /// The first certificate of a PEM text.
+    pub fn first(pem: &str) -> Option<Self> {
+        Self::of(blocks(pem, CERTIFICATE).first()?)
+    }
+
+    /// Whether Choria accepts it for a caller of this name.
+    pub fn has_name(&self, name: &str) -> bool {
+        self.common_name.as_deref() == Some(name) || self.names.iter().any(|own| own == name)
+    }
+}
 
 /// `notBefore` and `notAfter` of a DER certificate in Unix seconds. `None` if the certificate can't be parsed.
 pub fn validity(der: &[u8]) -> Option<(i64, i64)> {

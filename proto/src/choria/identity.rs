@@ -64,6 +64,22 @@ impl Identity {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// Whether it matches a pattern in which `*` stands for any text. Case is ignored, as in DNS.
+    pub fn matches(&self, pattern: &str) -> bool {
+        let (name, pattern) = (self.0.to_ascii_lowercase(), pattern.to_ascii_lowercase());
+        let mut parts = pattern.split('*');
+        let Some(rest) = parts.next().and_then(|first| name.strip_prefix(first)) else { return false };
+        let Some(last) = parts.next_back() else { return rest.is_empty() };
+        parts
+            .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
+            .is_some_and(|rest| rest.ends_with(last))
+    }
+
+    /// Whether any name can match this pattern.
+    pub fn is_pattern(pattern: &str) -> bool {
+        Self::parse(&pattern.replace('*', "x")).is_ok()
+    }
 }
 
 impl fmt::Display for Identity {

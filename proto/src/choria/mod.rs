@@ -1,6 +1,7 @@
 //! The Choria protocol: envelopes, agents, events and tokens. See docs/protocols.md.
 
 pub mod agents;
+pub mod authority;
 pub mod certificate;
 pub mod chain;
 pub mod csr;
@@ -11,6 +12,7 @@ pub mod event;
 pub mod filter;
 pub mod identity;
 pub mod ksuid;
+pub mod network;
 pub mod pem;
 pub mod rpc;
 pub mod sign;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quartermaster_kit::json;
 use quartermaster_kit::provider::{ActionSchema, Limits, Members, Schema, ValidationError, Value, validate};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::choria::agents::{CsrReply, Gen25519Reply};
@@ -27,7 +27,8 @@ pub struct Features {
 
 /// Everything that a helper receives about a host. It contains the claims of the host's token, but none of our own tokens, keys
 /// and paths.
-#[derive(Clone, Default, Serialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct HelperInput {
     /// The identity with which the host was discovered.
     pub identity: String,
@@ -73,6 +74,24 @@ impl HelperInput {
         let texts: BTreeMap<String, &RawValue> = serde_json::from_slice(&bytes).unwrap_or_default();
         let set = texts.into_iter().filter(|(_, text)| text.get() != "null");
         set.map(|(name, text)| (name, Value::from_json(text.get(), limits).unwrap_or_default())).collect()
+    }
+
+    /// The value of `server` in the expressions of steps and rules. `inventory` is JSON; without it, the facts are empty.
+    pub fn server_value(&self, inventory: Option<&str>, limits: &Limits) -> Value {
+        let inventory =
+            inventory.and_then(|text| Value::from_json(text, limits).ok()).unwrap_or_else(Value::empty);
+        let mut server = Self { inventory: String::new(), ..self.clone() }.members(limits);
+        let version = inventory.get("version").and_then(Value::as_str).unwrap_or_default();
+        server.insert("version".to_owned(), version.into());
+        server.insert("facts".to_owned(), inventory.get("facts").cloned().unwrap_or_else(Value::empty));
+        server.insert("inventory".to_owned(), inventory);
+        Value::Object(server)
+    }
+
+    /// The claim `ou` of the server's provisioning token.
+    pub fn organisation(&self) -> Option<String> {
+        let claims: BTreeMap<&str, &RawValue> = serde_json::from_str(self.jwt.as_ref()?.get()).ok()?;
+        serde_json::from_str(claims.get("ou")?.get()).ok()
     }
 
     /// The bytes for the helper's stdin: compact JSON without a final newline, like from the Choria Provisioner.

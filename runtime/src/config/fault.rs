@@ -60,6 +60,24 @@ pub struct Fault {
     pub help: Option<String>,
 }
 
+impl std::fmt::Display for Fault {
+    /// `file:line: key: what; help`
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        if let Some(file) = &self.file {
+            let line = self.place.map(|place| format!(":{}", place.line)).unwrap_or_default();
+            write!(out, "{}{line}: ", file.display())?;
+        }
+        let key = self.key.as_ref().map(|key| format!("`{key}`: ")).unwrap_or_default();
+        let help = self
+            .help
+            .as_ref()
+            .filter(|help| !help.is_empty())
+            .map(|help| format!("; {help}"))
+            .unwrap_or_default();
+        write!(out, "{key}{}{help}", self.what)
+    }
+}
+
 /// What a program's configuration files may contain.
 #[derive(Debug, Default)]
 pub struct ConfigSchema {
@@ -160,6 +178,17 @@ impl Faults {
     /// The text of `file` with secrets masked.
     pub fn text(&self, file: &Path) -> Option<&str> {
         self.texts.get(file).map(String::as_str)
+    }
+
+    /// Changes the file that is named for keys of choria.cfg.
+    pub fn use_choria_file(&mut self, file: &Path) {
+        file.clone_into(&mut self.files.choria);
+    }
+
+    /// Adds the problems of another file.
+    pub fn absorb(&mut self, other: Self) {
+        self.list.extend(other.list);
+        self.texts.extend(other.texts);
     }
 
     pub fn push(&mut self, fault: Fault) {

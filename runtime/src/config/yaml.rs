@@ -16,6 +16,28 @@ pub struct YamlNode {
 }
 
 impl YamlNode {
+    /// Turns numbers and booleans into text where YAML would change them, such as `1.10`, `0640` and `no`. `text` is the file.
+    pub fn keep_as_written(&mut self, text: &str) {
+        let usual = match &mut self.value {
+            YamlValue::List(items) => return items.iter_mut().for_each(|item| item.keep_as_written(text)),
+            YamlValue::Map(entries) => {
+                return entries.iter_mut().for_each(|(_, node)| node.keep_as_written(text));
+            }
+            YamlValue::Null | YamlValue::Text(_) => return,
+            YamlValue::Bool(flag) => flag.to_string(),
+            YamlValue::Integer(number) => number.to_string(),
+            YamlValue::Float(number) => number.to_string(),
+        };
+        let written = text.get(self.place.offset..self.place.offset.saturating_add(self.place.length));
+        // An alias has only its own name at this place.
+        if let Some(written) = written
+            .map(str::trim)
+            .filter(|written| !written.eq_ignore_ascii_case(&usual) && !written.starts_with('*'))
+        {
+            self.value = YamlValue::Text(written.to_owned());
+        }
+    }
+
     /// Where to report problems with this value of `key`: at the key if the value is empty or on another line.
     pub const fn position(&self, key: &YamlKey) -> TextPosition {
         if self.place.line == key.place.line && self.place.length > 0 { self.place } else { key.place }
@@ -81,9 +103,14 @@ const MAX_NODES: usize = 20_000;
 /// # Errors
 /// A syntax error with its position, or too many or too deeply nested values.
 pub fn parse(text: &str) -> Result<YamlDocument, YamlError> {
+    parse_up_to(text, MAX_NODES)
+}
+
+/// Like [`parse`], for data with up to this many values.
+pub fn parse_up_to(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
     let mut text = std::borrow::Cow::Borrowed(text);
     loop {
-        match parse_strictly(&text) {
+        match parse_strictly(&text, max_nodes) {
             Err(error) => match without_tab(&text, error.place) {
                 Some(patched) => text = patched.into(),
                 None => return Err(error),
@@ -102,10 +129,16 @@ fn without_tab(text: &str, place: TextPosition) -> Option<String> {
     (kept.ends_with(':') && blanks.contains('\t')).then(|| [kept, &blanks.replace('\t', " "), after].concat())
 }
 
-fn parse_strictly(text: &str) -> Result<YamlDocument, YamlError> {
+fn parse_strictly(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
     let places = Places::new(text);
-    let mut builder =
-        Builder { places: &places, open: Vec::new(), anchors: HashMap::new(), root: None, nodes: 0 };
+    let mut builder = Builder {
+        places: &places,
+        open: Vec::new(),
+        anchors: HashMap::new(),
+        root: None,
+        nodes: 0,
+        max_nodes,
+    };
     let mut parser = Parser::new_from_str(text);
     let mut second = None;
     let mut finished = false;
@@ -200,6 +233,7 @@ struct Builder<'p> {
     anchors: HashMap<usize, YamlNode>,
     root: Option<YamlNode>,
     nodes: usize,
+    max_nodes: usize,
 }
 
 impl Builder<'_> {
@@ -255,8 +289,8 @@ impl Builder<'_> {
 
     fn add(&mut self, value: YamlValue, place: TextPosition, anchor: usize) -> Result<(), YamlError> {
         self.nodes = self.nodes.saturating_add(1);
-        if self.nodes > MAX_NODES {
-            return Err(YamlError { what: format!("it has more than {MAX_NODES} values"), place });
+        if self.nodes > self.max_nodes {
+            return Err(YamlError { what: format!("it has more than {} values", self.max_nodes), place });
         }
         let node = YamlNode { place, value };
         if anchor > 0 {

@@ -38,6 +38,7 @@ pub fn examine(
     faults: &mut Faults,
 ) -> BTreeMap<String, Arc<Schema>> {
     let path = OsString::from(system.env.get("PATH").unwrap_or_default());
+    faults.absorb(settings::rules(config).1);
     match &config.helper_runs.user {
         None => helper(config, &path, faults),
         Some(user) => {
@@ -48,6 +49,7 @@ pub fn examine(
         }
     }
     secrets(config, faults);
+    caller(config, faults);
     for provider in config.providers.values() {
         program_of(config, provider, &path, faults);
     }
@@ -118,6 +120,37 @@ fn secrets(config: &Config, faults: &mut Faults) {
             format!("`{shown}`: {}", fault.message)
         };
         faults.about(severity, fault.key, what, &help);
+    }
+}
+
+/// Running servers only accept a request if the certificate has the name of its caller.
+fn caller(config: &Config, faults: &mut Faults) {
+    let Security::File { certificate, .. } = &config.security else { return };
+    let Some(own) = vault::own_certificate(certificate).filter(|own| !own.has_name(&config.certname)) else {
+        return;
+    };
+    let name = own.common_name.unwrap_or(own.subject);
+    if name.ends_with(".privileged.mcollective") || name.ends_with(".privileged.choria") {
+        return;
+    }
+    let what = format!(
+        "the certificate is for {name}, but requests are signed as {}, so running servers refuse them",
+        config.certname
+    );
+    let severity = if config.fleet.is_some() { Severity::Error } else { Severity::Warning };
+    faults.about(
+        severity,
+        "identity",
+        what,
+        &format!("set `identity = {name}`, or the variable MCOLLECTIVE_CERTNAME"),
+    );
+}
+
+/// Warns about protection that is off.
+pub(super) fn protection(config: &Config, faults: &mut Faults) {
+    if config.staging.enabled && config.fleet.is_none() {
+        let what = "it is not set, so restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause";
+        faults.warning("fleet", what, "add it, see docs/renewal.md");
     }
 }
 

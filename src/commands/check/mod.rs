@@ -26,7 +26,8 @@ use self::service::InstalledService;
 use crate::account::user_name;
 use crate::app::{ConnectError, ConnectReport, connect_check};
 use crate::config::{
-    Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, default_file, load,
+    Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, default_file,
+    initialised_file, load,
 };
 use crate::machine;
 
@@ -36,7 +37,7 @@ use crate::machine;
 user that runs the service."
 )]
 pub struct CheckArgs {
-    /// YAML configuration file [default: that of the service]
+    /// YAML configuration file [default: that of `init` in this folder, else that of the service]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Choria client configuration file [default: that of the service; with --config the user's or the system's]
@@ -121,6 +122,10 @@ const fn exit_for(ok: bool) -> Exit {
 /// Checks the configuration with the permissions of the user that runs the service.
 fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     let system = machine::system_context();
+    // What `init` wrote here is run by this user.
+    if let Some(file) = initialised_file(&system).filter(|_| args.config.is_none() && args.user.is_none()) {
+        return Ok(inspect(&CheckArgs { config: Some(file), ..args.clone() }, &system, None));
+    }
     let service = match &args.user {
         Some(user) => Some(InstalledService::of_user(user, system.env)),
         None if geteuid().is_root() => InstalledService::installed().transpose(),
@@ -155,6 +160,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let mut broker = None;
     let mut untested = if args.connect { " Correct the errors to test the login to the broker." } else { "" };
     if let Some(config) = &config {
+        examine::protection(config, &mut faults);
         faults.with_kind(FaultKind::Files, |faults| {
             examine::web_listener(config, faults);
             if let Some(service) = service {
@@ -222,7 +228,9 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     let (yaml, choria) = (config.yaml_file.display(), config.choria_file.display());
     let mut list = vec![format!("configuration files {yaml} and {choria}")];
     let helper = &config.helper.program;
+    list.extend(config.rules.as_ref().map(|file| format!("rules {}", file.display())));
     match &config.helper_runs.user {
+        _ if config.rules.is_some() => {}
         None => list.push(format!("helper {helper}")),
         // With this warning, the helper could not be tested as that user.
         Some(_) if faults.warnings().any(|fault| fault.key.as_deref() == Some("helper_user")) => {}
@@ -231,11 +239,8 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     if !matches!(config.security, Security::Insecure) {
         list.push("keys, tokens and certificates".to_owned());
     }
-    if config.staging.enabled {
-        list.push(match &config.fleet {
-            Some(fleet) => format!("staging, with confirmation in the collective {}", fleet.collectives.join(", ")),
-            None => "staging, but without `fleet` restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause".to_owned(),
-        });
+    if let Some(fleet) = config.fleet.as_ref().filter(|_| config.staging.enabled) {
+        list.push(format!("staging, with confirmation in the collective {}", fleet.collectives.join(", ")));
     }
     list.extend(config.providers.keys().map(|name| format!("provider {name}")));
     if let LogTarget::File(file) = &config.logfile {

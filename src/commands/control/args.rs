@@ -49,7 +49,7 @@ pub struct AccessArgs {
     /// Its private key, PEM
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
-    /// Use the login of the instance with this YAML configuration file [default, without --server: the packaged service's]
+    /// Use the login of the instance with this YAML configuration file [default, without --server: that of `init` in this folder, else the packaged service's]
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     pub config: Option<PathBuf>,
     /// Its Choria client configuration file [default: the user's or the system's]

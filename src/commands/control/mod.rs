@@ -24,7 +24,9 @@ use quartermaster_runtime::exit::Exit;
 use self::ask::{InstanceReplies, InstanceReply, Instances};
 use crate::app::Route;
 use crate::commands::check::{Style, render};
-use crate::config::{Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, load};
+use crate::config::{
+    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, initialised_file, load,
+};
 use crate::operate::RequestFields;
 
 /// Connects, runs `action`, and closes the connection.
@@ -123,15 +125,15 @@ fn route(access: &AccessArgs, system: &SystemContext<'_>) -> Result<(Route, Stri
         return Ok((Route::Server(Box::new(control)), named("quartermaster")));
     }
     let packaged = Path::new(PACKAGED_FILE);
-    let (file, choria) = match &access.config {
-        Some(file) => (file.as_path(), access.choria_config.as_deref()),
-        None if packaged.exists() => (packaged, Some(Path::new(PACKAGED_CHORIA_FILE))),
+    let (file, choria) = match &access.config.clone().or_else(|| initialised_file(system)) {
+        Some(file) => (file.clone(), access.choria_config.as_deref()),
+        None if packaged.exists() => (packaged.to_owned(), Some(Path::new(PACKAGED_CHORIA_FILE))),
         None => {
             let why = format!("error: {PACKAGED_FILE} does not exist: use --server or --config\n");
             return Err((Exit::Usage, why));
         }
     };
-    match load(file, choria, system).usable() {
+    match load(&file, choria, system).usable() {
         Ok((config, _)) => {
             let prefix = named(&config.control.subject_prefix);
             Ok((Route::Instance(Arc::new(config)), prefix))

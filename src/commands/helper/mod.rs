@@ -14,10 +14,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::helper::{HelperSettings, execute};
+use quartermaster_actors::rules::RulesDecision;
+use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::helper::{HelperReply, PROVISION, reply_of_outputs, schema_problems};
+use quartermaster_proto::helper::{HelperReply, NetworkTrust, PROVISION, reply_of_outputs, schema_problems};
 use quartermaster_providers::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderParts, ProviderReply,
     ProviderRequest,
@@ -30,26 +32,27 @@ use quartermaster_runtime::text::causes;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
-use self::outcome::{ReplyContext, ServerInput};
+use self::outcome::{HelperDecision, ReplyContext, ServerInput};
 use self::report::HelperReport;
 use crate::app::settings;
 use crate::commands::check::{Style, render};
-use crate::config::{Config, HelperProtocol, PACKAGED_FILE, load};
+use crate::config::{Config, HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load};
 
+const NO_FILE: &str = "/dev/null";
 /// Maximum size of the recorded input, in bytes.
 const MAX_INPUT: u64 = 64 * 1024 * 1024;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("whom").required(true),
-    after_help = "Nothing is sent to any server. It succeeds if the reply is valid; deferring and stopping a server are valid replies."
+    after_help = "Nothing is sent to any server. It succeeds if the server would come into service with the reply; deferring and stopping a server are valid replies."
 )]
 pub struct HelperTestArgs {
-    /// YAML configuration file; only the settings of the helper must be valid
-    #[arg(long, value_name = "FILE", default_value = PACKAGED_FILE)]
-    pub config: PathBuf,
-    /// Choria client configuration file; not needed for the helper
-    #[arg(long, value_name = "FILE", hide = true)]
+    /// YAML configuration file; only the settings of the helper must be valid [default: that of `init` in this folder, else that of the service]
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Choria client configuration file, by whose network the reply is judged; without one, most problems are only warnings
+    #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
     /// Use this recorded input for the helper, unchanged (- is standard input)
     #[arg(long, value_name = "FILE", group = "whom")]
@@ -76,6 +79,8 @@ enum TestError {
     Identity(#[from] quartermaster_proto::choria::identity::IdentityError),
     #[error(transparent)]
     Sample(#[from] sample::SampleError),
+    #[error("{0}")]
+    Rules(String),
     #[error("cannot start")]
     Runtime(#[from] std::io::Error),
     #[error(transparent)]
@@ -103,14 +108,30 @@ pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
 /// Loads the configuration and prints its errors. Fails only because of errors that affect the helper.
 fn configuration(args: &HelperTestArgs) -> Option<Config> {
     let system = crate::machine::system_context();
-    // Helper authors usually have no choria.cfg, and helpers don't depend on it.
-    let choria = args.choria_config.as_deref().unwrap_or_else(|| Path::new("/dev/null"));
-    let loaded = load(&args.config, Some(choria), &system);
+    let yaml =
+        args.config.clone().or_else(|| initialised_file(&system)).unwrap_or_else(|| PACKAGED_FILE.into());
+    // Helper authors often have no choria.cfg, and that of the user may be for another network.
+    let mut loaded = load(&yaml, Some(args.choria_config.as_deref().unwrap_or(Path::new(NO_FILE))), &system);
+    if let Some(config) = loaded.config.as_ref().filter(|_| args.choria_config.is_none()) {
+        let packaged = Some(Path::new(PACKAGED_CHORIA_FILE))
+            .filter(|file| yaml == Path::new(PACKAGED_FILE) && file.exists());
+        if config.choria_cfg.is_some() || packaged.is_some() {
+            loaded = load(&yaml, packaged, &system);
+        }
+    }
     let mut relevant = Faults::default();
     for fault in loaded.faults.list() {
         let key = fault.key.as_deref().unwrap_or_default();
-        if loaded.config.is_none() || key.starts_with("helper") || key.starts_with("features") {
+        if loaded.config.is_none()
+            || ["helper", "features", "rules", "certificates"].iter().any(|known| key.starts_with(known))
+        {
             relevant.push(fault.clone());
+        }
+    }
+    if let Some(config) = &mut loaded.config {
+        relevant.absorb(settings::rules(config).1);
+        if config.choria_file == Path::new(NO_FILE) {
+            config.security = Security::Insecure;
         }
     }
     if !relevant.list().is_empty() {
@@ -124,6 +145,7 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     let reply = match config.helper_protocol {
+        _ if config.rules.is_some() => apply_rules(config, &input, &mut report)?,
         HelperProtocol::Exec => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             // Like in the daemon, terminate processes that the helper leaves behind.
@@ -143,10 +165,28 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
                 token: config.cycle.token.expose_secret(),
                 // After the helper has run: a certificate is valid from the moment when it was signed.
                 now: quartermaster_runtime::clock::now().seconds(),
+                network: settings::network(config).current(),
+                certifies: config
+                    .cycle
+                    .certifies(&server.identity, &reply)
+                    .map_err(|error| error.to_string()),
             };
             let mut outcome = outcome::outcome(&reply, &server, &site);
+            let name = server.identity.as_str();
+            if site.features.pki && config.cert_deny_list.iter().any(|pattern| pattern.0.is_match(name)) {
+                outcome.errors.push(format!(
+                    "{name} matches `cert_deny_list`, so its certificate request would be refused"
+                ));
+                outcome.decision = HelperDecision::Fail;
+            }
+            let is_known = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
+            let caller = is_known.then(|| settings::network(config).caller());
             outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
-            outcome.warnings.extend(config.fleet.as_ref().and_then(|_| outcome::missing_policy(&reply)));
+            if outcome.decision != HelperDecision::Defer
+                && (config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown)
+            {
+                outcome.warnings.extend(outcome::missing_policy(&reply, caller.as_deref()));
+            }
             if report.took * 2 > settings.timeout {
                 outcome.warnings.push(format!(
                     "it took {}, more than half of helper_timeout ({})",
@@ -162,6 +202,26 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
         report.redact();
     }
     Ok(report)
+}
+
+/// Returns the reply of the rules, or why there is none.
+fn apply_rules(
+    config: &Config,
+    input: &[u8],
+    report: &mut HelperReport,
+) -> Result<Result<HelperReply, String>, TestError> {
+    let (rules, faults) = settings::rules(config);
+    let rules = rules.ok_or_else(|| {
+        TestError::Rules(faults.errors().next().map(ToString::to_string).unwrap_or_default())
+    })?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let started = Instant::now();
+    let RulesDecision { verdicts, reply } = runtime.block_on(rules.decide(input));
+    (report.took, report.rules) = (started.elapsed(), Some(verdicts));
+    report.answered(
+        reply.as_ref().ok().map(|found| Zeroizing::new(found.value.to_json())).as_deref().map(String::as_str),
+    );
+    Ok(reply.map(|found| found.reply).map_err(|error| causes(&error)))
 }
 
 /// Runs the helper's program. Returns its reply, or why there is none.

@@ -1,20 +1,17 @@
-//! Determines what the daemon would do with a helper's reply, and whether the certificate in it fits the server. Has no side effects.
+//! Determines what the daemon would do with a helper's reply, and whether the server would come into service. Has no side effects.
 
 use quartermaster_actors::host::{
     Features, HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
-use quartermaster_proto::choria::agents::{ConfigureInput, ShutdownInput};
+use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInput};
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::pem::encrypt_private_key;
-use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::helper::{HelperReply, ReplyTarget, ServerNetwork, judge_reply};
 use quartermaster_runtime::suggest::{hint, near};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::pem::Pem;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 /// All valid keys of a reply.
 const KEYS: [&str; 13] = [
@@ -32,8 +29,6 @@ const KEYS: [&str; 13] = [
     "upgrade",
     "revision",
 ];
-/// Setting it to false in a server's configuration ends provisioning mode.
-const PROVISION: &str = "plugin.choria.server.provision";
 
 /// What would happen to the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -85,6 +80,8 @@ pub struct ServerInput {
     ed25519_pubkey: Option<PublicKey>,
     #[serde(default)]
     inventory: String,
+    #[serde(default)]
+    jwt: Option<ProvisioningFields>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -97,6 +94,14 @@ struct CsrFields {
 #[derive(Debug, Clone, Deserialize)]
 struct PublicKey {
     public_key: String,
+    #[serde(default)]
+    directory: String,
+}
+
+#[derive(Debug, Clone, Deserialize)]
+struct ProvisioningFields {
+    #[serde(default)]
+    ou: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -117,6 +122,9 @@ pub struct ReplyContext<'a> {
     /// The token sent in every `choria_provision` request.
     pub token: &'a str,
     pub now: i64,
+    pub network: ServerNetwork,
+    /// Whether Quartermaster would add a certificate, or why it refuses to.
+    pub certifies: Result<bool, String>,
 }
 
 /// Determines what would happen after `reply`.
@@ -138,17 +146,18 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
         outcome.request("shutdown", &ShutdownInput { token: site.token.into() });
         return outcome;
     }
-    match wish {
-        Ok(_) => outcome.check_configuration(reply, server, site),
-        Err(_) => {
-            outcome.errors.push("`configuration` is empty: the server would not be configured".to_owned());
-        }
+    if wish.is_err() {
+        outcome.errors.push("`configuration` is empty: the server would not be configured".to_owned());
     }
-    outcome.check_certificate(reply, server, site);
+    outcome.errors.extend(site.certifies.clone().err());
+    outcome.check_certificate(reply, site);
     outcome.check_token(reply, server, site);
     if outcome.upgrade(reply, server, site) {
         outcome.decision = HelperDecision::Upgrade;
     } else {
+        if wish.is_ok() {
+            outcome.check_needs(reply, server, site);
+        }
         outcome.configure(reply, server, site);
     }
     if !outcome.errors.is_empty() {
@@ -158,11 +167,22 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
 }
 
 /// Warns if a server with this configuration would refuse to be called back.
-pub(crate) fn missing_policy(reply: &HelperReply) -> Option<String> {
-    let allows = |line: &str| {
-        let words: Vec<_> = line.split_whitespace().collect();
-        matches!(words[..], ["policy", "default", "allow"] | ["allow", _, "*", ..])
-            || (words.first() == Some(&"allow") && words.contains(&"reprovision"))
+pub(crate) fn missing_policy(reply: &HelperReply, caller: Option<&str>) -> Option<String> {
+    // `*`, groups and patterns may stand for any caller.
+    let may_be_us = |word: &str| {
+        caller.is_none_or(|caller| word == caller) || !word.contains('=') || word.starts_with('/')
+    };
+    let allows = |line: &str| match line
+        .trim()
+        .split('\t')
+        .filter(|field| !field.is_empty())
+        .collect::<Vec<_>>()[..]
+    {
+        ["allow", callers, actions, _, ..] => {
+            callers.split(' ').any(may_be_us)
+                && actions.split(' ').any(|action| ["*", "reprovision"].contains(&action))
+        }
+        _ => line.split_whitespace().eq(["policy", "default", "allow"]),
     };
     let policy = ["choria_provision.policy", "default.policy"]
         .iter()
@@ -171,7 +191,8 @@ pub(crate) fn missing_policy(reply: &HelperReply) -> Option<String> {
         && !reply.disables("rpcauthorization")
         && reply.configuration.get("rpcauthprovider").is_none_or(|provider| provider == "action_policy");
     (is_needed && !policy.is_some_and(|policy| policy.lines().any(allows))).then(|| {
-        "`action_policies` has no `choria_provision.policy` that allows `reprovision`, so the server cannot be renewed; see docs/renewal.md".to_owned()
+        let whom = caller.map(|caller| format!(" for {caller}")).unwrap_or_default();
+        format!("`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed; see docs/renewal.md")
     })
 }
 
@@ -191,49 +212,35 @@ impl HelperOutcome {
         self.requests.push(PlannedRequest { to: format!("choria_provision#{action}"), arguments });
     }
 
-    fn check_configuration(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
-        let configuration = &reply.configuration;
-        match configuration.get(PROVISION) {
-            Some(_) if reply.disables(PROVISION) => {}
-            Some(_) => self.warnings.push(format!(
-                "`configuration[\"{PROVISION}\"]` is not false: the server will return in provisioning mode \
-                 again and again"
-            )),
-            None => self.warnings.push(format!(
-                "`configuration` has no `{PROVISION}`: set it to \"false\", or the server may return in \
-                 provisioning mode again and again"
-            )),
-        }
-        if let Some(identity) = configuration.get("identity").filter(|name| *name != server.identity.as_str())
-        {
-            let text = format!(
-                "`configuration[\"identity\"]` is {identity:?}, but the server is {:?}",
-                server.identity.as_str()
-            );
-            if site.features.ed25519 {
-                self.errors.push(format!("{text}: its token would not match and the broker would refuse it"));
-            } else {
-                self.warnings.push(text);
-            }
-        }
+    fn check_needs(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+        let csr = server.csr.clone().map(|CsrFields { csr, ssldir }| CsrReply {
+            csr,
+            ssldir,
+            public_key: String::new(),
+        });
+        let target = ReplyTarget {
+            identity: &server.identity,
+            token_folder: server
+                .ed25519_pubkey
+                .as_ref()
+                .filter(|_| site.features.ed25519)
+                .map(|key| key.directory.as_str()),
+            csr: csr.as_ref(),
+            organisation: server.jwt.as_ref().and_then(|claims| claims.ou.as_deref()),
+            will_be_certified: site.certifies != Ok(false),
+        };
+        let problems = judge_reply(reply, &target, &site.network, site.now);
+        self.errors.extend(problems.errors);
+        self.warnings.extend(problems.warnings);
     }
 
-    fn check_certificate(&mut self, reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_>) {
+    fn check_certificate(&mut self, reply: &HelperReply, site: &ReplyContext<'_>) {
         if let Some(key) = &reply.key {
             self.check_key(key, site);
         }
-        if reply.certificate.is_empty() {
-            if site.features.pki {
-                self.warnings.push("features.pki is enabled, but `certificate` is missing".to_owned());
-            }
-            return;
+        if reply.certificate.is_empty() && site.features.pki && site.certifies == Ok(false) {
+            self.warnings.push("features.pki is enabled, but `certificate` is missing".to_owned());
         }
-        // If the helper supplies the private key, the server's CSR isn't used.
-        let csr = server.csr.as_ref().filter(|_| reply.key.is_none()).map(|csr| csr.csr.as_str());
-        let problems =
-            examine_certificate(&reply.certificate, &reply.ca, csr, server.identity.as_str(), site.now);
-        self.errors.extend(problems.errors);
-        self.warnings.extend(problems.warnings);
     }
 
     fn check_key(&mut self, key: &SecretString, site: &ReplyContext<'_>) {
@@ -329,85 +336,12 @@ impl HelperOutcome {
             ecdh_public: made(reply.key.is_some(), "(the provisioner's public key for this server)"),
             token: site.token,
         };
-        self.request("configure", &configure_request(reply, &config, csr_directory, own));
+        let mut request = configure_request(reply, &config, csr_directory, own);
+        if site.certifies == Ok(true) {
+            request.certificate = "(the server's certificate, signed)".into();
+            request.ca = if reply.ca.is_empty() { "(the CA of choria.cfg)".into() } else { request.ca };
+        }
+        self.request("configure", &request);
         self.request("restart", &restart_request(site.token));
     }
-}
-
-/// Problems found with a certificate.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct CertificateProblems {
-    /// Problems that prevent the server from using the certificate.
-    pub errors: Vec<String>,
-    /// Problems that may be intended.
-    pub warnings: Vec<String>,
-}
-
-/// Checks `certificate` against the CA certificates `ca`, the optional CSR and the time `now` in Unix seconds. All are in PEM
-/// format.
-pub(crate) fn examine_certificate(
-    certificate: &str,
-    ca: &str,
-    csr: Option<&str>,
-    identity: &str,
-    now: i64,
-) -> CertificateProblems {
-    let mut problems = CertificateProblems::default();
-    let blocks = blocks(certificate, "CERTIFICATE");
-    let Some(leaf) = blocks.first().and_then(|der| X509Certificate::from_der(der).ok()).map(|(_, leaf)| leaf)
-    else {
-        problems.errors.push("`certificate` is not a PEM certificate".to_owned());
-        return problems;
-    };
-    if let Some(csr) = csr {
-        check_key(&leaf, csr, &mut problems);
-    }
-    let validity = leaf.validity();
-    if validity.not_after.timestamp() <= now || validity.not_before.timestamp() > now {
-        problems
-            .errors
-            .push(format!("`certificate` is valid from {} to {}", validity.not_before, validity.not_after));
-    }
-    let named = leaf.subject().iter_common_name().any(|cn| cn.as_str() == Ok(identity));
-    if !named {
-        problems.warnings.push(format!("`certificate` is for {}, not for {identity}", leaf.subject()));
-    }
-    check_issuer(&leaf, &blocks, ca, &mut problems);
-    problems
-}
-
-fn check_key(leaf: &X509Certificate<'_>, csr: &str, problems: &mut CertificateProblems) {
-    let requests = blocks(csr, "CERTIFICATE REQUEST");
-    let request = requests.first().and_then(|der| X509CertificationRequest::from_der(der).ok());
-    let Some((_, request)) = request else { return };
-    if request.certification_request_info.subject_pki.raw != leaf.public_key().raw {
-        problems.errors.push("`certificate` does not match the key of the certificate request".to_owned());
-    }
-}
-
-fn check_issuer(leaf: &X509Certificate<'_>, chain: &[Vec<u8>], ca: &str, problems: &mut CertificateProblems) {
-    let authorities = blocks(ca, "CERTIFICATE");
-    if authorities.is_empty() {
-        problems.errors.push(
-            "`ca` does not contain a PEM certificate, so the server cannot verify its broker".to_owned(),
-        );
-        return;
-    }
-    let issued = authorities.iter().chain(chain).filter_map(|der| X509Certificate::from_der(der).ok()).any(
-        |(_, issuer)| {
-            issuer.subject() == leaf.issuer() && leaf.verify_signature(Some(issuer.public_key())).is_ok()
-        },
-    );
-    if !issued {
-        problems.warnings.push("`certificate` was not signed by any certificate in `ca`".to_owned());
-    }
-}
-
-/// The decoded contents of the PEM blocks with this label.
-fn blocks(text: &str, label: &str) -> Vec<Vec<u8>> {
-    Pem::iter_from_buffer(text.as_bytes())
-        .map_while(Result::ok)
-        .filter(|block| block.label == label)
-        .map(|block| block.contents)
-        .collect()
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_actors::helper::{Execution, HelperSettings, RunEnding};
+use quartermaster_actors::rules::RuleVerdict;
 use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::exit::Exit;
@@ -48,6 +49,9 @@ pub struct HelperReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stdout: Option<Value>,
     pub stderr: Vec<String>,
+    /// Each rule up to the one that matched; `None` for a helper.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rules: Option<Vec<RuleVerdict>>,
     #[serde(flatten)]
     pub outcome: HelperOutcome,
 }
@@ -71,6 +75,7 @@ impl HelperReport {
             stdout_bytes: 0,
             stdout: None,
             stderr: Vec::new(),
+            rules: None,
             outcome: HelperOutcome::default(),
         }
     }
@@ -128,13 +133,17 @@ impl HelperReport {
         let command: Vec<String> = self.command.iter().map(|word| quoted(word)).collect();
         let ms = self.took.as_millis();
         let mut lines = vec![
-            format!("helper    {}", command.join(" ")),
+            format!("{}    {}", if self.rules.is_some() { "rules " } else { "helper" }, command.join(" ")),
             format!("server    {} ({})", self.identity, self.input_from),
             format!("ran       {ms} ms, {}, {} bytes of output", self.end(), self.stdout_bytes),
             format!("\ninput\n{}", indented(&self.input)),
         ];
         if !self.stderr.is_empty() {
             lines.push(format!("\nstandard error\n  {}", self.stderr.join("\n  ")));
+        }
+        if let Some(verdicts) = &self.rules {
+            lines.push("\nrules".to_owned());
+            lines.extend(verdicts.iter().map(|verdict| format!("  {verdict}")));
         }
         lines.push("\nreply".to_owned());
         lines.push(match &self.stdout {
@@ -175,7 +184,7 @@ impl HelperReport {
             HelperDecision::Defer => "good: the server would be deferred",
             HelperDecision::Shutdown => "good: the server would be stopped",
             HelperDecision::Upgrade => "good: the server would be upgraded, and then return",
-            HelperDecision::Fail => "not good: the server would fail and be retried later",
+            HelperDecision::Fail => "not good: the server would not come into service",
         }
     }
 }

@@ -3,14 +3,11 @@
 use quartermaster_actors::host::Features;
 use quartermaster_proto::choria::csr::{self, CsrPolicy};
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::helper::decode_reply;
+use quartermaster_proto::helper::{ReplyProblems, ServerNetwork, decode_reply, judge_certificate};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value, json};
 
-use super::outcome::{
-    CertificateProblems, HelperDecision, HelperOutcome, ReplyContext, ServerInput, examine_certificate,
-    outcome, unknown_keys,
-};
+use super::outcome::{HelperDecision, HelperOutcome, ReplyContext, ServerInput, outcome, unknown_keys};
 use super::sample;
 use crate::redact::{REDACTED, redact};
 
@@ -35,7 +32,15 @@ fn decide_at(
     let input = sample::input(&identity, features, "t0ken", NOW).unwrap();
     let server: ServerInput = serde_json::from_slice(&input.to_json()).unwrap();
     let reply = decode_reply(reply.to_string().as_bytes()).unwrap();
-    let site = ReplyContext { features, upgrades_repository, upgrades_optional, token: "t0ken", now: NOW };
+    let site = ReplyContext {
+        features,
+        upgrades_repository,
+        upgrades_optional,
+        token: "t0ken",
+        now: NOW,
+        network: ServerNetwork::default(),
+        certifies: Ok(false),
+    };
     outcome(&reply, &server, &site)
 }
 
@@ -245,10 +250,7 @@ fn request(key: &KeyPair) -> String {
 fn a_certificate_that_fits_is_not_commented() {
     let key = KeyPair::generate().unwrap();
     let (leaf, ca) = certificate(NAME, &key);
-    assert_eq!(
-        examine_certificate(&leaf, &ca, Some(&request(&key)), NAME, NOW),
-        CertificateProblems::default()
-    );
+    assert_eq!(judge_certificate(&leaf, &ca, Some(&request(&key)), NAME, NOW), ReplyProblems::default());
 }
 
 #[test]
@@ -257,7 +259,7 @@ fn a_certificate_that_does_not_fit_says_why() {
     let (leaf, ca) = certificate(NAME, &key);
     let (_, other_ca) = certificate(NAME, &key);
     let errors = |leaf: &str, ca: &str, csr: &KeyPair, now| {
-        examine_certificate(leaf, ca, Some(&request(csr)), NAME, now).errors
+        judge_certificate(leaf, ca, Some(&request(csr)), NAME, now).errors
     };
     assert_eq!(errors("nonsense", &ca, &key, NOW), ["`certificate` is not a PEM certificate"]);
     assert_eq!(
@@ -266,7 +268,7 @@ fn a_certificate_that_does_not_fit_says_why() {
     );
     assert!(errors(&leaf, &ca, &key, NOW + 1_000)[0].starts_with("`certificate` is valid from "));
     assert!(errors(&leaf, "", &key, NOW)[0].starts_with("`ca` does not contain a PEM certificate"));
-    let warnings = examine_certificate(&leaf, &other_ca, None, "db1", NOW).warnings;
+    let warnings = judge_certificate(&leaf, &other_ca, None, "db1", NOW).warnings;
     assert_eq!(
         warnings,
         [
@@ -325,10 +327,16 @@ fn a_policy_that_prevents_renewal_is_found() {
         ("policy default deny\nallow\tchoria=qm\treprovision\t*\t*", "1", false),
         ("policy default deny\nallow\tchoria=qm\trestart\t*\t*", "1", true),
         ("deny\t*\treprovision\t*\t*", "1", true),
+        ("allow choria=qm reprovision * *", "1", true),
+        ("allow\tchoria=other\treprovision\t*\t*", "1", true),
         ("", "0", false),
     ] {
         let reply = json!({"configuration": {"rpcauthorization": authorization}, "action_policies": {"choria_provision.policy": policy}});
         let reply = decode_reply(reply.to_string().as_bytes()).unwrap();
-        assert_eq!(super::outcome::missing_policy(&reply).is_some(), is_missing, "{policy}");
+        assert_eq!(
+            super::outcome::missing_policy(&reply, Some("choria=qm")).is_some(),
+            is_missing,
+            "{policy}"
+        );
     }
 }

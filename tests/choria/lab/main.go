@@ -22,6 +22,7 @@ lab tap DIR                               print what passes, a JSON object a lin
 lab stranger DIR NAME                     take NAME's provisioning lock as somebody else (plain networks)
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
 lab reprovision DIR NAME                  call NAME back to provisioning mode as choria=operator (issuer networks)
+lab ping FILE COLLECTIVE TIME             ping all servers with the client configuration FILE, print names and status codes
 lab expire DIR FILE TIME                  let a token or ca.pem of the network expire after TIME
 lab certify DIR INPUT TIME                add a certificate that lasts TIME to the reply on stdin; INPUT is the helper's input
 lab verify DIR NAME                       check NAME's server token and seed, print its claims`
@@ -61,6 +62,8 @@ func run(args []string) error {
 		return runCandidate(untilOrphaned(), args[0], args[1])
 	case command == "reprovision" && len(args) == 2:
 		return reprovision(folder{args[0]}, args[1])
+	case command == "ping" && len(args) == 3:
+		return ping(args[0], args[1], args[2])
 	case command == "expire" && len(args) == 3:
 		return expire(folder{args[0]}, args[1], args[2])
 	case command == "certify" && len(args) == 3:

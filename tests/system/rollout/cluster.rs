@@ -364,7 +364,8 @@ async fn instance_leaves_a_broker_without_peers() {
 async fn logins_of_an_instance_choose_one_broker() {
     let brokers = [(); 4].map(|()| BrokerOptions::new().start());
     let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
-    let urls: Vec<_> = brokers.iter().chain([&site.broker]).map(|broker| broker.url()).collect();
+    let urls: Vec<_> =
+        brokers.iter().chain([&site.broker]).map(quartermaster_testkit::broker::Broker::url).collect();
     // By chance, all three would agree once in 125 runs.
     for mut member in members(&site, &dir, 3, FLEET_LOGIN) {
         member.connect_to(&urls);

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::{
-    EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, ServerPhase, prepare,
+    EmulatorSettings, FaultPlan, Fleet, Network, NetworkFiles, PrepareSettings, prepare,
 };
 use quartermaster_testkit::canaries::Canaries;
 use rustix::process::Signal;
@@ -204,8 +204,11 @@ impl Scene {
             .await;
         }
         let good = node(ROWS);
-        eventually("the good server is provisioned", || {
-            self.fleet.server(&good).is_some_and(|server| server.record.phase == ServerPhase::Provisioned)
+        // It can't start, because its certificate is only a dash.
+        eventually("the good server is configured and restarted", || {
+            self.fleet
+                .server(&good)
+                .is_some_and(|server| server.record.configures > 0 && server.record.restarts > 0)
         })
         .await;
         self.read_pages("after the work");

@@ -35,7 +35,7 @@ use crate::journal::JournalHandle;
 use crate::link::{AgentCall, ConflictFlag, LinkError, ReservedNames};
 use crate::metrics::Recorder;
 use crate::model::{CALLS, CycleOutcome, Step};
-use crate::vault::SealedKey;
+use crate::vault::{IssuedCertificate, SealedKey};
 
 pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08cb8fd298924a41b";
 const DECISION: &str =
@@ -321,7 +321,7 @@ impl Stage {
 
     fn ask(&self, what: impl Into<String>) {
         let what = what.into();
-        if what == "configure" {
+        if what == "choria_provision#configure" {
             *self.unfinished.lock().unwrap() = self.commitment.resume();
         }
         self.asked.lock().unwrap().push(what);
@@ -391,6 +391,10 @@ impl VaultPort for Stage {
         self.ask(format!("issue for {} in {}", order.identity, order.collectives.join("+")));
         self.turn(Step::ServerToken, false);
         Box::pin(async { Ok(SecretString::from("server.jwt.text")) })
+    }
+
+    fn certify(&self, _: Identity, _: String) -> Boxed<Result<IssuedCertificate, String>> {
+        Box::pin(async { Err("there is no CA".to_owned()) })
     }
 
     fn seal(&self, _: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>> {

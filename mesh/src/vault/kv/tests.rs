@@ -1,7 +1,7 @@
 //! Tests with responses of HashiCorp's key-value plugin and of the server in front of it.
 
 use super::wire::VersionOrder;
-use super::wire::{done, metadata, names, own_token, read, write, written};
+use super::wire::{done, metadata, names, read, write, written};
 use super::*;
 use crate::vault::{ExternalError, ExternalMetadata, ExternalValue, ExternalVersion, SecretValue};
 
@@ -113,10 +113,6 @@ fn a_value_is_written_over_the_version_that_is_named() {
     assert_eq!(written(400, raced), Err(ExternalError::Conflict));
     assert_eq!(done(204, b""), Ok(()));
     assert!(matches!(done(403, b"{}"), Err(ExternalError::Refused(_))));
-    assert!(matches!(
-        own_token(403, br#"{"errors":["permission denied"]}"#),
-        Err(ExternalError::Unavailable(_))
-    ));
 }
 
 #[test]

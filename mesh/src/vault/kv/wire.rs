@@ -124,7 +124,7 @@ struct Listed {
     keys: Vec<String>,
 }
 
-#[derive(Deserialize, Default)]
+#[derive(Deserialize)]
 struct Errors {
     #[serde(default)]
     errors: Option<Vec<String>>,
@@ -152,8 +152,7 @@ fn parsed<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ExternalError> {
 
 /// Converts an error status.
 fn fault(status: u16, body: &[u8]) -> ExternalError {
-    let errors = serde_json::from_slice::<Errors>(body).unwrap_or_default().errors.unwrap_or_default();
-    let message = errors.join("; ").chars().filter(|c| !c.is_control()).take(200).collect::<String>();
+    let message = quartermaster_vault_client::error_text(body);
     match status {
         403 => ExternalError::Refused(format!("permission denied for the vault's token ({message})")),
         400 if message.contains("check-and-set") => ExternalError::Conflict,
@@ -256,46 +255,4 @@ pub(super) fn write(value: &SecretValue, last: u64) -> Zeroizing<Vec<u8>> {
     let mut out = Zeroizing::new(Vec::with_capacity(text.len() * 6 + 128));
     let _ = serde_json::to_writer(&mut *out, &body);
     out
-}
-
-#[derive(Deserialize)]
-pub(super) struct LoginReply {
-    pub(super) auth: IssuedToken,
-}
-
-#[derive(Deserialize)]
-pub(super) struct IssuedToken {
-    pub(super) client_token: String,
-    /// In seconds; 0 if the token doesn't expire.
-    #[serde(default)]
-    pub(super) lease_duration: u64,
-}
-
-#[derive(Deserialize)]
-pub(super) struct OwnToken {
-    /// Remaining seconds; 0 if the token doesn't expire.
-    #[serde(default)]
-    pub(super) ttl: u64,
-    #[serde(default)]
-    pub(super) renewable: bool,
-}
-
-pub(super) fn login(status: u16, body: &[u8]) -> Result<IssuedToken, ExternalError> {
-    match serde_json::from_slice(body) {
-        Ok(LoginReply { auth }) if status == 200 => Ok(auth),
-        _ => Err(ExternalError::unavailable(format!("the login failed with status {status}"))),
-    }
-}
-
-/// Parses the response about the vault's own token.
-pub(super) fn own_token(status: u16, body: &[u8]) -> Result<OwnToken, ExternalError> {
-    if status == 200 {
-        return parsed(body);
-    }
-    match fault(status, body) {
-        ExternalError::Refused(_) => Err(ExternalError::unavailable(
-            "the vault's token is not valid, or its policy does not allow auth/token/lookup-self",
-        )),
-        other => Err(other),
-    }
 }

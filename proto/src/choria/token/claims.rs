@@ -23,7 +23,7 @@ pub(crate) const PURPOSE_SERVER: &str = "choria_server";
 pub(crate) const PURPOSE_CLIENT: &str = "choria_client_id";
 
 /// The organisation of tokens that don't name one.
-pub(crate) const DEFAULT_OU: &str = "choria";
+pub const DEFAULT_OU: &str = "choria";
 
 /// Limits for the claims of one token, checked before parsing.
 const LIMITS: Limits = Limits { max_bytes: MAX_TOKEN, max_depth: 32, max_items: 4_096 };
@@ -78,7 +78,7 @@ impl StandardClaims {
     }
 
     /// Whether `iss` names a chain issuer.
-    pub(crate) fn is_chained(&self) -> bool {
+    pub fn is_chained(&self) -> bool {
         self.iss.as_deref().is_some_and(|iss| iss.starts_with(CHAIN_PREFIX))
     }
 

@@ -281,3 +281,19 @@ impl ClientClaims {
 pub fn parse_client(jwt: &str) -> Result<ClientClaims, TokenError> {
     ClientClaims::read(&decode_unverified(jwt)?)
 }
+
+/// The public key of the organisation's issuer that stands behind a client token. `candidate` is tried if the token doesn't
+/// name it.
+pub fn issuer_of_client(jwt: &str, candidate: Option<&VerifyKey>) -> Option<[u8; 32]> {
+    let standard = parse_client(jwt).ok()?.standard;
+    let named = standard
+        .iss
+        .as_deref()
+        .and_then(|iss| VerifyKey::from_text(iss.strip_prefix(chain::ISSUER_PREFIX)?).ok());
+    let key = named.as_ref().or(candidate)?;
+    let signer = chain::signer_of(&standard, key, WallClock::from_seconds(standard.iat?)).ok()?;
+    match (decode(jwt, &signer), key) {
+        (Ok(_), VerifyKey::Ed25519(key)) => Some(*key),
+        _ => None,
+    }
+}

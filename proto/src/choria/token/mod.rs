@@ -6,11 +6,11 @@
 mod claims;
 mod kinds;
 
-pub(crate) use claims::{DEFAULT_OU, PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER};
-pub use claims::{MAX_TOKEN, StandardClaims};
+pub use claims::{DEFAULT_OU, MAX_TOKEN, StandardClaims};
+pub(crate) use claims::{PURPOSE_CLIENT, PURPOSE_PROVISIONING, PURPOSE_SERVER};
 pub use kinds::{
     ClientClaims, ClientPermissions, ProvisioningClaims, ServerClaims, ServerPermissions, SignedProvisioning,
-    parse_client, parse_provisioning, parse_server, verify_provisioning, verify_server,
+    issuer_of_client, parse_client, parse_provisioning, parse_server, verify_provisioning, verify_server,
 };
 
 pub(crate) use claims::{Claims, check_times, decode, decode_unverified};

@@ -77,10 +77,18 @@ impl StepTemplate {
     /// # Errors
     /// Returns every invalid string with its path. Contains no values, which may be secret.
     pub fn read(value: &Value) -> Checked<Self> {
+        Self::read_with(value, &["server", "helper", "steps"])
+    }
+
+    /// Like [`Self::read`], where references begin with one of these names.
+    pub fn read_with(value: &Value, roots: &[&str]) -> Checked<Self> {
+        let read = |part| Self::read_with(part, roots);
         match value {
-            Value::List(items) => map_items(items, Self::read).map(Self::List),
-            Value::Object(members) => map_members(members, Self::read).map(Self::Object),
-            Value::String(text) => parse::parse(text).map_err(complain),
+            Value::List(items) => map_items(items, read).map(Self::List),
+            Value::Object(members) => {
+                map_members(members, |part| Self::read_with(part, roots)).map(Self::Object)
+            }
+            Value::String(text) => parse::parse(text, roots).map_err(complain),
             Value::Null | Value::Bool(_) | Value::Number(_) => Ok(Self::Literal(value.clone())),
         }
     }
@@ -94,7 +102,7 @@ impl StepTemplate {
     }
 
     /// The values that this one directly consists of.
-    fn parts(&self) -> Vec<&Self> {
+    pub fn parts(&self) -> Vec<&Self> {
         match self {
             Self::Literal(_) | Self::Reference(_) => Vec::new(),
             Self::Text(parts) | Self::List(parts) | Self::Try(parts) => parts.iter().collect(),

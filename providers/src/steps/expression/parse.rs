@@ -8,8 +8,6 @@ use quartermaster_kit::text::escape_bounded;
 use super::text::{Piece, dedent, join, push_literal};
 use super::{BinaryOperator, REPEATED_NAME, StepReference, StepTemplate};
 
-/// Allowed first names of a reference.
-const ROOTS: [&str; 3] = ["server", "helper", "steps"];
 /// Maximum nesting of values, and of operators. Ensures that no string can overflow the stack.
 const MAX_DEPTH: usize = 100;
 /// Maximum length of a name in error messages, in characters.
@@ -27,12 +25,13 @@ const OPERATORS: [&[(&str, BinaryOperator)]; 4] = [
     ],
 ];
 
-/// Parses a string. If it consists of a single `${…}`, the result keeps the type of that expression.
+/// Parses a string. If it consists of a single `${…}`, the result keeps the type of that expression. `roots` are the allowed
+/// first names of references.
 ///
 /// # Errors
 /// Describes invalid or unsupported syntax. Contains no literals, which may be secret.
-pub fn parse(text: &str) -> Result<StepTemplate, String> {
-    Parser { rest: text, depth: 0, line_start: None }.text(TextEnd::Input).map(join)
+pub fn parse(text: &str, roots: &[&str]) -> Result<StepTemplate, String> {
+    Parser { roots, rest: text, depth: 0, line_start: None }.text(TextEnd::Input).map(join)
 }
 
 /// What ends a text.
@@ -46,6 +45,7 @@ enum TextEnd<'t> {
 }
 
 struct Parser<'t> {
+    roots: &'t [&'t str],
     rest: &'t str,
     /// The number of values around the current one.
     depth: usize,
@@ -269,15 +269,15 @@ impl<'t> Parser<'t> {
             _ => {}
         }
         // In an object, a `(` after a reference can begin the name of the next member.
-        if !ROOTS.contains(&name) && self.take("(") {
+        if !self.roots.contains(&name) && self.take("(") {
             return match name {
                 "try" => self.items(")").map(StepTemplate::Try),
                 _ => Err(format!("the function `{}` is not supported", escape_bounded(name, SHOWN))),
             };
         }
-        if !ROOTS.contains(&name) {
+        if !self.roots.contains(&name) {
             let name = escape_bounded(name, SHOWN);
-            return Err(format!("there is no `{name}`; known: {}", ROOTS.join(", ")));
+            return Err(format!("there is no `{name}`; known: {}", self.roots.join(", ")));
         }
         let mut path = vec![Segment::Key(name.to_owned())];
         loop {

@@ -1,0 +1,338 @@
+//! Reads the file of rules. Every problem is an error with its line, because a rule that is half understood may match too much.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::path::Path;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use quartermaster_kit::provider::{Members, Segment, ValidationError, Value};
+use quartermaster_providers::steps::StepTemplate;
+use quartermaster_runtime::config::setting::{Map, SettingType, join};
+use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
+use serde_json::Value as Json;
+
+use super::SeenFiles;
+use super::lookup::{Lookup, LookupKeys};
+
+/// Maximum size of the file, in bytes.
+const MAX_FILE: u64 = 4 << 20;
+/// The keys of a helper's reply that end a cycle.
+pub(super) const ENDINGS: [&str; 2] = ["defer", "shutdown"];
+/// Its other keys.
+const REPLY_KEYS: [&str; 11] = [
+    "msg",
+    "configuration",
+    "server_claims",
+    "action_policies",
+    "opa_policies",
+    "upgrade",
+    "revision",
+    "certificate",
+    "ca",
+    "key",
+    "ssldir",
+];
+/// Values below these keys are text, even if they look like numbers.
+const TEXT_KEYS: [&str; 4] = ["configuration", "upgrade", "revision", "msg"];
+/// An empty value of these would change what a rule does without saying so.
+const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
+
+pub(super) struct RuleSet {
+    pub digest: Vec<u8>,
+    pub lookup: Option<Lookup>,
+    pub rules: Vec<Rule>,
+}
+
+pub(super) struct Rule {
+    /// Its key in the file, such as `rules[0]`.
+    pub key: String,
+    /// For messages, such as `rule 1 (line 4)`.
+    pub title: String,
+    /// Empty: every name.
+    pub names: Vec<String>,
+    pub when: Option<StepTemplate>,
+    /// `defer` and `shutdown`, as far as they are set.
+    pub endings: Vec<(&'static str, StepTemplate)>,
+    /// What remains of `all` below this rule.
+    pub shared: StepTemplate,
+    pub own: StepTemplate,
+}
+
+/// A rule as it is written.
+struct RuleKeys {
+    key: String,
+    names: Option<Vec<String>>,
+    when: Option<Value>,
+    endings: Vec<(&'static str, Value)>,
+    reply: ReplyKeys,
+}
+
+#[derive(Default)]
+struct ReplyKeys(Members);
+
+impl SettingType for ReplyKeys {
+    const KIND: &'static str = "";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        let mut map = Map::open(key, node, faults)?;
+        let keys = Self::read_keys(&mut map);
+        map.close();
+        keys
+    }
+
+    fn read_keys(map: &mut Map<'_>) -> Option<Self> {
+        Some(Self(REPLY_KEYS.into_iter().filter_map(|key| Some((key.to_owned(), map.read(key)?))).collect()))
+    }
+
+    fn show(&self) -> Json {
+        Json::Null
+    }
+}
+
+impl SettingType for RuleKeys {
+    const KIND: &'static str = "";
+
+    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
+        if node.value == YamlValue::Map(Vec::new()) {
+            return faults.reject(
+                key,
+                "the rule is empty",
+                "remove it, or write `names: ['*']` for every server",
+            );
+        }
+        let mut map = Map::open(key, node, faults)?;
+        let (names, when) = (map.read("names"), map.read("when"));
+        let endings = ENDINGS.into_iter().filter_map(|key| Some((key, map.read(key)?))).collect();
+        let reply = map.read("").unwrap_or_default();
+        map.close();
+        Some(Self { key: key.to_owned(), names, when, endings, reply })
+    }
+
+    fn show(&self) -> Json {
+        Json::Null
+    }
+}
+
+impl RuleSet {
+    /// Returns no rules if there are errors.
+    pub(super) fn read(path: &Path) -> (Option<Self>, Faults, SeenFiles) {
+        let schema = ConfigSchema {
+            unknown_key_help: "remove it; docs/rules.md lists the keys",
+            ..ConfigSchema::default()
+        };
+        let (mut faults, mut seen) = (Faults::of(schema, path, Path::new("")), SeenFiles::default());
+        faults.strict = true;
+        seen.add(path);
+        let set = Self::parse(path, &mut faults, &mut seen);
+        if let Some(set) = &set {
+            set.check(&mut faults);
+        }
+        faults.sort();
+        (set.filter(|_| faults.may_start()), faults, seen)
+    }
+
+    fn parse(path: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
+        let text = read_text(path, MAX_FILE, faults)?;
+        let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
+        prepare(&mut root, &text, path, faults);
+        let mut map = Map::open("", root, faults)?;
+        let lookup: Option<LookupKeys> = map.read("lookup");
+        let all: ReplyKeys = map.read("all").unwrap_or_default();
+        let written: Vec<RuleKeys> = map.read("rules").unwrap_or_default();
+        map.close();
+        if written.is_empty() && faults.may_start() {
+            faults.error(
+                "rules",
+                "there are no rules",
+                "add one, such as `rules: [{names: ['*.example.net']}]`",
+            );
+        }
+        // Without a look-up, `row` is an unknown name.
+        let roots: &[&str] = if lookup.is_some() { &["server", "row"] } else { &["server"] };
+        let all = template("all", &all.0.into(), roots, faults);
+        let rules: Vec<_> = written
+            .into_iter()
+            .zip(1..)
+            .map(|(rule, number)| rule.parse(number, &all, roots, faults))
+            .collect();
+        let folder = path.parent().unwrap_or(path);
+        let lookup = match lookup {
+            Some(keys) => Some(keys.open(folder, &columns(&rules), faults, seen)?),
+            None => None,
+        };
+        Some(Self { digest: digest(&SHA256, text.as_bytes()).as_ref().to_vec(), lookup, rules })
+    }
+}
+
+impl RuleKeys {
+    fn parse(self, number: usize, all: &StepTemplate, roots: &[&str], faults: &mut Faults) -> Rule {
+        let Self { key, names, when, endings, reply } = self;
+        let line = faults.place(&key).map_or(0, |(_, place)| place.line);
+        let own = template(&key, &reply.0.into(), roots, faults);
+        let mut part = |name: &str, value: &Value| template(&join(&key, name), value, roots, faults);
+        Rule {
+            title: format!("rule {number} (line {line})"),
+            names: names.unwrap_or_default(),
+            when: when.map(|when| part("when", &when)),
+            endings: endings.iter().map(|(name, value)| (*name, part(name, value))).collect(),
+            shared: remainder(all, &own).unwrap_or(StepTemplate::Literal(Value::Null)),
+            own,
+            key,
+        }
+    }
+}
+
+impl Rule {
+    pub(super) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
+        self.when
+            .iter()
+            .chain(self.endings.iter().map(|(_, template)| template))
+            .chain([&self.shared, &self.own])
+    }
+}
+
+/// What `above` leaves of `below`. A value that is replaced is never evaluated, so it can't fail.
+fn remainder(below: &StepTemplate, above: &StepTemplate) -> Option<StepTemplate> {
+    match (below, above) {
+        (StepTemplate::Object(below), StepTemplate::Object(above)) => {
+            let left = below.iter().filter_map(|(name, part)| {
+                Some((
+                    name.clone(),
+                    above.get(name).map_or_else(|| Some(part.clone()), |above| remainder(part, above))?,
+                ))
+            });
+            Some(StepTemplate::Object(left.collect()))
+        }
+        // One of them is an expression, whose value may be a map too.
+        (StepTemplate::Object(_), _) | (_, StepTemplate::Object(_)) => Some(below.clone()),
+        _ => None,
+    }
+}
+
+/// The columns that the rules refer to, in lower case.
+fn columns(rules: &[Rule]) -> BTreeSet<String> {
+    let references = rules.iter().flat_map(Rule::templates).flat_map(StepTemplate::references);
+    let column = |path: &[Segment]| match path {
+        [Segment::Key(root), Segment::Key(column), ..] if root == "row" => Some(column.to_lowercase()),
+        _ => None,
+    };
+    references.filter_map(|reference| column(&reference.path)).collect()
+}
+
+pub(super) fn template(key: &str, value: &Value, roots: &[&str], faults: &mut Faults) -> StepTemplate {
+    StepTemplate::read_with(value, roots).unwrap_or_else(|errors| {
+        report(key, errors, faults);
+        StepTemplate::Literal(Value::Null)
+    })
+}
+
+/// Adds errors in the value of `key`, each at the line of its part.
+pub(super) fn report(key: &str, errors: Vec<ValidationError>, faults: &mut Faults) {
+    for ValidationError { path, message } in errors {
+        let key = path.0.iter().fold(key.to_owned(), |key, segment| match segment {
+            Segment::Key(name) => join(&key, name),
+            Segment::Index(index) => format!("{key}[{index}]"),
+        });
+        if !faults.errors().any(|known| known.key.as_ref() == Some(&key)) {
+            faults.error(&key, message, "see docs/rules.md#expressions");
+        }
+    }
+}
+
+/// Keeps texts as they are written, and reports repeated and empty keys at any depth.
+fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
+    match &mut node.value {
+        YamlValue::List(items) => items.iter_mut().for_each(|item| prepare(item, text, file, faults)),
+        YamlValue::Map(entries) => {
+            let mut names = BTreeSet::new();
+            for (key, node) in entries {
+                let name = key.text.as_str();
+                let mut refuse =
+                    |what, help| faults.about_file(Severity::Error, file, Some(key.place), what, help);
+                if !names.insert(name.to_owned()) {
+                    refuse(
+                        format!("`{name}` is set twice"),
+                        "remove one of the two; a new rule begins with `- `",
+                    );
+                }
+                let is_empty = [YamlValue::Null, YamlValue::List(Vec::new()), YamlValue::Text(String::new())]
+                    .contains(&node.value);
+                if is_empty && NEVER_EMPTY.contains(&name) {
+                    refuse(format!("`{name}` is empty"), "give it a value, or remove it");
+                }
+                if TEXT_KEYS.contains(&name) {
+                    node.keep_as_written(text);
+                }
+                prepare(node, text, file, faults);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The only document of a file.
+pub(super) fn parse_yaml(
+    file: &Path,
+    text: &str,
+    parsed: Result<yaml::YamlDocument, yaml::YamlError>,
+    faults: &mut Faults,
+) -> Option<YamlNode> {
+    let (what, place, help) = match parsed {
+        Ok(yaml::YamlDocument { root: Some(root), second: None }) if root.value != YamlValue::Null => {
+            return Some(root);
+        }
+        Ok(yaml::YamlDocument { second: place @ Some(_), .. }) => {
+            ("a second document begins here".to_owned(), place, "keep one document in the file")
+        }
+        Ok(_) => ("the file is empty".to_owned(), None, "see docs/rules.md"),
+        Err(error) if text.contains("${") => {
+            (error.what, Some(error.place), "indent with spaces, and put values with `${…}` or `*` in quotes")
+        }
+        Err(error) => (
+            error.what,
+            Some(error.place),
+            "indent with spaces, close all brackets, and put values with `*` in quotes",
+        ),
+    };
+    faults.about_file(Severity::Error, file, place, what, help);
+    None
+}
+
+/// Reads a file as editors and spreadsheets save it: UTF-8, or UTF-16 with a byte order mark, or else Latin-1.
+pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<String> {
+    let mut bytes = Vec::new();
+    let problem = match std::fs::File::open(file)
+        .and_then(|open| open.take(limit + 1).read_to_end(&mut bytes))
+    {
+        Err(error) => Some((format!("it cannot be read: {error}"), "correct the path or the permissions")),
+        Ok(length) if length as u64 > limit => {
+            Some((format!("it is larger than {} MiB", limit >> 20), "use `lookup.url`"))
+        }
+        Ok(_) => None,
+    };
+    if let Some((what, help)) = problem {
+        faults.about_file(Severity::Error, file, None, what, help);
+        return None;
+    }
+    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    };
+    Some(match bytes.as_slice() {
+        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest).map_or_else(
+            |_| {
+                faults.about_file(
+                    Severity::Warning,
+                    file,
+                    None,
+                    "it is not UTF-8, and is read as Latin-1",
+                    "save it as UTF-8",
+                );
+                rest.iter().copied().map(char::from).collect()
+            },
+            str::to_owned,
+        ),
+    })
+}

@@ -1,0 +1,145 @@
+//! The site's rules, which take the place of a helper. See docs/rules.md.
+//!
+//! [`Rules`] keeps the last valid version of the rules and their table. `file` reads the rules and `check` looks for mistakes
+//! in them; `lookup` finds the row of a server in a `table` or over HTTP; `evaluate` finds the rule for a server, and `reply`
+//! completes what it says.
+
+mod check;
+mod evaluate;
+mod file;
+mod lookup;
+mod reply;
+mod spreadsheet;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use quartermaster_proto::helper::HelperReplyError;
+use quartermaster_runtime::config::Faults;
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
+use self::file::RuleSet;
+pub use self::reply::RulesSite;
+use crate::vault::Stamp;
+
+/// How often the files are looked at while no server asks.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+/// A changed file is only read after it has stayed the same for this long, so that half of a table is not taken for all of it.
+const SETTLING: Duration = Duration::from_millis(250);
+
+/// Why the rules gave no reply for a server. No message contains values, which may be secret.
+#[derive(Debug, thiserror::Error)]
+pub enum RulesError {
+    #[error("the input of the rules is not valid")]
+    Input(#[source] serde_json::Error),
+    #[error("{place}: {problem}")]
+    Expression { place: String, problem: String },
+    #[error("the look-up failed: {0}")]
+    Lookup(String),
+    #[error("the reply of {place} is invalid")]
+    Reply { place: String, source: HelperReplyError },
+}
+
+/// The files of one attempt to read the rules, as they were before it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct SeenFiles(Vec<(PathBuf, Option<Stamp>)>);
+
+impl SeenFiles {
+    fn add(&mut self, path: &Path) {
+        self.0.push((path.to_owned(), std::fs::metadata(path).ok().as_ref().map(Stamp::of)));
+    }
+
+    fn now(&self) -> Self {
+        let mut now = Self::default();
+        self.0.iter().for_each(|(path, _)| now.add(path));
+        now
+    }
+}
+
+pub struct Rules {
+    path: PathBuf,
+    site: RulesSite,
+    /// The rules in use, and what is wrong with the files if they are newer.
+    current: RwLock<(Arc<RuleSet>, Option<String>)>,
+    /// Locked while changed files are read.
+    seen: Mutex<SeenFiles>,
+}
+
+impl Rules {
+    /// Reads the rules and their table. Returns `None` if they have errors. The faults have warnings too.
+    pub fn open(path: &Path, site: RulesSite) -> (Option<Self>, Faults) {
+        let (set, faults, seen) = RuleSet::read(path);
+        let rules = set.map(|set| Self {
+            path: path.to_owned(),
+            site,
+            current: RwLock::new((Arc::new(set), None)),
+            seen: Mutex::new(seen),
+        });
+        (rules, faults)
+    }
+
+    /// Decides on the server with this helper input.
+    pub async fn decide(&self, input: &[u8]) -> RulesDecision {
+        self.refresh().await;
+        self.in_use().decide(input, &self.site).await
+    }
+
+    /// The digest of the rules in use, without their table: a new row is not a new revision.
+    pub fn digest(&self) -> Vec<u8> {
+        self.in_use().digest.clone()
+    }
+
+    /// For `status`.
+    pub fn warning(&self) -> Option<String> {
+        self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+    }
+
+    /// Notices changes while no server asks, such as corrected rules during a pause. Never ends.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        loop {
+            sleep(WATCH_EVERY).await;
+            self.refresh().await;
+        }
+    }
+
+    fn in_use(&self) -> Arc<RuleSet> {
+        Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).0)
+    }
+
+    async fn refresh(&self) {
+        let mut seen = self.seen.lock().await;
+        let changed = seen.now();
+        if changed == *seen {
+            return;
+        }
+        sleep(SETTLING).await;
+        if seen.now() != changed {
+            return;
+        }
+        let path = self.path.clone();
+        let Ok((set, faults, read)) = tokio::task::spawn_blocking(move || RuleSet::read(&path)).await else {
+            return;
+        };
+        if read.now() != read {
+            return;
+        }
+        *seen = read;
+        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(set) = set {
+            tracing::info!("read the changed rules {}", self.path.display());
+            faults.warnings().for_each(|fault| tracing::warn!("{fault}"));
+            *current = (Arc::new(set), None);
+        } else {
+            let first = faults.errors().next().map(ToString::to_string).unwrap_or_default();
+            let warning = format!("the changed rules have errors, so the previous ones stay in use: {first}");
+            tracing::error!("{warning}");
+            current.1 = Some(warning);
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Completes what a rule says with everything that Quartermaster knows already.
+
+use std::sync::Arc;
+
+use quartermaster_kit::provider::{Members, Value};
+use quartermaster_proto::choria::token::{DEFAULT_OU, VerifyKey};
+use quartermaster_proto::helper::{HelperInput, NetworkTrust};
+
+use crate::vault::KnownNetwork;
+
+#[derive(Debug, Clone, Default)]
+pub struct RulesSite {
+    pub network: Arc<KnownNetwork>,
+    /// The settings with which servers find their brokers.
+    pub brokers: Vec<(&'static str, String)>,
+    /// `choria_insecure`.
+    pub is_insecure: bool,
+}
+
+impl RulesSite {
+    /// The reply of a rule that says nothing.
+    pub(super) fn defaults(&self, input: &HelperInput) -> Value {
+        let network = self.network.current();
+        let mut settings = Members::new();
+        let mut set = |key: &str, value: &str| drop(settings.insert(key.to_owned(), value.into()));
+        set("identity", &input.identity);
+        set("plugin.choria.server.provision", "false");
+        self.brokers.iter().for_each(|(key, value)| set(key, value));
+        if let Some(collective) = network.collectives.first() {
+            set("collectives", collective);
+        }
+        let mut reply = Members::new();
+        let uses_tokens = !self.is_insecure && !matches!(network.trust, NetworkTrust::Certificates { .. });
+        if let Some(key) = input.ed25519_pubkey.as_ref().filter(|_| uses_tokens) {
+            let organisation =
+                input.organisation().filter(|name| !name.is_empty()).unwrap_or_else(|| DEFAULT_OU.to_owned());
+            set("plugin.security.provider", "choria");
+            set("plugin.security.choria.token_file", &format!("{}/server.jwt", key.directory));
+            set("plugin.security.choria.seed_file", &format!("{}/server.seed", key.directory));
+            set("plugin.security.issuer.names", &organisation);
+            if let Some(issuer) = self.issuer(&network.trust) {
+                set(&format!("plugin.security.issuer.{organisation}.public"), &hex::encode(issuer));
+            }
+            reply.insert("server_claims".to_owned(), Value::object([("ou", organisation.into())]));
+        } else if let Some(csr) = &input.csr {
+            set("plugin.security.provider", "file");
+            for (key, file) in [("certificate", "certificate.pem"), ("key", "private.pem"), ("ca", "ca.pem")]
+            {
+                set(&format!("plugin.security.file.{key}"), &format!("{}/{file}", csr.ssldir));
+            }
+        } else if self.is_insecure {
+            set("plugin.security.provider", "file");
+        }
+        let policy = format!("policy default deny\nallow\t{}\treprovision\t*\t*\n", self.network.caller());
+        reply.insert(
+            "action_policies".to_owned(),
+            Value::object([("choria_provision.policy", policy.into())]),
+        );
+        reply.insert("configuration".to_owned(), settings.into());
+        reply.into()
+    }
+
+    fn issuer(&self, trust: &NetworkTrust) -> Option<[u8; 32]> {
+        if let NetworkTrust::Issuer { public_key: key @ Some(_) } = trust {
+            return *key;
+        }
+        if let VerifyKey::Ed25519(key) = self.network.verify_key()? { Some(key) } else { None }
+    }
+}
+
+/// Maps are merged member by member. Any other value replaces the one below it.
+pub(super) fn merge(below: Value, above: Value) -> Value {
+    match (below, above) {
+        (Value::Object(mut below), Value::Object(above)) => {
+            for (name, value) in above {
+                let merged = merge(below.remove(&name).unwrap_or_default(), value);
+                below.insert(name, merged);
+            }
+            Value::Object(below)
+        }
+        (_, above) => above,
+    }
+}
+
+/// Removes nulls, and turns the values that a helper would write as text into text.
+pub(super) fn tidy(reply: &Value) -> Value {
+    let Value::Object(mut members) = without_nulls(reply) else { return reply.clone() };
+    for (name, value) in &mut members {
+        match (name.as_str(), value) {
+            ("configuration", Value::Object(settings)) => settings.values_mut().for_each(to_text),
+            ("upgrade" | "revision" | "msg", value) => to_text(value),
+            _ => {}
+        }
+    }
+    members.into()
+}
+
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Object(members) => members
+            .iter()
+            .filter(|(_, part)| !part.is_null())
+            .map(|(name, part)| (name.clone(), without_nulls(part)))
+            .collect(),
+        Value::List(items) => items.iter().filter(|item| !item.is_null()).map(without_nulls).collect(),
+        other => other.clone(),
+    }
+}
+
+/// A list becomes its items with commas between them. Maps stay, and are refused later.
+fn to_text(value: &mut Value) {
+    let text = match value {
+        Value::List(items) => {
+            items.iter().map(scalar_text).collect::<Option<Vec<_>>>().map(|items| items.join(","))
+        }
+        Value::String(_) => None,
+        _ => scalar_text(value),
+    };
+    if let Some(text) = text {
+        *value = text.into();
+    }
+}
+
+pub(super) fn scalar_text(value: &Value) -> Option<String> {
+    match value {
+        Value::Bool(_) | Value::Number(_) => Some(value.to_json()),
+        other => other.as_str().map(str::to_owned),
+    }
+}

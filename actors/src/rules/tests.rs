@@ -1,0 +1,228 @@
+//! Tests rules through their files. `tests/helper/rules.rs` has the commands, look-ups over HTTP and tables of other programs.
+
+use quartermaster_proto::helper::HelperReply;
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::*;
+
+const SITE: &str = "lookup: {file: hosts.csv}\nrules:\n- {when: '${row == null}', defer: unknown}\n- {names: ['*'], configuration: {site: '${row.site}'}}\n";
+
+fn open(rules: &str, table: &str, content: &[u8]) -> (Option<Rules>, Vec<String>, TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("rules.yaml"), rules.replace("hosts.csv", table)).unwrap();
+    std::fs::write(dir.path().join(table), content).unwrap();
+    let (rules, faults) = Rules::open(&dir.path().join("rules.yaml"), RulesSite::default());
+    let prefix = format!("{}/", dir.path().display());
+    (rules, faults.list().iter().map(|fault| fault.to_string().replace(&prefix, "")).collect(), dir)
+}
+
+async fn decide(rules: &Rules, name: &str) -> Result<HelperReply, String> {
+    let input = json!({"identity": name, "inventory": r#"{"facts":{"role":"web","note":"a\nb = c"}}"#});
+    let reply = rules.decide(input.to_string().as_bytes()).await.reply;
+    reply.map(|found| found.reply).map_err(|error| quartermaster_runtime::text::chain(&error))
+}
+
+async fn reply(rules: &str) -> Result<HelperReply, String> {
+    let (rules, faults, _dir) = open(rules, "hosts.csv", b"name,site,retired\nweb1,london,no\n");
+    decide(&rules.unwrap_or_else(|| panic!("{faults:?}")), "web1").await
+}
+
+#[tokio::test]
+async fn rule_goes_over_all_and_all_over_the_defaults() {
+    let rules = "all:\n  configuration: {a: all, b: '${server.facts.missing}', c: all, identity: other}\n\
+                 rules:\n- names: [db*]\n- names: [WEB*]\n  upgrade: 1.10\n  configuration: {b: 0640, c: null, d: [x, 1], e: no, f: 2}\n\
+                 - {names: ['*'], shutdown: true}";
+    let reply = reply(rules).await.unwrap();
+    let expected = json!({
+        "a": "all", "b": "0640", "d": "x,1", "e": "no", "f": "2", "identity": "other", "plugin.choria.server.provision": "false",
+    });
+    assert_eq!((json!(reply.configuration), reply.upgrade.as_str()), (expected, "1.10"));
+    assert!(reply.action_policies["choria_provision.policy"].contains("\treprovision\t"));
+}
+
+#[tokio::test]
+async fn endings_are_messages_or_conditions() {
+    for (rule, expected) in [
+        ("names: [db1]", Ok((true, false, "no rule matches this server"))),
+        ("defer: true", Ok((true, false, "by rule 1 (line 2)"))),
+        ("defer: 'left ${row.site}'", Ok((true, false, "left london"))),
+        ("shutdown: '${row.retired == \"no\"}', msg: gone", Ok((false, true, "gone"))),
+        ("shutdown: '${row.retired == \"yes\"}'", Ok((false, false, ""))),
+        ("shutdown: 'false'", Ok((false, false, ""))),
+        ("shutdown: '${row.retired}'", Err("`shutdown`: expected true or false")),
+        ("when: '${server.facts.rack == 1}'", Err("`server.facts.rack`: it does not exist; `try(")),
+        ("configuration: {a: '${server.facts.note}'}", Err("the server writes each setting as one line")),
+    ] {
+        match (reply(&format!("lookup: {{file: hosts.csv}}\nrules: [{{{rule}}}]")).await, expected) {
+            (Ok(found), Ok(expected)) => {
+                assert_eq!((found.defer, found.shutdown, found.msg.as_str()), expected, "{rule}");
+            }
+            (Err(found), Err(expected)) => assert!(found.contains(expected), "{rule}: {found}"),
+            (found, _) => panic!("{rule}: {found:?}"),
+        }
+    }
+}
+
+#[test]
+fn mistakes_name_their_line() {
+    for (rule, expected, is_error) in [
+        (
+            "- name: [web1]",
+            "rules.yaml:3: `rules[0].name`: unknown key; did you mean `rules[0].names`?",
+            true,
+        ),
+        ("- names: []", "rules.yaml:3: `names` is empty", true),
+        ("- names:\n  defer: x", "rules.yaml:3: `names` is empty", true),
+        ("- names: [a]\n  names: [b]", "rules.yaml:4: `names` is set twice", true),
+        ("- names: [a]\n-", "`rules[1]`: the rule is empty", true),
+        ("- names: ['web 1']", "rules.yaml:3: `rules[0].names[0]`: no server can match", true),
+        (
+            "- names: [a]\n  when: row == null",
+            "rules.yaml:4: `rules[0].when`: expected true, false or an expression",
+            true,
+        ),
+        (
+            "- names: [a]\n  configuration:\n    a: '${row.sit}'",
+            "rules.yaml:5: `rules[0].configuration.a`: `row.sit`",
+            true,
+        ),
+        (
+            "- names: [a]\n  configuration:\n    a: '${server.name}'",
+            "rules.yaml:5: `rules[0].configuration.a`: `server.name`",
+            true,
+        ),
+        (
+            "- names: [a]\n  configuration:\n    a: '${host}'",
+            "rules.yaml:5: `rules[0].configuration.a`: there is no `host`",
+            true,
+        ),
+        ("- names: [a]\n  configuration: {a: {b: c}}", "should be a string", true),
+        (
+            "- names: [a]\n  server_claims:\n    permissions: {stream: true}",
+            "rules.yaml:5: `rules[0].server_claims.permissions.stream`: unknown key; did you mean `streams`?",
+            true,
+        ),
+        (
+            "- names: [a]\n  server_claims: {collectives: ['${server.facts.role}']}",
+            "permissions depend on facts",
+            false,
+        ),
+        (
+            "- names: [a]\n  when: '${server.facts.role == \"db\"}'\n  server_claims: {permissions: {streams: true}}",
+            "permissions depend on facts",
+            false,
+        ),
+        (
+            "- {names: [a], shutdown: 'row.site == 1'}",
+            "`rules[0].shutdown`: expected true, false or an expression",
+            true,
+        ),
+        ("- {when: '${!(row.site == true)}', defer: x}", "all cells of CSV are text", true),
+        ("- names: [a]", "no rule refers to `row`", false),
+        ("- {names: [a], when: '${row != null}'}", "the table has no rows", false),
+        (
+            "- {when: '${server.facts.role != 1}', defer: x}\n- {names: [a], defer: false, server_claims: {ou: a}}",
+            "`rules[1]`: permissions depend on facts",
+            false,
+        ),
+        ("- configuration: {a: b}", "rules.yaml:3: `rules[0]`: it admits any name", false),
+        ("- names: ['*']\n- names: [a]", "rules.yaml:4: `rules[1]`: it is never reached", false),
+    ] {
+        let (rules, faults, _dir) =
+            open(&format!("lookup: {{file: hosts.csv}}\nrules:\n{rule}\n"), "hosts.csv", b"name,site\n");
+        assert!(
+            faults.iter().any(|fault| fault.contains(expected)) && rules.is_none() == is_error,
+            "{rule}: {faults:#?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn tables_are_read_as_people_save_them() {
+    let wide: Vec<u8> =
+        "\u{feff}Name\tSite\r\nweb1\tköln\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (table, content) in [
+        ("a.csv", "name,site\nweb1,köln".as_bytes()),
+        ("a.csv", "\u{feff}Rack;Hostname;SITE\r\n\r\n;;\r\n1,5;WEB1 ; köln\r\n;;\r\n".as_bytes()),
+        (
+            "a.csv",
+            "sep=;\nServers, by site;;\n;;\nmachine;site;note\nweb1;köln;\"a;\n\"\"b\"\"\"\n".as_bytes(),
+        ),
+        ("a.csv", "Exported today,by Ann\nname,site,rack\r# web1,old\rweb1,köln\r".as_bytes()),
+        ("a.csv", b"name;site\nweb1;k\xf6ln\n"),
+        ("a.csv", "name, site\nweb1, \"köln\"\n".as_bytes()),
+        ("a.txt", &wide),
+        ("a.yml", "WEB1: {site: köln}\nweb3:\n".as_bytes()),
+        ("a.json", "[\n\t{\"Name\": \"web1\", \"site\": \"k\\u00f6ln\"}\n]".as_bytes()),
+    ] {
+        let (rules, faults, _dir) = open(SITE, table, content);
+        let (shown, rules) =
+            (String::from_utf8_lossy(content), rules.unwrap_or_else(|| panic!("{faults:?}")));
+        assert_eq!(decide(&rules, "Web1").await.unwrap().configuration["site"], "köln", "{shown}");
+        assert_eq!(decide(&rules, "web2").await.unwrap().msg, "unknown", "{shown}");
+    }
+}
+
+#[test]
+fn keys_that_no_rule_names_are_reported() {
+    let (_, faults, _dir) =
+        open(&SITE.replace("'*'", "'*.net'"), "a.csv", b"id,machine,site\n7,web1.net,rome\n");
+    assert!(
+        faults.len() == 1 && faults[0].contains("none of its keys, such as \"7\", matches"),
+        "{faults:?}"
+    );
+}
+
+#[test]
+fn doubtful_tables_are_refused() {
+    for (table, content, expected) in [
+        (
+            "a.csv",
+            "name,site\r\n\r\nweb1,\"a\r\nb\"\r\n\r\n\r\nWEB1,c\r\n",
+            "a.csv:7: lines 3 and 7 are both for WEB1",
+        ),
+        ("a.csv", "name,site\nweb1,\"a\nweb2,b\n", "a.csv:2: a quote in this row is not closed"),
+        (
+            "a.csv",
+            "name,site\nweb0.net,\"a\nweb1.net,b\nweb2.net,\"c\"\n",
+            "a.csv:2: a quote in this row is not closed",
+        ),
+        ("a.csv", "name,site\nweb1,a,b\n", "a.csv:2: this row has more cells"),
+        ("a.csv", "web1.example.net,a\n", "a.csv:1: this row looks like a server"),
+        ("a.csv", "name,site,Site\n", "two columns have the name `site`"),
+        ("a.csv", "name,place\n", "`row.site`"),
+        ("a.csv", "\n", "the file is empty"),
+        ("a.yaml", "web1: {}\nweb2: {}\nWeb1: {}\n", "a.yaml:3: lines 1 and 3 are both for Web1"),
+        ("a.json", "[{\"site\": \"a\"}]", "this row has no name"),
+    ] {
+        let (rules, faults, _dir) = open(SITE, table, content.as_bytes());
+        assert!(
+            rules.is_none() && faults.iter().any(|fault| fault.contains(expected)),
+            "{content}: {faults:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn changes_apply_and_broken_files_keep_the_old_ones() {
+    let (rules, _, dir) = open(SITE, "hosts.csv", b"name,site\nweb1,london\n");
+    let (rules, write) =
+        (rules.unwrap(), |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap());
+    let site = async || decide(&rules, "web1").await.unwrap().configuration["site"].clone();
+    let first = rules.digest();
+    write("hosts.csv", "name,site\nweb1,paris\n");
+    assert_eq!((site().await, rules.digest()), ("paris".to_owned(), first.clone()));
+    for (name, text) in
+        [("hosts.csv", "name,site\nweb1,a\nweb1,b\n"), ("hosts.csv", ""), ("rules.yaml", "rules: [")]
+    {
+        write(name, text);
+        assert_eq!((site().await, rules.digest()), ("paris".to_owned(), first.clone()));
+        assert!(rules.warning().unwrap().contains(name));
+    }
+    write("rules.yaml", &SITE.replace("hosts.csv", "new.csv"));
+    assert!(site().await == "paris" && rules.warning().unwrap().contains("new.csv: it cannot be read"));
+    write("new.csv", "name,site\nweb1,rome\n");
+    assert_eq!((site().await.as_str(), rules.warning()), ("rome", None));
+    assert_ne!(rules.digest(), first);
+}

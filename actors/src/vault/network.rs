@@ -1,0 +1,95 @@
+//! What our own login tells about the network that servers are to join.
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
+use quartermaster_proto::helper::{NetworkTrust, ServerNetwork};
+use quartermaster_runtime::clock;
+
+use super::files::{self, Token, WatchedFile};
+use super::{Security, VaultSettings};
+
+/// The caller ID that `init` and the documentation give the login `fleet` in a network with tokens.
+pub const FLEET_CALLER: &str = "choria=quartermaster";
+
+/// It reads its files again when they change.
+#[derive(Debug, Default)]
+pub struct KnownNetwork {
+    source: TrustSource,
+    /// `jwt_verify_cert`.
+    verify_key: Option<String>,
+    certname: String,
+    fleet_token: Option<WatchedFile<String>>,
+    lists_brokers: bool,
+    collectives: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+enum TrustSource {
+    #[default]
+    Unknown,
+    Ca(WatchedFile<String>),
+    /// The issuer of our token.
+    Token(WatchedFile<Option<[u8; 32]>>),
+}
+
+impl KnownNetwork {
+    pub fn new(settings: &VaultSettings) -> Self {
+        let source = match &settings.security {
+            Security::Insecure => TrustSource::Unknown,
+            Security::File { ca, .. } => TrustSource::Ca(WatchedFile::new("CA", ca)),
+            Security::Choria { token_file, .. } => {
+                TrustSource::Token(WatchedFile::new("client token", token_file))
+            }
+        };
+        Self {
+            source,
+            verify_key: settings.jwt_verify_cert.clone(),
+            certname: settings.certname.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds whether choria.cfg names its brokers, and the collectives and the token of the login `fleet`.
+    #[must_use]
+    pub fn with(self, lists_brokers: bool, collectives: Vec<String>, fleet_token: Option<&PathBuf>) -> Self {
+        let fleet_token = fleet_token.map(|path| WatchedFile::new("fleet.token_file", path));
+        Self { fleet_token, lists_brokers, collectives, ..self }
+    }
+
+    /// A file that can't be read leaves its part unknown; the login that needs it reports that.
+    pub fn current(&self) -> ServerNetwork {
+        let now = clock::now();
+        let trust = match &self.source {
+            TrustSource::Unknown => NetworkTrust::Unknown,
+            TrustSource::Ca(file) => {
+                let ca = file.get(now, |text, _| Ok(text.to_owned()));
+                NetworkTrust::Certificates { ca: ca.map(|ca| String::clone(&ca)).unwrap_or_default() }
+            }
+            TrustSource::Token(file) => {
+                let issuer = file.get(now, |text, _| Ok(issuer_of_client(text, self.verify_key().as_ref())));
+                NetworkTrust::Issuer { public_key: issuer.ok().and_then(|issuer| *issuer) }
+            }
+        };
+        ServerNetwork { trust, lists_brokers: self.lists_brokers, collectives: self.collectives.clone() }
+    }
+
+    /// The key that verifies provisioning.jwt. In a network with tokens, it is the issuer's.
+    pub(crate) fn verify_key(&self) -> Option<VerifyKey> {
+        let given = self.verify_key.as_deref()?;
+        let of_file = || VerifyKey::from_text(&files::read("", Path::new(given)).ok()?.1).ok();
+        VerifyKey::from_text(given).ok().or_else(of_file)
+    }
+
+    /// Who calls servers back for renewal.
+    pub fn caller(&self) -> String {
+        let parse = |text: &str, path: &Path| {
+            files::parse_token("")(text, path).map(|Token { claims, .. }| claims.callerid)
+        };
+        match (&self.source, self.fleet_token.as_ref().and_then(|file| file.get(clock::now(), parse).ok())) {
+            (_, Some(caller)) => String::clone(&caller),
+            (TrustSource::Token(_), None) => FLEET_CALLER.to_owned(),
+            (TrustSource::Unknown | TrustSource::Ca(_), None) => format!("choria={}", self.certname),
+        }
+    }
+}

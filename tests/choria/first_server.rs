@@ -1,0 +1,181 @@
+//! Follows the README and the tutorial from nothing to a renewed server, with the Choria broker and a real server.
+use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::require;
+use serde_json::Value;
+
+use super::support::folder::{Folder, blocks};
+use super::support::{PATIENCE, eventually_blocking_within};
+
+const CONFIG: &str = "provisioner/provisioner.yaml";
+const SERVER: &str = "servers/web1.example.net";
+
+/// The five commands of the README.
+pub fn five_commands() -> Vec<String> {
+    let lines: Vec<_> = blocks("README.md")[0].lines().map(str::to_owned).collect();
+    assert_eq!(lines.len(), 5);
+    lines
+}
+
+/// Runs the commands after `init`, and waits for a renewal that nobody asks for. `credential` is a file of the server.
+fn serve_and_renew(folder: &mut Folder, credential: &str) {
+    folder.change(CONFIG, "validity: 90d", "validity: 15m");
+    folder.change(CONFIG, "renewal: {enabled: true}", "renewal: {enabled: true, between: [1%, 2%]}");
+    for line in &five_commands()[1..] {
+        folder.follow(line);
+    }
+    let file = folder.file(&format!("{SERVER}/{credential}"));
+    let first = std::fs::read(&file).unwrap();
+    folder.logs("Renewed web1.example.net");
+    eventually_blocking_within(PATIENCE, "another credential", || {
+        std::fs::read(&file).ok().filter(|now| *now != first)
+    });
+    let check = folder.run("quartermaster check --connect");
+    assert!(check.contains("No problems found"), "{check}");
+    let status = folder.answer("status", |_| true);
+    assert!(status["warnings"].as_array().is_none_or(Vec::is_empty), "{status}");
+}
+
+/// Asks OpenSSL about the server's certificate, which the record must have.
+fn check_certificate(folder: &Folder) {
+    let text = eventually_blocking_within(PATIENCE, "a certificate", || {
+        let script = format!(
+            "cp {SERVER}/ssl/certificate.pem seen.pem
+             openssl verify -x509_strict -purpose sslclient -CAfile offline/ca.pem -untrusted seen.pem seen.pem
+             openssl x509 -in seen.pem -noout -serial -ext subjectAltName,extendedKeyUsage"
+        );
+        Some(folder.attempt(&script))
+            .filter(|run| run.status.success())
+            .map(|run| String::from_utf8(run.stdout).unwrap())
+    });
+    let lines: Vec<_> = text.lines().map(str::trim).collect();
+    assert!(
+        lines.contains(&"DNS:web1.example.net") && lines.contains(&"TLS Web Client Authentication"),
+        "{text}"
+    );
+    let serial = lines[1].strip_prefix("serial=").unwrap().trim_start_matches('0');
+    let record = folder.text("provisioner/state/issued-certificates.jsonl");
+    let mut records = record.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    assert!(
+        records.any(|line| line["serial"] == serial && line["name"] == "web1.example.net"),
+        "{serial}: {record}"
+    );
+}
+
+#[test]
+fn readme_with_tokens() {
+    let mut folder = Folder::new();
+    folder.follow(&five_commands()[0]);
+    folder.run("mv offline safe");
+    serve_and_renew(&mut folder, "server.jwt");
+    folder.client_is_allowed("choria");
+}
+
+#[test]
+fn readme_with_the_local_ca() {
+    let mut folder = Folder::new();
+    folder.follow(&format!("{} --certificates", five_commands()[0]));
+    folder.run("rm offline/ca.key");
+    serve_and_renew(&mut folder, "ssl/certificate.pem");
+    check_certificate(&folder);
+    folder.client_is_allowed("mcollective");
+}
+
+#[test]
+fn readme_with_vault() {
+    let (vault, mut folder) = (require::fetched("vault"), Folder::new());
+    let address = format!("127.0.0.1:{}", free_port());
+    folder.replacements.push(("https://vault.example.net:8200", format!("http://{address}")));
+    std::os::unix::fs::symlink(vault, folder.file("bin/vault")).unwrap();
+    // It saves its root token in the home folder, like a login.
+    folder.start(&format!("vault server -dev -dev-listen-address={address}"));
+    folder.logs("Root Token");
+    folder.run(&blocks("docs/certificates.md")[0]);
+    assert!(!folder.file("vault/bundle.pem").exists() && !folder.file("provisioner/signer.key").exists());
+    serve_and_renew(&mut folder, "ssl/certificate.pem");
+    check_certificate(&folder);
+
+    let role = format!("vault patch -address=http://{address} choria-pki/roles/server");
+    folder.run(&format!("{role} server_flag=true"));
+    folder.follow(&five_commands()[3].replace("web1", "web2"));
+    folder.logs("the server could pose as a broker");
+    assert!(!folder.file("servers/web2.example.net/server.cfg").exists());
+    folder.change(CONFIG, "sign/server", "sign/other");
+    let check = String::from_utf8(folder.attempt("quartermaster check --connect").stdout).unwrap();
+    assert!(
+        check.contains("`certificates.vault`: the request was refused by Vault with status 403"),
+        "{check}"
+    );
+}
+
+#[test]
+fn tutorial() {
+    let (mut folder, blocks) = (Folder::new(), blocks("docs/tutorial.md"));
+    let first: Vec<_> = blocks[..3].iter().flat_map(|block| block.lines()).collect();
+    assert_eq!(first, five_commands());
+    for line in first {
+        folder.follow(line);
+    }
+    let tested = folder.run(&blocks[3]);
+    assert!(tested.contains("rule 1 (line 6): `when` is false\n  rule 2 (line 8): matches"), "{tested}");
+    assert!(
+        tested.contains("paris") && tested.ends_with("good: the server would be configured and restarted\n"),
+        "{tested}"
+    );
+    folder.run(&blocks[4]);
+    folder.logs("Renewed web1.example.net");
+    assert!(folder.text(&format!("{SERVER}/server.cfg")).contains("collectives=choria,mcollective,london\n"));
+    folder.client_is_allowed("choria");
+
+    folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
+    folder.answer("status", |status| {
+        status["warnings"].to_string().contains("lines 2 and 4 are both for web1.example.net")
+    });
+    folder.follow(&five_commands()[3].replace("web1", "web3"));
+    folder.logs("not in the inventory");
+}
+
+#[test]
+fn logins_are_renewed() {
+    for (option, collective) in [("", "choria"), ("--certificates", "mcollective")] {
+        let (mut folder, commands) = (Folder::new(), five_commands());
+        folder.follow(&format!("{} {option} --validity 1s", commands[0]));
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        assert!(folder.run("quartermaster check").contains("expired"));
+        folder.run("quartermaster init --renew");
+        assert!(folder.run("quartermaster check").contains("No problems found"));
+        for line in &commands[1..] {
+            folder.follow(line);
+        }
+        folder.client_is_allowed(collective);
+    }
+}
+
+#[test]
+fn three_brokers_form_a_cluster() {
+    let (mut folder, commands) = (Folder::new(), five_commands());
+    let mut ports = Vec::new();
+    while ports.len() < 3 {
+        // The port of its peers follows from that of its clients.
+        ports.extend(
+            Some(free_port() - 1000).filter(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()),
+        );
+    }
+    folder.replacements[0].1 =
+        ports.iter().map(|port| format!("localhost:{port}")).collect::<Vec<_>>().join(",");
+    folder.follow(&commands[0]);
+    for port in ports {
+        let own = format!("broker/localhost-{port}");
+        folder.change(
+            &format!("{own}/broker.conf"),
+            "/etc/choria/broker",
+            folder.file(&own).to_str().unwrap(),
+        );
+        folder.start(&format!("choria broker run --config {own}/broker.conf"));
+    }
+    folder.change(CONFIG, "strict: true", "strict: true\ncluster: {mode: shared, connection: fleet}");
+    for line in &commands[2..] {
+        folder.follow(line);
+    }
+    drop(folder.processes.remove(0));
+    folder.client_is_allowed("choria");
+}

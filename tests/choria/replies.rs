@@ -1,0 +1,210 @@
+//! Compares the verdicts of `helper test` with what real servers do. A reply is good if its server then answers Choria's own client.
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::control::answered;
+use super::networks::{issuer_settings, x509_settings};
+use super::support::lab::lab;
+use super::support::network::{Kind, Network};
+use super::support::provisioner::Provisioner;
+use super::support::site::Site;
+use super::support::{PATIENCE, eventually_blocking_within};
+
+/// The first label of the server's name, whether it comes into service, and a jq filter that changes a good reply.
+type Row = (&'static str, bool, &'static str);
+
+#[rustfmt::skip]
+const TOKENS: [Row; 26] = [
+    ("plain", true, "."),
+    ("no-identity", true, r#"unset("identity")"#),
+    ("provision-no", true, r#"set("plugin.choria.server.provision"; "no")"#),
+    ("no-scheme", true, r#".configuration["plugin.choria.middleware_hosts"] |= ltrimstr("nats://")"#),
+    ("two-collectives", true, r#"set("collectives"; "choria,web")"#),
+    ("unsigned-replies", true, r#"set("plugin.security.choria.sign_replies"; "false")"#),
+    ("unknown-setting", true, r#"set("plugin.site.rack"; "r1")"#),
+    ("provision-true", false, r#"set("plugin.choria.server.provision"; "true")"#),
+    ("no-provision", false, r#"unset("plugin.choria.server.provision")"#),
+    ("no-brokers", false, r#"unset("plugin.choria.middleware_hosts")"#),
+    ("no-port", false, r#"set("plugin.choria.middleware_hosts"; "localhost")"#),
+    ("provider-file", false, r#"set("plugin.security.provider"; "file")"#),
+    ("no-provider", false, r#"unset("plugin.security.provider")"#),
+    ("no-token-file", false, r#"unset("plugin.security.choria.token_file")"#),
+    ("other-seed-file", false, r#".configuration["plugin.security.choria.seed_file"] += ".old""#),
+    ("no-issuer", false, r#"unset("plugin.security.issuer.names")"#),
+    ("no-issuer-key", false, r#"unset("plugin.security.issuer.choria.public")"#),
+    ("other-issuer-key", false, r#"set("plugin.security.issuer.choria.public"; "1454a451cdefe5937da64a79faffa6e54f3c083ae78f72bb7f39a7aa37975c8b")"#),
+    ("issuer-and-signers", false, r#"set("plugin.security.choria.trusted_signers"; .configuration["plugin.security.issuer.choria.public"])"#),
+    ("other-identity", false, r#"set("identity"; "renamed.example.net")"#),
+    ("other-organisation", false, r#".server_claims.ou = "acme""#),
+    ("token-for-web", false, r#".server_claims.collectives = ["web"]"#),
+    ("empty-collective", false, r#"set("collectives"; "choria,")"#),
+    ("spaced-collective", false, r#"set("collectives"; "choria,New York")"#),
+    ("anonymous", false, r#"set("plugin.security.server_anon_tls"; "true")"#),
+    ("policy-name", false, r#".action_policies["rpcutil.txt"] = "policy default deny""#),
+];
+
+#[rustfmt::skip]
+const CERTIFICATES: [Row; 15] = [
+    ("plain", true, "."),
+    ("bundle", true, ".ca = $other + .ca"),
+    ("intermediate", true, ".certificate = $below + $intermediate"),
+    ("no-ssldir", true, "del(.ssldir)"),
+    ("readme", false, r#"unset("plugin.security.file.certificate") | unset("plugin.security.file.key") | unset("plugin.security.file.ca")"#),
+    ("no-ca-setting", false, r#"unset("plugin.security.file.ca")"#),
+    ("other-key-file", false, r#".configuration["plugin.security.file.key"] += ".old""#),
+    ("provider-choria", false, r#"set("plugin.security.provider"; "choria")"#),
+    ("provider-typo", false, r#"set("plugin.security.provider"; "files")"#),
+    ("no-certificate", false, "del(.certificate)"),
+    ("no-ca", false, "del(.ca)"),
+    ("other-ca", false, ".ca = $other"),
+    ("other-key", false, ".certificate = $foreign"),
+    ("intermediate-in-ca", false, ".certificate = $below | .ca += $intermediate"),
+    ("only-server-auth", false, ".certificate = $serving"),
+];
+
+/// Makes further authorities with OpenSSL.
+const AUTHORITIES: &str = r"
+new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2'
+$new -subj /CN=other -keyout other.key -out other.pem
+$new -subj /CN=intermediate -CA ca.pem -CAkey ca.key -addext basicConstraints=critical,CA:TRUE -keyout intermediate.key -out intermediate.pem
+";
+
+/// Sets the variables of the filters, and prints the certificates of a good reply. `$1` is the helper's input.
+const SIGN: &str = r#"
+sign() {
+  jq -r .csr.csr "$input" | openssl x509 -req -CA "$1.pem" -CAkey "$1.key" -days 1 -set_serial "$$" -extfile "$2.ext" 2>/dev/null
+}
+input=$1
+set -- --arg own "$(sign ca client)" --arg below "$(sign intermediate client)
+" --arg serving "$(sign ca server)" --rawfile ca ca.pem --rawfile other other.pem --rawfile intermediate intermediate.pem --rawfile foreign tap.pem
+"#;
+const FUNCTIONS: &str =
+    "def set($key; $value): .configuration[$key] = $value; def unset($key): del(.configuration[$key]);";
+
+fn prepare(kind: Kind, rows: &[Row]) -> (Network, Vec<&'static str>) {
+    let names: Vec<&'static str> =
+        rows.iter().map(|(label, ..)| &*format!("{label}.example.net").leak()).collect();
+    let mut network = Network::prepare(lab(), kind, &names);
+    let site = Site::open(network.path());
+    if kind == Kind::X509 {
+        let script = format!(
+            "{AUTHORITIES}echo extendedKeyUsage=clientAuth > client.ext; echo extendedKeyUsage=serverAuth > server.ext"
+        );
+        assert!(
+            Command::new("sh")
+                .args(["-ec", &script])
+                .current_dir(network.path())
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+    }
+    for (name, (.., filter)) in names.iter().zip(rows) {
+        let server = network.server(name);
+        let (start, reply) = if kind == Kind::X509 {
+            (
+                SIGN,
+                format!(
+                    "{} + {{certificate: $own, ca: $ca}}",
+                    json!({"configuration": x509_settings(&network, &server), "ssldir": server.path("ssl")})
+                ),
+            )
+        } else {
+            ("set --", json!({"configuration": issuer_settings(&network, &server)}).to_string())
+        };
+        let dir = network.path().display();
+        site.answer_by_script(
+            name,
+            &format!("cd '{dir}'\n{start}\njq -n \"$@\" '{FUNCTIONS} {reply} | {filter}'\n"),
+        );
+    }
+    for name in &names {
+        network.start_server(name);
+    }
+    (network, names)
+}
+
+/// The errors that `helper test` finds for the first input of this server.
+fn errors(network: &Network, name: &str) -> Vec<Value> {
+    let mut test = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+    test.args([
+        "helper",
+        "test",
+        "--json",
+        "--config",
+        "all.yaml",
+        "--choria-config",
+        "choria.cfg",
+        "--server",
+    ]);
+    let run = test.arg(format!("received/{name}/0")).current_dir(network.path()).output().unwrap();
+    let report: Value = serde_json::from_slice(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
+    assert_eq!(report["ended"]["status"], 0, "{name}: {report}");
+    report["errors"].as_array().unwrap().clone()
+}
+
+fn compare(kind: Kind, rows: &[Row], collective: &str) {
+    let (network, names) = prepare(kind, rows);
+    Provisioner::configure(&network, "all.yaml", |yaml| yaml + "helper_timeout: 1m\nretry: {first: 1h}\n");
+    let _provisioner = Provisioner::start_with(&network, "all.yaml");
+    for name in &names {
+        network.tap().answer(name, "configure", 1);
+    }
+    let verdicts: Vec<_> = names.iter().map(|name| (*name, errors(&network, name))).collect();
+    let expected: BTreeSet<_> =
+        names.iter().zip(rows).filter(|(_, row)| row.1).map(|(name, _)| (*name).to_owned()).collect();
+    let judged: BTreeSet<_> =
+        verdicts.iter().filter(|(_, errors)| errors.is_empty()).map(|(name, _)| (*name).to_owned()).collect();
+    assert_eq!(judged, expected, "{verdicts:#?}");
+
+    let client = std::fs::read_to_string(network.file("choria.cfg"))
+        .unwrap()
+        .replace("signer.jwt", "operator.jwt")
+        .replace("signer.seed", "fleet.seed");
+    std::fs::write(network.file("client.cfg"), client).unwrap();
+    let answering = |wait| {
+        let lines = lab().run(network.path(), &["ping", "client.cfg", collective, wait]);
+        lines.lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect::<BTreeSet<_>>()
+    };
+    let mut seen = BTreeSet::new();
+    eventually_blocking_within(PATIENCE, "the good servers", || {
+        seen.extend(answering("3s"));
+        seen.is_superset(&expected).then_some(())
+    });
+    // Servers restart two seconds after their call, so by now the others have had their chance too.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    seen.extend(answering("3s"));
+    assert_eq!(seen, expected);
+    let warnings = answered(&network, &["status"])["warnings"].to_string();
+    let count = format!("({} servers in all)", rows.len() - expected.len());
+    assert!(
+        warnings.contains("will probably not come into service") && warnings.contains(&count),
+        "{warnings}"
+    );
+}
+
+#[test]
+fn verdicts_on_tokens_are_those_of_real_servers() {
+    compare(Kind::Issuer, &TOKENS, "choria");
+}
+
+#[test]
+fn verdicts_on_certificates_are_those_of_real_servers() {
+    compare(Kind::X509, &CERTIFICATES, "mcollective");
+}
+
+#[test]
+fn strict_keeps_the_server_in_provisioning_mode() {
+    let (network, names) = prepare(Kind::Issuer, &[TOKENS[0], TOKENS[11]]);
+    Provisioner::configure(&network, "strict.yaml", |yaml| yaml + "strict: true\n");
+    let mut provisioner = Provisioner::start_with(&network, "strict.yaml");
+    network.tap().startup(names[0], "server", 1);
+    provisioner.says(&[names[1], "would not come into service with this reply", "must be `choria`"]);
+    assert!(
+        network.tap().requests(names[1], "configure").is_empty()
+            && !network.server(names[1]).has("server.cfg")
+    );
+}

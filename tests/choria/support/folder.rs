@@ -1,0 +1,169 @@
+//! A folder in which commands of the documentation run, with the lab in place of `choria`, `scp` and `ssh`.
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use quartermaster_testkit::broker::free_port;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use super::lab::lab;
+use super::process::Process;
+use super::{PATIENCE, eventually_blocking_within};
+
+const PROGRAMS: [(&str, &str); 4] = [
+    // Tests run side by side, so each needs a port of its own.
+    (
+        "quartermaster",
+        r#"case "$*" in init*--names*) set -- "$@" --listen "$LISTEN" ;; esac; exec "$QUARTERMASTER" "$@""#,
+    ),
+    ("choria", r#"test "$1 $2 $3" = "broker run --config" && exec "$LAB" choria-broker "$4""#),
+    (
+        "scp",
+        r#"server="$HOME/servers/${2%:/etc/choria/}.example.net"; mkdir -p "$server" && cp "$1" "$server""#,
+    ),
+    (
+        "ssh",
+        r#"test "$2 $3 $4" = "systemctl restart choria-server" && exec "$LAB" server "$HOME/servers/$1.example.net""#,
+    ),
+];
+
+/// All its processes end on drop. After a failure the folder is kept.
+pub struct Folder {
+    pub processes: Vec<Process>,
+    /// What the documentation says, and what stands for it here.
+    pub replacements: Vec<(&'static str, String)>,
+    listen: String,
+    dir: TempDir,
+}
+
+/// The `sh` blocks of a page of the documentation.
+pub fn blocks(page: &str) -> Vec<String> {
+    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
+    text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
+}
+
+impl Folder {
+    pub fn new() -> Self {
+        let dir = tempfile::Builder::new().prefix("choria-").tempdir().unwrap();
+        fs::create_dir(dir.path().join("bin")).unwrap();
+        for (name, script) in PROGRAMS {
+            let file = dir.path().join("bin").join(name);
+            fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
+            fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        let replacements = vec![("choria.example.net", format!("localhost:{}", free_port()))];
+        Self { processes: Vec::new(), replacements, listen: format!("127.0.0.1:{}", free_port()), dir }
+    }
+
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub fn text(&self, name: &str) -> String {
+        fs::read_to_string(self.file(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    }
+
+    pub fn change(&self, name: &str, old: &str, new: &str) {
+        let text = self.text(name);
+        assert!(text.contains(old), "{name} has no {old}");
+        fs::write(self.file(name), text.replace(old, new)).unwrap();
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let script =
+            self.replacements.iter().fold(script.to_owned(), |script, (old, new)| script.replace(old, new));
+        let path = format!("{}:{}", self.file("bin").display(), std::env::var("PATH").unwrap());
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", &script]).current_dir(self.dir.path()).env_clear();
+        shell.envs([
+            ("PATH", path.as_str()),
+            ("USER", "ann"),
+            ("LISTEN", &self.listen),
+            ("SSL_CERT_FILE", "/dev/null"),
+        ]);
+        shell
+            .env("HOME", self.dir.path())
+            .env("LAB", lab().program())
+            .env("QUARTERMASTER", env!("CARGO_BIN_EXE_quartermaster"));
+        shell
+    }
+
+    pub fn attempt(&self, script: &str) -> Output {
+        self.shell(script).stdin(Stdio::null()).output().unwrap()
+    }
+
+    /// Returns its output.
+    pub fn run(&self, script: &str) -> String {
+        let output = self.attempt(script);
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{script}\n{text}");
+        text
+    }
+
+    /// Starts a line whose last command keeps running.
+    pub fn start(&mut self, line: &str) {
+        let line = line.trim_end_matches(['&', ' ']);
+        let script = line
+            .rsplit_once("&& ")
+            .map_or_else(|| format!("exec {line}"), |(first, last)| format!("{first} && exec {last}"));
+        let log =
+            (0..1000).map(|number| self.file(&format!("{number}.log"))).find(|log| !log.exists()).unwrap();
+        self.processes.push(Process::start(&mut self.shell(&script), &log));
+    }
+
+    /// Runs a line as a person would, who repeats `hosts` until it shows the server.
+    pub fn follow(&mut self, line: &str) {
+        if line.ends_with('&') || line.contains("ssh ") {
+            self.start(line);
+        } else if line == "quartermaster hosts" {
+            eventually_blocking_within(PATIENCE, "web1 to be serving", || {
+                let shown = String::from_utf8(self.attempt(line).stdout).unwrap();
+                shown
+                    .lines()
+                    .any(|line| line.contains("web1.example.net") && line.contains("serving"))
+                    .then_some(())
+            });
+        } else {
+            self.run(line);
+        }
+    }
+
+    /// Repeats a command until its answer is as expected.
+    pub fn answer(&self, command: &str, is: impl Fn(&Value) -> bool) -> Value {
+        eventually_blocking_within(PATIENCE, &format!("the expected answer to `{command}`"), || {
+            let output = self.attempt(&format!("quartermaster {command} --json")).stdout;
+            Some(serde_json::from_slice::<Value>(&output).ok()?["answers"][0].clone())
+                .filter(|answer| !answer.is_null() && is(answer))
+        })
+    }
+
+    /// Waits until a process has logged a line with these words.
+    pub fn logs(&self, words: &str) {
+        eventually_blocking_within(PATIENCE, words, || {
+            self.processes.iter().any(|process| process.output().contains(words)).then_some(())
+        });
+    }
+
+    /// Waits until web1 lets the client of `init` ping it.
+    pub fn client_is_allowed(&self, collective: &str) {
+        eventually_blocking_within(PATIENCE, "an answer for the client", || {
+            let output = self.attempt(&format!("\"$LAB\" ping client/client.conf {collective} 2s")).stdout;
+            (output == b"web1.example.net 0\n").then_some(())
+        });
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.dir.disable_cleanup(true);
+            eprintln!("the files of this test are in {}", self.dir.path().display());
+            for output in self.processes.iter().map(Process::output) {
+                let lines: Vec<_> = output.lines().collect();
+                eprintln!("---\n{}", lines[lines.len().saturating_sub(15)..].join("\n"));
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! An HTTP client for requests that carry secrets.
+
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quartermaster_runtime::text::causes;
+use reqwest::header::HeaderValue;
+use reqwest::redirect::Policy;
+use reqwest::{Certificate, Client, Response};
+use url::Url;
+use zeroize::{Zeroize as _, Zeroizing};
+
+use crate::{HttpLimits, HttpResponse, Method, RequestError, SetupError};
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+/// Initial buffer size if the response has no content length.
+const USUAL_BODY: usize = 64 * 1024;
+
+pub struct HttpClient {
+    client: Client,
+    max_body: usize,
+}
+
+impl HttpClient {
+    /// A client for the server at `url`. `ca` is a PEM file with the trusted authorities; without it, those of the system count.
+    pub fn new(url: &Url, ca: Option<&Path>, limits: HttpLimits) -> Result<Self, SetupError> {
+        // Fails if another part of the process has already installed a provider.
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        // A redirect would send the token to another server, and a proxy would learn the names of secrets.
+        let mut builder = Client::builder()
+            .redirect(Policy::none())
+            .referer(false)
+            .no_proxy()
+            .connect_timeout(CONNECT_LIMIT)
+            .timeout(limits.timeout);
+        if let Some(path) = ca {
+            let name = || path.display().to_string();
+            let pem = std::fs::read(path).map_err(|source| SetupError::File { path: name(), source })?;
+            let found = Certificate::from_pem_bundle(&pem).unwrap_or_default();
+            if found.is_empty() {
+                return Err(SetupError::Certificates { path: name() });
+            }
+            builder = builder.tls_certs_only(found);
+        } else if url.scheme() == "http" {
+            // The system may have none.
+            builder = builder.tls_certs_only([]);
+        }
+        let client = builder.build().map_err(|error| SetupError::Client(causes(&error)))?;
+        Ok(Self { client, max_body: limits.max_body })
+    }
+
+    /// A body is JSON.
+    pub async fn send(
+        &self,
+        method: Method,
+        url: &Url,
+        headers: &[(&'static str, &str)],
+        body: Option<Bytes>,
+    ) -> Result<HttpResponse, RequestError> {
+        let method = match method {
+            Method::Get => reqwest::Method::GET,
+            Method::Post => reqwest::Method::POST,
+            Method::Delete => reqwest::Method::DELETE,
+        };
+        let mut request = self.client.request(method, url.clone());
+        for (name, value) in headers {
+            let mut value = HeaderValue::from_str(value)
+                .map_err(|_| RequestError("the token is not valid".to_owned()))?;
+            value.set_sensitive(true);
+            request = request.header(*name, value);
+        }
+        if let Some(body) = body {
+            request = request.header("content-type", "application/json").body(body);
+        }
+        let response = request.send().await.map_err(failed)?;
+        Ok((response.status().as_u16(), self.read_body(response).await?))
+    }
+
+    /// Reads the whole body into a buffer that is wiped when dropped. The library's own buffers are wiped where possible.
+    async fn read_body(&self, mut response: Response) -> Result<Zeroizing<Vec<u8>>, RequestError> {
+        let room =
+            response.content_length().and_then(|length| usize::try_from(length).ok()).unwrap_or(USUAL_BODY);
+        let mut body = Zeroizing::new(Vec::with_capacity(room.min(self.max_body)));
+        while let Some(chunk) = response.chunk().await.map_err(failed)? {
+            if body.len() + chunk.len() > self.max_body {
+                return Err(RequestError(format!(
+                    "its response is too large: more than {} bytes",
+                    self.max_body
+                )));
+            }
+            body.extend_from_slice(&chunk);
+            if let Ok(mut chunk) = chunk.try_into_mut() {
+                chunk.as_mut().zeroize();
+            }
+        }
+        Ok(body)
+    }
+}
+
+fn failed(error: reqwest::Error) -> RequestError {
+    // The URL may contain the name of a secret.
+    RequestError(causes(&error.without_url()))
+}

@@ -1,0 +1,263 @@
+//! Logs in to Vault or OpenBao, and keeps the token valid.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use url::Url;
+use zeroize::Zeroizing;
+
+use crate::{
+    HttpClient, HttpLimits, HttpResponse, IsPrivate, Method, RequestError, SetupError, is_confidential,
+    read_credential,
+};
+
+/// Maximum size of a response, in bytes.
+const MAX_BODY: usize = 16 * 1024 * 1024;
+/// Maximum length of the server's messages in errors, in characters.
+const MAX_MESSAGE: usize = 200;
+
+/// How to log in. Credentials are read from files at each login and never passed as arguments.
+#[derive(Debug, Clone)]
+pub enum VaultAuth {
+    /// With a token, which is renewed if possible.
+    Token { file: PathBuf },
+    AppRole {
+        /// The mount path, usually `approle`.
+        mount: String,
+        role: String,
+        /// The file with the secret ID.
+        secret: PathBuf,
+    },
+}
+
+#[derive(Debug, Clone)]
+pub struct VaultAccess {
+    /// `https://HOST:PORT`. `http://` is only allowed for this machine.
+    pub address: String,
+    /// The mount or path that requests go to.
+    pub path: String,
+    pub auth: VaultAuth,
+    /// PEM file with the trusted certificate authorities. If `None`, those of the system are used.
+    pub ca: Option<PathBuf>,
+    pub timeout: Duration,
+    pub is_private: IsPrivate,
+    /// Whether a token has to be allowed to look itself up. One that isn't is never renewed.
+    pub needs_lookup: bool,
+}
+
+pub struct VaultClient {
+    http: HttpClient,
+    access: VaultAccess,
+    base: Url,
+    session: Mutex<Option<Session>>,
+}
+
+#[derive(Clone)]
+struct Session {
+    token: Arc<Zeroizing<String>>,
+    /// When to renew the token or log in again.
+    until: Option<Instant>,
+    is_renewable: bool,
+}
+
+#[derive(Serialize)]
+struct AppRole<'a> {
+    role_id: &'a str,
+    secret_id: &'a str,
+}
+
+impl VaultClient {
+    /// Doesn't connect yet, but checks that the credential file can be read.
+    pub fn new(access: VaultAccess) -> Result<Self, SetupError> {
+        let base = base(&access.address).ok_or_else(|| SetupError::Address(access.address.clone()))?;
+        if access.path.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            return Err(SetupError::Mount(access.path));
+        }
+        let (VaultAuth::Token { file } | VaultAuth::AppRole { secret: file, .. }) = &access.auth;
+        drop(read_credential(file, access.is_private)?);
+        let http = HttpClient::new(
+            &base,
+            access.ca.as_deref(),
+            HttpLimits { timeout: access.timeout, max_body: MAX_BODY },
+        )?;
+        Ok(Self { http, access, base, session: Mutex::default() })
+    }
+
+    /// The address of something below [`VaultAccess::path`].
+    pub fn url(&self, parts: &[&str]) -> Url {
+        self.api_url(&[&[self.access.path.as_str()], parts].concat())
+    }
+
+    fn api_url(&self, parts: &[&str]) -> Url {
+        let mut url = self.base.clone();
+        if let Ok(mut path) = url.path_segments_mut() {
+            path.pop_if_empty().extend(parts.iter().flat_map(|part| part.split('/')));
+        }
+        url
+    }
+
+    /// Sends a request. If it is forbidden, logs in again and retries once, because the token may have expired.
+    pub async fn send(
+        &self,
+        method: Method,
+        url: &Url,
+        body: Option<Bytes>,
+    ) -> Result<HttpResponse, RequestError> {
+        let token = self.token().await?;
+        let response = self.request(method, url, Some(&token), body.clone()).await?;
+        if response.0 != 403 {
+            return Ok(response);
+        }
+        self.session.lock().await.take_if(|session| session.token == token);
+        let token = self.token().await?;
+        self.request(method, url, Some(&token), body).await
+    }
+
+    async fn request(
+        &self,
+        method: Method,
+        url: &Url,
+        token: Option<&str>,
+        body: Option<Bytes>,
+    ) -> Result<HttpResponse, RequestError> {
+        let headers: Vec<_> = [("x-vault-request", "true")]
+            .into_iter()
+            .chain(token.map(|token| ("x-vault-token", token)))
+            .collect();
+        self.http.send(method, url, &headers, body).await
+    }
+
+    /// Returns the session's token. Renews it or logs in again if necessary.
+    async fn token(&self) -> Result<Arc<Zeroizing<String>>, RequestError> {
+        let mut session = self.session.lock().await;
+        if let Some(held) =
+            session.as_ref().filter(|held| held.until.is_none_or(|until| Instant::now() < until))
+        {
+            return Ok(Arc::clone(&held.token));
+        }
+        if let Some(held) = session.as_ref().filter(|held| held.is_renewable) {
+            let url = self.api_url(&["auth", "token", "renew-self"]);
+            let renewed =
+                self.request(Method::Post, &url, Some(&held.token), Some(Bytes::from_static(b"{}"))).await?;
+            if let Ok(lease) = issued_token(&renewed) {
+                let renewed = Session { until: lease.until, ..held.clone() };
+                return Ok(Arc::clone(&session.insert(renewed).token));
+            }
+        }
+        let made = self.login().await?;
+        Ok(Arc::clone(&session.insert(made).token))
+    }
+
+    async fn login(&self) -> Result<Session, RequestError> {
+        let read = |file| {
+            read_credential(file, self.access.is_private).map_err(|error| RequestError(error.to_string()))
+        };
+        match &self.access.auth {
+            VaultAuth::Token { file } => {
+                let token = Arc::new(read(file)?);
+                let url = self.api_url(&["auth", "token", "lookup-self"]);
+                let OwnToken { ttl, renewable } =
+                    match self.request(Method::Get, &url, Some(&token), None).await? {
+                        (403, _) if !self.access.needs_lookup => OwnToken::default(),
+                        (status, body) => own_token(status, &body)?,
+                    };
+                Ok(Session { token, until: renewal_time(ttl), is_renewable: renewable })
+            }
+            VaultAuth::AppRole { mount, role, secret } => {
+                let secret = read(secret)?;
+                let mut body = Zeroizing::new(Vec::with_capacity(role.len() + secret.len() * 6 + 64));
+                // Writing to a vector cannot fail.
+                let _ = serde_json::to_writer(&mut *body, &AppRole { role_id: role, secret_id: &secret });
+                let url = self.api_url(&["auth", mount.as_str(), "login"]);
+                issued_token(&self.request(Method::Post, &url, None, Some(Bytes::from_owner(body))).await?)
+            }
+        }
+    }
+}
+
+fn base(address: &str) -> Option<Url> {
+    let mut url = Url::parse(address).ok()?;
+    let is_plain = url.username().is_empty() && url.password().is_none() && url.query().is_none();
+    url.path_segments_mut().ok()?.pop_if_empty().push("v1");
+    (is_plain && is_confidential(&url)).then_some(url)
+}
+
+/// When to renew a token with this lifetime: after two thirds of it. `None` if it doesn't expire.
+fn renewal_time(seconds: u64) -> Option<Instant> {
+    Instant::now().checked_add(Duration::from_secs(seconds) / 3 * 2).filter(|_| seconds > 0)
+}
+
+/// The messages in an error response, in one line.
+pub fn error_text(body: &[u8]) -> String {
+    #[derive(Deserialize, Default)]
+    struct Errors {
+        errors: Option<Vec<String>>,
+    }
+    let errors = serde_json::from_slice::<Errors>(body).unwrap_or_default().errors.unwrap_or_default();
+    errors.join("; ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect()
+}
+
+fn issued_token((status, body): &HttpResponse) -> Result<Session, RequestError> {
+    #[derive(Deserialize)]
+    struct LoginReply {
+        auth: Lease,
+    }
+    #[derive(Deserialize)]
+    struct Lease {
+        client_token: String,
+        /// In seconds; 0 if the token doesn't expire.
+        #[serde(default)]
+        lease_duration: u64,
+    }
+    match serde_json::from_slice(body) {
+        Ok(LoginReply { auth }) if *status == 200 => Ok(Session {
+            token: Arc::new(Zeroizing::new(auth.client_token)),
+            until: renewal_time(auth.lease_duration),
+            is_renewable: false,
+        }),
+        _ => Err(RequestError(format!("the login failed with status {status}"))),
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct OwnToken {
+    /// Remaining seconds; 0 if the token doesn't expire.
+    ttl: u64,
+    renewable: bool,
+}
+
+fn own_token(status: u16, body: &[u8]) -> Result<OwnToken, RequestError> {
+    #[derive(Deserialize)]
+    struct LookupReply {
+        data: OwnToken,
+    }
+    Err(RequestError(match (status, serde_json::from_slice(body)) {
+        (200, Ok(LookupReply { data })) => return Ok(data),
+        (200, Err(_)) => "its response is not that of Vault or OpenBao".to_owned(),
+        (403, _) => {
+            "the vault's token is not valid, or its policy does not allow auth/token/lookup-self".to_owned()
+        }
+        (429, _) => "too many requests".to_owned(),
+        (503, _) => format!("it is sealed or not ready ({})", error_text(body)),
+        _ => format!("status {status} ({})", error_text(body)),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_lookup_names_the_missing_permission() {
+        let error = own_token(403, br#"{"errors":["permission denied"]}"#).unwrap_err();
+        assert!(error.0.ends_with("does not allow auth/token/lookup-self"), "{error}");
+        let found = own_token(200, br#"{"data":{"ttl":60,"renewable":true}}"#);
+        assert_eq!(found, Ok(OwnToken { ttl: 60, renewable: true }));
+    }
+}
