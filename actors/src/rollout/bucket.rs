@@ -42,6 +42,8 @@ pub struct SharedStore {
 pub(super) struct BucketState {
     /// The sequence number and the version of each stored record.
     stored: HashMap<Identity, (u64, i64)>,
+    /// For each removal that is not written yet: the versions that it may delete.
+    removed: HashMap<Identity, [i64; 2]>,
     /// When the latest watch will have delivered all values; `None` once they were compared with ours.
     compare_at: Option<Instant>,
     /// The bucket was read once, so nothing is done in ignorance of a pause.
@@ -59,6 +61,21 @@ pub(super) struct BucketState {
 }
 
 impl BucketState {
+    /// Notes that this version of a record was removed here.
+    pub fn note_removal(&mut self, host: &Identity, version: i64) {
+        let stored = self.stored.get(host).map_or(0, |(_, version)| *version);
+        self.removed.insert(host.clone(), [version, stored]);
+    }
+
+    /// Whether a stored record counts instead of ours. A cycle that ends without a change removes its record, and meanwhile
+    /// another instance may have configured the server.
+    fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
+        match own {
+            Some(own) => found.version >= own.version,
+            None => self.removed.get(host).is_some_and(|known| !known.contains(&found.version)),
+        }
+    }
+
     /// Why JetStream can't be used.
     pub fn error(&self) -> Option<&String> {
         self.governor_error.as_ref().or(self.bucket_error.as_ref())
@@ -252,19 +269,20 @@ impl Rollout {
         let (key, mut newer) = (format!("{RECORD}{host}"), None);
         let version = own.as_ref().map_or(0, |own| own.version);
         let change = |stored: &[u8]| {
-            let Some(own) = &own else { return Some(Vec::new()) };
-            let found = decode::<ServerRecord>(stored).ok();
-            newer = found.as_ref().is_some_and(|found| found.version >= version).then(|| stored.to_vec());
-            if let Some(found) = found {
-                self.lock().records.follows(host, self.upgraded(found));
+            newer = None;
+            if let Ok(found) = decode::<ServerRecord>(stored) {
+                let state = &mut *self.lock();
+                newer = state.bucket.prevails(host, &found, own.as_ref()).then(|| stored.to_vec());
+                state.records.follows(host, self.upgraded(found));
             }
-            encode(own).ok().filter(|_| newer.is_none())
+            own.as_ref().map_or(Some(Vec::new()), |own| encode(own).ok()).filter(|_| newer.is_none())
         };
         let sequence = shared.update(&key, (known.1 < version).then_some(known.0), change).await?;
         let state = &mut *self.lock();
         state.bucket.stored.insert(host.clone(), (sequence, version));
         if state.records.get(host).map_or(0, |record| record.version) == version {
             state.records.unwritten.remove(host);
+            state.bucket.removed.remove(host);
             // It may have come from the journal of a single instance.
             self.settings.journal.delete(&key);
         }
@@ -346,5 +364,23 @@ impl Rollout {
         } else if let Some(record) = record {
             state.records.follows(&host, self.upgraded(record));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_spares_the_record_of_another_instance() {
+        let (mut bucket, host) = (BucketState::default(), Identity::parse("web1").unwrap());
+        bucket.stored.insert(host.clone(), (1, 10));
+        bucket.note_removal(&host, 20);
+        let prevails = |version| {
+            let mut found = ServerRecord::default();
+            found.version = version;
+            bucket.prevails(&host, &found, None)
+        };
+        assert_eq!([10, 15, 20, 25].map(prevails), [false, true, false, true]);
     }
 }

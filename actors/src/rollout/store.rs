@@ -95,7 +95,10 @@ impl Rollout {
         }
         let key = format!("{RECORD}{host}");
         match (&self.settings.shared, state.records.get(host).filter(|_| is_kept)) {
-            (Some(_), _) => {
+            (Some(_), record) => {
+                if let Some(old) = old.filter(|_| record.is_none()) {
+                    state.bucket.note_removal(host, old.version);
+                }
                 state.records.unwritten.insert(host.clone());
                 self.unwritten_changed.notify_one();
             }
