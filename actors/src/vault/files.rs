@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use aws_lc_rs::digest::{Digest, SHA256, digest};
 use nkeys::KeyPair;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::sign::SigningKey;
@@ -63,7 +64,15 @@ impl Stamp {
 pub(super) struct WatchedFile<T> {
     what: &'static str,
     pub(super) path: PathBuf,
-    last: Mutex<Option<(Stamp, Arc<T>)>>,
+    last: Mutex<Option<ParsedFile<T>>>,
+}
+
+#[derive(Debug)]
+struct ParsedFile<T> {
+    /// `None` if it was read so soon after a change that the stamp can't be trusted.
+    stamp: Option<Stamp>,
+    digest: Digest,
+    value: Arc<T>,
 }
 
 impl<T> WatchedFile<T> {
@@ -84,15 +93,24 @@ impl<T> WatchedFile<T> {
         let meta =
             std::fs::metadata(&self.path).map_err(|source| unreadable(self.what, &self.path, source))?;
         let stamp = Stamp::of(&meta);
-        if let Some((seen, value)) = self.last.lock().unwrap_or_else(PoisonError::into_inner).as_ref()
-            && *seen == stamp
-            && stamp.settled(now)
+        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = last().as_ref().filter(|known| known.stamp == Some(stamp) && stamp.settled(now))
         {
-            return Ok(Arc::clone(value));
+            return Ok(Arc::clone(&known.value));
         }
         let (stamp, text) = read(self.what, &self.path)?;
-        let value = Arc::new(parse(&text, &self.path)?);
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((stamp, Arc::clone(&value)));
+        let digest = digest(&SHA256, text.as_bytes());
+        // Parsing an RSA key costs more than a signature.
+        let same = last()
+            .as_ref()
+            .filter(|known| known.digest.as_ref() == digest.as_ref())
+            .map(|known| Arc::clone(&known.value));
+        let value = same.map_or_else(|| parse(&text, &self.path).map(Arc::new), Ok)?;
+        *last() = Some(ParsedFile {
+            stamp: stamp.settled(now).then_some(stamp),
+            digest,
+            value: Arc::clone(&value),
+        });
         Ok(value)
     }
 }
@@ -239,9 +257,13 @@ mod tests {
         let changed = std::fs::metadata(file.path()).unwrap().ctime();
         let get = |now| watched.get(now, |text, _| Ok(text.to_owned())).unwrap();
         let at = |seconds| WallClock::from_seconds(changed + seconds);
-        assert!(!Arc::ptr_eq(&get(at(1)), &get(at(1))));
-        assert!(!Arc::ptr_eq(&get(at(-5)), &get(at(-5))), "also when the clock was put back");
-        assert!(Arc::ptr_eq(&get(at(4)), &get(at(4))));
+        let trusts_stamp = || watched.last.lock().unwrap().as_ref().unwrap().stamp.is_some();
+        let first = get(at(1));
+        // The clock may also be put back.
+        for (seconds, is_trusted) in [(1, false), (-5, false), (4, true)] {
+            assert!(Arc::ptr_eq(&first, &get(at(seconds))), "the same text is parsed once");
+            assert_eq!(trusts_stamp(), is_trusted, "{seconds}");
+        }
     }
 
     #[test]

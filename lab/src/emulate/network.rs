@@ -1,7 +1,7 @@
 //! The credentials of a fleet's network: provisioning token, signing key, certificate authority, and the servers' certificate requests.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -297,12 +297,12 @@ pub(super) struct CertificateRequest {
     pub(super) public_key: String,
 }
 
-/// RSA keys in DER, shared by a fleet. Generating one takes about 0.1 s, and a load test needs thousands of requests.
+/// RSA keys, shared by a fleet. Generating one takes about 0.1 s, and a load test needs thousands of requests.
 pub struct KeyPool {
     /// Keys are generated until there are so many, then reused in turn.
     size: usize,
     /// The keys, and the position of the one that was reused last.
-    keys: Mutex<(Vec<Vec<u8>>, usize)>,
+    keys: Mutex<(Vec<Arc<KeyPair>>, usize)>,
 }
 
 impl Default for KeyPool {
@@ -323,18 +323,18 @@ impl KeyPool {
         Self { size: size.max(1), keys: Mutex::default() }
     }
 
-    fn key(&self) -> Result<KeyPair, CertificateError> {
+    fn key(&self) -> Result<Arc<KeyPair>, CertificateError> {
         let mut pool = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         let (keys, next) = &mut *pool;
-        if keys.len() < self.size {
-            let key = rsa_key()?;
-            keys.push(key.serialize_der());
-            return Ok(key);
+        if keys.len() == self.size {
+            *next = (*next + 1) % self.size;
+            if let Some(key) = keys.get(*next) {
+                return Ok(Arc::clone(key));
+            }
         }
-        *next = (*next + 1) % self.size;
-        let der = keys.get(*next).map(Vec::as_slice).unwrap_or_default();
-        let der = rustls::pki_types::PrivatePkcs8KeyDer::from(der);
-        KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_RSA_SHA256).map_err(CertificateError::Key)
+        let key = Arc::new(rsa_key()?);
+        keys.push(Arc::clone(&key));
+        Ok(key)
     }
 
     /// A certificate request for `subject`, with the server's malformation if that concerns such requests.
@@ -349,7 +349,7 @@ impl KeyPool {
         if let Some(ReplyChange::Request(change)) = malformation.map(Malformation::change) {
             change(&mut params).map_err(CertificateError::Request)?;
         }
-        let request = params.serialize_request(&key).map_err(CertificateError::Request)?;
+        let request = params.serialize_request(key.as_ref()).map_err(CertificateError::Request)?;
         Ok(CertificateRequest {
             csr: armour("CERTIFICATE REQUEST", request.der()),
             public_key: armour("PUBLIC KEY", key.public_key_raw()),
