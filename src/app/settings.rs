@@ -236,16 +236,18 @@ pub fn vault(config: &Config) -> VaultSettings {
     settings.broker_user.clone_from(&config.broker.user);
     settings.broker_password.clone_from(&config.broker.password);
     settings.provisioning_token = config.cycle.token.clone();
-    settings.threads = signing_threads();
+    settings.threads = signing_threads(&config.security);
     // All cycles may need signatures at the same time, and none may be refused.
     settings.queue = NonZeroUsize::new(max_cycles(config).saturating_mul(2)).unwrap_or(settings.queue);
     settings
 }
 
-/// Threads for signing: half the CPU cores, at least one, because bursts of signatures must leave room for other work.
-fn signing_threads() -> NonZeroUsize {
+/// Threads for signing: half the CPU cores, because bursts of signatures must leave room for other work. With RSA, signatures
+/// are most of the work, so a machine with two cores uses both.
+fn signing_threads(security: &Security) -> NonZeroUsize {
     let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    NonZeroUsize::new(cores.div_ceil(2)).unwrap_or(NonZeroUsize::MIN)
+    let least = if matches!(security, Security::File { .. }) { cores.min(2) } else { 1 };
+    NonZeroUsize::new(cores.div_ceil(2).max(least)).unwrap_or(NonZeroUsize::MIN)
 }
 
 const fn hint(key: &'static str, help: &'static str) -> Hint {
