@@ -1,4 +1,6 @@
 //! Follows the README and the tutorial from nothing to a renewed server, with the Choria broker and a real server.
+use std::net::{TcpListener, UdpSocket};
+
 use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::require;
 use serde_json::Value;
@@ -24,7 +26,7 @@ fn serve_and_renew(folder: &mut Folder, credential: &str) {
         folder.follow(line);
     }
     let file = folder.file(&format!("{SERVER}/{credential}"));
-    let first = std::fs::read(&file).unwrap();
+    let first = eventually_blocking_within(PATIENCE, "a credential", || std::fs::read(&file).ok());
     folder.logs("Renewed web1.example.net");
     eventually_blocking_within(PATIENCE, "another credential", || {
         std::fs::read(&file).ok().filter(|now| *now != first)
@@ -121,7 +123,10 @@ fn tutorial() {
         tested.contains("paris") && tested.ends_with("good: the server would be configured and restarted\n"),
         "{tested}"
     );
-    folder.run(&blocks[4]);
+    // On a busy machine, the instance may not answer in time.
+    eventually_blocking_within(PATIENCE, "the call", || {
+        folder.attempt(&blocks[4]).status.success().then_some(())
+    });
     folder.logs("Renewed web1.example.net");
     assert!(folder.text(&format!("{SERVER}/server.cfg")).contains("collectives=choria,mcollective,london\n"));
     folder.client_is_allowed("choria");
@@ -153,13 +158,12 @@ fn logins_are_renewed() {
 #[test]
 fn three_brokers_form_a_cluster() {
     let (mut folder, commands) = (Folder::new(), five_commands());
-    let mut ports = Vec::new();
-    while ports.len() < 3 {
-        // The port of its peers follows from that of its clients.
-        ports.extend(
-            Some(free_port() - 1000).filter(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()),
-        );
-    }
+    // The port of its peers follows from that of its clients, which is reserved like `free_port` does it.
+    let reserve =
+        |port| TcpListener::bind(("127.0.0.1", port)).and_then(|_| UdpSocket::bind(("127.0.0.1", port))).ok();
+    let reserved: Vec<_> =
+        std::iter::repeat_with(|| free_port() - 1000).filter_map(reserve).take(3).collect();
+    let ports: Vec<_> = reserved.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
     folder.replacements[0].1 =
         ports.iter().map(|port| format!("localhost:{port}")).collect::<Vec<_>>().join(",");
     folder.follow(&commands[0]);

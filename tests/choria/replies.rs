@@ -148,7 +148,7 @@ fn errors(network: &Network, name: &str) -> Vec<Value> {
 
 fn compare(kind: Kind, rows: &[Row], collective: &str) {
     let (network, names) = prepare(kind, rows);
-    Provisioner::configure(&network, "all.yaml", |yaml| yaml + "helper_timeout: 1m\nretry: {first: 1h}\n");
+    Provisioner::configure(&network, "all.yaml", |yaml| yaml + "helper_timeout: 1m\nretry: {first: 15s}\n");
     let _provisioner = Provisioner::start_with(&network, "all.yaml");
     for name in &names {
         network.tap().answer(name, "configure", 1);
