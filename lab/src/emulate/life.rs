@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::chain::ServerClaimsOrder;
 use quartermaster_proto::choria::event::EventKind;
 use quartermaster_proto::choria::token::parse_server;
@@ -158,10 +159,19 @@ impl EmulatedServer {
             }),
             ..HelperReply::default()
         };
+        // It has no disk, so any folder will do that a site's real servers may have.
+        let folder = |key: &str| Some(reply.configuration.get(key)?.rsplit_once('/')?.0);
+        let ssldir = folder("plugin.security.file.certificate");
+        let csr = self
+            .disk
+            .csr
+            .as_deref()
+            .map(|csr| CsrReply { ssldir: ssldir.unwrap_or(&csr.ssldir).to_owned(), ..csr.clone() });
+        let token_folder = folder("plugin.security.choria.token_file").unwrap_or(CONFIG_DIR);
         let server = ReplyTarget {
             identity: &self.identity,
-            token_folder: (!sent.server_jwt.is_empty()).then_some(CONFIG_DIR),
-            csr: self.disk.csr.as_deref(),
+            token_folder: (!sent.server_jwt.is_empty()).then_some(token_folder),
+            csr: csr.as_ref(),
             organisation: Some(&network.claims.ou),
             will_be_certified: false,
         };
