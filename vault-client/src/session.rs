@@ -54,11 +54,11 @@ pub struct VaultClient {
     http: HttpClient,
     access: VaultAccess,
     base: Url,
-    session: Mutex<Option<Session>>,
+    session: Mutex<Option<VaultSession>>,
 }
 
 #[derive(Clone)]
-struct Session {
+struct VaultSession {
     token: Arc<Zeroizing<String>>,
     /// When to renew the token or log in again.
     until: Option<Instant>,
@@ -145,7 +145,7 @@ impl VaultClient {
             let renewed =
                 self.request(Method::Post, &url, Some(&held.token), Some(Bytes::from_static(b"{}"))).await?;
             if let Ok(lease) = issued_token(&renewed) {
-                let renewed = Session { until: lease.until, ..held.clone() };
+                let renewed = VaultSession { until: lease.until, ..held.clone() };
                 return Ok(Arc::clone(&session.insert(renewed).token));
             }
         }
@@ -153,7 +153,7 @@ impl VaultClient {
         Ok(Arc::clone(&session.insert(made).token))
     }
 
-    async fn login(&self) -> Result<Session, RequestError> {
+    async fn login(&self) -> Result<VaultSession, RequestError> {
         let read = |file| {
             read_credential(file, self.access.is_private).map_err(|error| RequestError(error.to_string()))
         };
@@ -166,7 +166,7 @@ impl VaultClient {
                         (403, _) if !self.access.needs_lookup => OwnToken::default(),
                         (status, body) => own_token(status, &body)?,
                     };
-                Ok(Session { token, until: renewal_time(ttl), is_renewable: renewable })
+                Ok(VaultSession { token, until: renewal_time(ttl), is_renewable: renewable })
             }
             VaultAuth::AppRole { mount, role, secret } => {
                 let secret = read(secret)?;
@@ -202,20 +202,20 @@ pub fn error_text(body: &[u8]) -> String {
     errors.join("; ").chars().filter(|c| !c.is_control()).take(MAX_MESSAGE).collect()
 }
 
-fn issued_token((status, body): &HttpResponse) -> Result<Session, RequestError> {
+fn issued_token((status, body): &HttpResponse) -> Result<VaultSession, RequestError> {
     #[derive(Deserialize)]
     struct LoginReply {
-        auth: Lease,
+        auth: IssuedToken,
     }
     #[derive(Deserialize)]
-    struct Lease {
+    struct IssuedToken {
         client_token: String,
         /// In seconds; 0 if the token doesn't expire.
         #[serde(default)]
         lease_duration: u64,
     }
     match serde_json::from_slice(body) {
-        Ok(LoginReply { auth }) if *status == 200 => Ok(Session {
+        Ok(LoginReply { auth }) if *status == 200 => Ok(VaultSession {
             token: Arc::new(Zeroizing::new(auth.client_token)),
             until: renewal_time(auth.lease_duration),
             is_renewable: false,

@@ -41,7 +41,7 @@ pub enum Resume {
 }
 
 #[derive(Debug, Default)]
-enum Progress {
+enum CommitmentState {
     /// The next cycle starts with the first step.
     #[default]
     Open,
@@ -52,13 +52,13 @@ enum Progress {
 
 #[derive(Debug, Default)]
 struct Shared {
-    progress: Progress,
+    progress: CommitmentState,
     is_revoked: bool,
 }
 
 impl Shared {
     const fn must_continue(&self) -> bool {
-        matches!(self.progress, Progress::Resume(Resume::Configure(_) | Resume::Restart { .. }))
+        matches!(self.progress, CommitmentState::Resume(Resume::Configure(_) | Resume::Restart { .. }))
     }
 }
 
@@ -82,15 +82,15 @@ impl Commitment {
     /// Where the next cycle continues. `None`: it starts with the first step.
     pub fn resume(&self) -> Option<Resume> {
         match &self.lock().progress {
-            Progress::Resume(resume) => Some(resume.clone()),
-            Progress::Open | Progress::Outdated => None,
+            CommitmentState::Resume(resume) => Some(resume.clone()),
+            CommitmentState::Open | CommitmentState::Outdated => None,
         }
     }
 
     /// Whether the server may be configured. From then on, neither a pause nor a stop ends its cycle.
     pub fn is_made(&self) -> bool {
         let shared = self.lock();
-        shared.must_continue() || matches!(shared.progress, Progress::Outdated)
+        shared.must_continue() || matches!(shared.progress, CommitmentState::Outdated)
     }
 
     /// Whether the next cycle would only finish what an earlier one began.
@@ -99,7 +99,7 @@ impl Commitment {
     }
 
     pub fn set(&self, resume: Option<Resume>) {
-        self.lock().progress = resume.map_or(Progress::Open, Progress::Resume);
+        self.lock().progress = resume.map_or(CommitmentState::Open, CommitmentState::Resume);
     }
 
     /// Records that the cycle is about to change its server, and where the next one continues if it is interrupted. Returns
@@ -107,8 +107,8 @@ impl Commitment {
     pub fn commit(&self, resume: Option<Resume>) -> bool {
         let shared = &mut *self.lock();
         match resume {
-            Some(resume) => shared.progress = Progress::Resume(resume),
-            None if shared.must_continue() => shared.progress = Progress::Outdated,
+            Some(resume) => shared.progress = CommitmentState::Resume(resume),
+            None if shared.must_continue() => shared.progress = CommitmentState::Outdated,
             None => {}
         }
         !shared.is_revoked
@@ -131,13 +131,13 @@ impl Commitment {
         }
         // A cycle that has configured its server still restarts it.
         let left = match shared.progress {
-            Progress::Open | Progress::Resume(Resume::Undo) => Progress::Open,
-            Progress::Resume(_) | Progress::Outdated => Progress::Outdated,
+            CommitmentState::Open | CommitmentState::Resume(Resume::Undo) => CommitmentState::Open,
+            CommitmentState::Resume(_) | CommitmentState::Outdated => CommitmentState::Outdated,
         };
         shared.is_revoked = true;
         let resume = match std::mem::replace(&mut shared.progress, left) {
-            Progress::Resume(resume) => Some(resume),
-            Progress::Open | Progress::Outdated => None,
+            CommitmentState::Resume(resume) => Some(resume),
+            CommitmentState::Open | CommitmentState::Outdated => None,
         };
         drop(shared);
         *self = Self::new(resume);

@@ -13,7 +13,7 @@ use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
 use serde_json::Value as Json;
 
 use super::SeenFiles;
-use super::lookup::{Lookup, LookupKeys};
+use super::lookup::{LookupKeys, RowLookup};
 
 /// Maximum size of the file, in bytes.
 const MAX_FILE: u64 = 4 << 20;
@@ -40,7 +40,7 @@ const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 
 pub(super) struct RuleSet {
     pub digest: Vec<u8>,
-    pub lookup: Option<Lookup>,
+    pub lookup: Option<RowLookup>,
     pub rules: Vec<Rule>,
 }
 

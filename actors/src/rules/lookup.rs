@@ -47,7 +47,7 @@ section! {
     }
 }
 
-pub(super) struct Lookup {
+pub(super) struct RowLookup {
     pub key: StepTemplate,
     source: RowSource,
 }
@@ -71,7 +71,7 @@ impl LookupKeys {
         wanted: &BTreeSet<String>,
         faults: &mut Faults,
         seen: &mut SeenFiles,
-    ) -> Option<Lookup> {
+    ) -> Option<RowLookup> {
         let key = template("lookup.key", &self.key.as_str().into(), &["server"], faults);
         let unused: &[&str] = if self.url.is_some() { &["column"] } else { &["token_file", "ca", "timeout"] };
         for key in unused.iter().map(|key| format!("lookup.{key}")) {
@@ -94,7 +94,7 @@ impl LookupKeys {
                 );
             }
         };
-        Some(Lookup { key, source })
+        Some(RowLookup { key, source })
     }
 
     fn http(&self, url: &str, folder: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> Option<HttpRows> {
@@ -138,7 +138,7 @@ impl LookupKeys {
     }
 }
 
-impl Lookup {
+impl RowLookup {
     /// The columns, if all rows have the same.
     pub(super) fn columns(&self) -> Option<Vec<&str>> {
         match &self.source {

@@ -24,7 +24,7 @@ mod tests;
 pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, VaultPki};
 pub use self::expiry::LoginFile;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
-pub use self::network::{FLEET_CALLER, KnownNetwork};
+pub use self::network::KnownNetwork;
 pub use error::VaultError;
 pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, own_certificate};
 pub use settings::{

@@ -10,7 +10,7 @@ use super::files::{self, Token, WatchedFile};
 use super::{Security, VaultSettings};
 
 /// The caller ID that `init` and the documentation give the login `fleet` in a network with tokens.
-pub const FLEET_CALLER: &str = "choria=quartermaster";
+const FLEET_CALLER: &str = "choria=quartermaster";
 
 /// It reads its files again when they change.
 #[derive(Debug, Default)]

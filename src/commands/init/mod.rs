@@ -21,7 +21,7 @@ use quartermaster_runtime::duration::parse_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::text::causes;
 
-use self::site::Site;
+use self::site::NetworkPlan;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -147,7 +147,7 @@ pub fn run(args: &InitArgs, out: &mut Out) -> Exit {
 }
 
 fn create(args: &InitArgs) -> Result<String, InitError> {
-    let site = Site::new(args)?;
+    let site = NetworkPlan::new(args)?;
     let files = network::files(&site)?;
     files.create(&site.dir, site.service_group())?;
     Ok(texts::report(&site, &files))

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::files::{NewFiles, read, unusable};
 use super::keys::{self, certificate_terms, password, token_terms};
-use super::site::Site;
+use super::site::NetworkPlan;
 use super::{InitError, texts};
 
 const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
@@ -34,7 +34,7 @@ pub(super) struct SharedValues {
     pub verifies_brokers: bool,
 }
 
-pub(super) fn files(site: &Site<'_>) -> Result<NewFiles, InitError> {
+pub(super) fn files(site: &NetworkPlan<'_>) -> Result<NewFiles, InitError> {
     let (args, mut files) = (site.args, NewFiles::default());
     let issuer = match &args.issuer {
         Some(file) => Some(keys::load_issuer(file)?),
@@ -107,7 +107,7 @@ fn root(files: &mut NewFiles) -> Result<(Authority, Zeroizing<String>), InitErro
 
 /// Adds provisioning.jwt. Returns the provisioning token in it, and the text of the key that verifies it.
 fn image(
-    site: &Site<'_>,
+    site: &NetworkPlan<'_>,
     issuer: Option<&SigningKey>,
     files: &mut NewFiles,
 ) -> Result<(Zeroizing<String>, String), InitError> {
@@ -147,7 +147,7 @@ fn image(
     Ok((token, public(key)))
 }
 
-fn tokens(site: &Site<'_>, issuer: &SigningKey, files: &mut NewFiles) -> Result<(), InitError> {
+fn tokens(site: &NetworkPlan<'_>, issuer: &SigningKey, files: &mut NewFiles) -> Result<(), InitError> {
     let [fleet, admin] = CALLERS;
     for (file, role, name) in [
         ("provisioner/provisioner", ClientRole::Provisioner, "provisioner"),
@@ -165,7 +165,7 @@ fn tokens(site: &Site<'_>, issuer: &SigningKey, files: &mut NewFiles) -> Result<
 }
 
 fn certificates(
-    site: &Site<'_>,
+    site: &NetworkPlan<'_>,
     authority: &Authority,
     own_key: &Zeroizing<String>,
     files: &mut NewFiles,
@@ -196,7 +196,7 @@ fn certificates(
 }
 
 fn brokers(
-    site: &Site<'_>,
+    site: &NetworkPlan<'_>,
     shared: &SharedValues,
     authority: &Authority,
     issuer: Option<&SigningKey>,

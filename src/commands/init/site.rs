@@ -14,7 +14,7 @@ pub(super) const SERVICE_FOLDER: &str = "/etc/quartermaster";
 pub(super) const SERVICE_GROUP: &str = "quartermaster";
 const BROKER_FOLDER: &str = "/etc/choria/broker";
 
-pub(super) struct Site<'a> {
+pub(super) struct NetworkPlan<'a> {
     pub args: &'a InitArgs,
     /// Absolute.
     pub dir: PathBuf,
@@ -27,7 +27,7 @@ pub(super) struct Site<'a> {
     pub joins: bool,
 }
 
-impl<'a> Site<'a> {
+impl<'a> NetworkPlan<'a> {
     pub(super) fn new(args: &'a InitArgs) -> Result<Self, InitError> {
         let refuse = |why: String| Err(InitError::Usage(why));
         let mut addresses: Vec<ServerAddress> = Vec::new();

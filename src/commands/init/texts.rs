@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::files::NewFiles;
 use super::network::{CALLERS, CERTIFIED, SharedValues};
-use super::site::{SERVICE_FOLDER, SERVICE_GROUP, Site};
+use super::site::{NetworkPlan, SERVICE_FOLDER, SERVICE_GROUP};
 
 /// The mount of the PKI in Vault.
 const PKI: &str = "choria-pki";
@@ -20,7 +20,7 @@ fn quoted(word: &str) -> String {
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
 }
 
-pub(super) fn provisioner(site: &Site<'_>, shared: &SharedValues) -> String {
+pub(super) fn provisioner(site: &NetworkPlan<'_>, shared: &SharedValues) -> String {
     let (args, folder) = (site.args, site.provisioner_folder());
     let path = |name: &str| json!(format!("{folder}/{name}"));
     let mut text = vec![
@@ -72,7 +72,13 @@ pub(super) fn provisioner(site: &Site<'_>, shared: &SharedValues) -> String {
 }
 
 /// A choria.cfg for the login with the files `LOGIN.*` in `folder`.
-fn login(site: &Site<'_>, shared: &SharedValues, identity: &str, folder: &str, login: &str) -> Vec<String> {
+fn login(
+    site: &NetworkPlan<'_>,
+    shared: &SharedValues,
+    identity: &str,
+    folder: &str,
+    login: &str,
+) -> Vec<String> {
     let (provider, endings) = if site.uses_tokens {
         ("choria", [("token_file", "jwt"), ("seed_file", "seed")])
     } else {
@@ -91,16 +97,16 @@ fn login(site: &Site<'_>, shared: &SharedValues, identity: &str, folder: &str, l
     text
 }
 
-fn names(site: &Site<'_>) -> [&'static str; 2] {
+fn names(site: &NetworkPlan<'_>) -> [&'static str; 2] {
     if site.uses_tokens { CALLERS } else { CERTIFIED }
 }
 
-pub(super) fn provisioner_login(site: &Site<'_>, shared: &SharedValues) -> String {
+pub(super) fn provisioner_login(site: &NetworkPlan<'_>, shared: &SharedValues) -> String {
     let [identity, _] = names(site);
     lines(login(site, shared, identity, &site.provisioner_folder(), "provisioner"))
 }
 
-pub(super) fn client_login(site: &Site<'_>, shared: &SharedValues) -> String {
+pub(super) fn client_login(site: &NetworkPlan<'_>, shared: &SharedValues) -> String {
     let [_, identity] = names(site);
     let mut text = login(site, shared, identity, &site.dir.join("client").display().to_string(), "admin");
     text.extend(shared.issuer.map(|issuer| {
@@ -112,7 +118,7 @@ pub(super) fn client_login(site: &Site<'_>, shared: &SharedValues) -> String {
     lines(text)
 }
 
-pub(super) fn rules(site: &Site<'_>) -> String {
+pub(super) fn rules(site: &NetworkPlan<'_>) -> String {
     let [_, admin] = names(site);
     format!(
         r#"# What each server becomes, see docs/rules.md. A change applies at once; `quartermaster helper test --identity NAME` tries it.
@@ -133,7 +139,7 @@ rules:
 }
 
 /// What an existing broker needs. `needs_key`: it doesn't know the key of provisioning.jwt yet.
-pub(super) fn broker_additions(site: &Site<'_>, shared: &SharedValues, needs_key: bool) -> String {
+pub(super) fn broker_additions(site: &NetworkPlan<'_>, shared: &SharedValues, needs_key: bool) -> String {
     let password = format!("plugin.choria.network.provisioning.client_password = {}", *shared.password);
     let key = needs_key.then(|| {
         format!("plugin.choria.network.provisioning.signer_cert = {}/image.public", site.broker_folder())
@@ -141,7 +147,7 @@ pub(super) fn broker_additions(site: &Site<'_>, shared: &SharedValues, needs_key
     lines([password].into_iter().chain(key))
 }
 
-pub(super) fn vault_setup(site: &Site<'_>) -> String {
+pub(super) fn vault_setup(site: &NetworkPlan<'_>) -> String {
     format!(
         r#"#!/bin/sh
 # Gives Vault the CA for servers, and writes the provisioner's token. Log in to Vault first. For OpenBao, set VAULT=bao.
@@ -168,7 +174,7 @@ rm bundle.pem
 }
 
 /// Says which file goes where, and what to do next.
-pub(super) fn report(site: &Site<'_>, files: &NewFiles) -> String {
+pub(super) fn report(site: &NetworkPlan<'_>, files: &NewFiles) -> String {
     let has = |prefix: &str| files.names().any(|name| name.starts_with(prefix));
     let (args, folder) = (site.args, site.broker_folder());
     let kind = if site.uses_tokens { "tokens" } else { "certificates" };
