@@ -58,6 +58,7 @@ nav:
       - reference/configuration.md
       - reference/metrics.md
       - reference/faults.md
+      - limits.md
       - protocols.md
   - The project:
       - SECURITY.md

@@ -6,9 +6,19 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quartermaster_actors::link::{BrokerCredentials, LinkObserver, LinkParts, SystemResolver};
 use quartermaster_runtime::child::system_tool;
+
+/// The parts of a link that uses this machine's network.
+pub(crate) fn link_parts(credentials: Arc<dyn BrokerCredentials>, observer: LinkObserver) -> LinkParts {
+    LinkParts {
+        resolver: Arc::new(SystemResolver::with_domain(|| MachineNames.domain())),
+        ..LinkParts::real(credentials, Arc::new(quartermaster_runtime::clock::now), observer)
+    }
+}
 
 pub fn system_context() -> SystemContext<'static> {
     SystemContext {
@@ -32,7 +42,6 @@ pub(crate) fn user_folder(variable: &str, default: &str) -> Option<PathBuf> {
 pub struct MachineNames;
 
 const FACTER_DEADLINE: Duration = Duration::from_secs(5);
-const DNS_DEADLINE: Duration = Duration::from_secs(2);
 
 impl HostNames for MachineNames {
     fn hostname(&self) -> String {
@@ -69,16 +78,7 @@ fn hosts_name(hosts: &str, address: IpAddr) -> Option<String> {
 
 fn ptr_name(address: IpAddr) -> Option<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-    runtime.block_on(async {
-        let resolver = hickory_resolver::TokioResolver::builder_tokio().ok()?.build().ok()?;
-        let lookup = tokio::time::timeout(DNS_DEADLINE, resolver.reverse_lookup(address)).await.ok()?.ok()?;
-        lookup.answers().iter().find_map(|record| match &record.data {
-            hickory_resolver::proto::rr::RData::PTR(name) => {
-                Some(name.0.to_utf8().trim_end_matches('.').to_owned())
-            }
-            _ => None,
-        })
-    })
+    runtime.block_on(SystemResolver::default().name_of(address))
 }
 
 /// One fact from facter. `None` if it isn't installed, fails or takes longer than [`FACTER_DEADLINE`].

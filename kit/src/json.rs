@@ -47,6 +47,9 @@ pub enum JsonError {
     TooDeep { limit: usize },
     #[error("JSON has more than {limit} values")]
     TooMany { limit: usize },
+    /// Numbers are stored without exponent.
+    #[error("the exponents of its numbers add more than {limit} digits")]
+    TooManyDigits { limit: usize },
     /// The document is not valid JSON or has the wrong fields or types.
     #[error("{detail}")]
     Invalid {

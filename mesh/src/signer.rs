@@ -7,6 +7,7 @@ use async_nats::HeaderMap;
 use aws_lc_rs::hmac;
 use nkeys::{KeyPair, KeyPairType, decode_seed};
 use quartermaster_kit::time::WallClock;
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
@@ -43,7 +44,7 @@ impl SigningNkey {
 
     /// Reads a file with a user seed (`SU…`).
     pub fn read(path: &Path) -> Result<Self, MeshError> {
-        let text = std::fs::read_to_string(path).map(Zeroizing::new).map_err(MeshError::read(path))?;
+        let text = read_any_text(path, SMALL_FILE).map_err(MeshError::read(path))?;
         Self::parse(&text).ok_or_else(|| MeshError::NoSeed(path.to_owned()))
     }
 

@@ -8,6 +8,7 @@ pub mod clock;
 pub mod config;
 pub mod duration;
 pub mod exit;
+pub mod file;
 pub mod http;
 mod init;
 pub mod notify;

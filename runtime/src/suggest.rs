@@ -22,6 +22,9 @@ fn closest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>, alike: f64)
     let wanted = lower(name);
     let most = if wanted.chars().count() <= 4 { 1 } else { 2 };
     let score = |known: &'a str| {
+        if alike >= 1.0 && known.chars().count().abs_diff(name.chars().count()) > most {
+            return None;
+        }
         let other = lower(known);
         let (edits, likeness) =
             (strsim::osa_distance(&wanted, &other), strsim::jaro_winkler(&wanted, &other));

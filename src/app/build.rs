@@ -8,7 +8,7 @@ use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, Fleet
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
-use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, LinkParts, SinkFull};
+use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
@@ -28,6 +28,7 @@ use super::service::ControlService;
 use super::steps::{site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
 use crate::config::{ClaimsConnection, ClusterMode, Config, HelperProtocol};
+use crate::machine::link_parts;
 use crate::redact::redact;
 
 /// The component of ordinary Choria servers in lifecycle events.
@@ -313,10 +314,7 @@ pub(super) fn build_link(
     settings.events = subscriptions(events, discovery);
     let (credentials, recorder) = (Arc::new(vault.clone()), recorder.clone());
     let observer = Arc::new(move |event: LinkEvent| recorder.link_event(&event));
-    LinkHandle::new(
-        settings,
-        LinkParts::real(credentials, Arc::new(quartermaster_runtime::clock::now), observer),
-    )
+    LinkHandle::new(settings, link_parts(credentials, observer))
 }
 
 /// The subjects of events of running servers. If a startup event was missed, the next alive event reveals the server.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkParts, LinkSettings, LinkState};
+use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
 use quartermaster_kit::time::rounded;
@@ -14,9 +14,12 @@ use quartermaster_runtime::supervise::{
 use super::build::build_link;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
 use crate::config::{ClaimsConnection, Config, ControlConfig};
+use crate::machine::link_parts;
 
-/// Timeout for a login.
+/// How long to wait for a broker that can't be reached.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
+/// How long the first round may take. Each silent name server and each dead address adds its timeout.
+const FIRST_ROUND_WITHIN: Duration = Duration::from_mins(3);
 
 /// Result of a successful login.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -102,18 +105,28 @@ async fn log_in(
 }
 
 async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectReport, ConnectError> {
-    let connected = link.ready(CONNECT_WITHIN).await;
-    let error = match link.snapshot().state {
-        LinkState::Connected { server, server_name, max_payload } if connected => {
-            return Ok(ConnectReport {
-                broker: server,
-                name: server_name,
-                max_payload: u64::try_from(max_payload).unwrap_or(u64::MAX),
-                control_open_to_all: false,
-            });
+    let started = tokio::time::Instant::now();
+    let error = loop {
+        match link.snapshot().state {
+            LinkState::Connected { server, server_name, max_payload } => {
+                return Ok(ConnectReport {
+                    broker: server,
+                    name: server_name,
+                    max_payload: u64::try_from(max_payload).unwrap_or(u64::MAX),
+                    control_open_to_all: false,
+                });
+            }
+            // A broker that refuses us would do so again; one that can't be reached may be starting.
+            LinkState::Connecting { rounds: 1.., last_error, .. }
+                if !last_error.ends_with(hints.address.help) || started.elapsed() >= CONNECT_WITHIN =>
+            {
+                break last_error;
+            }
+            LinkState::Connecting { .. } if started.elapsed() >= FIRST_ROUND_WITHIN => {
+                break format!("no broker answered within {}", rounded(FIRST_ROUND_WITHIN));
+            }
+            LinkState::Connecting { .. } => tokio::time::sleep(POLL_EVERY).await,
         }
-        LinkState::Connecting { last_error, .. } if !last_error.is_empty() => last_error,
-        _ => format!("no broker answered within {} s", CONNECT_WITHIN.as_secs()),
     };
     // The link appends the matching hint to its errors. Split it off to find the key.
     let ConnectHints { address, tls, no_tls, login } = hints;
@@ -162,8 +175,7 @@ impl ControlClient {
         };
         link.connect_timeout = link.connect_timeout.min(limit);
         let vault = VaultKeeper::start_alone(vault, VaultEnvironment::system());
-        let parts =
-            LinkParts::real(Arc::new(vault), Arc::new(quartermaster_runtime::clock::now), Arc::new(|_| ()));
+        let parts = link_parts(Arc::new(vault), Arc::new(|_| ()));
         let link = LinkHandle::new(link, parts);
         let child = link.child(RestartPolicy::standard());
         let overseer = Overseer::launch(OverseerSettings::default(), vec![Box::new(child)], Arc::new(|_| ()));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use futures::future::BoxFuture;
-use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle, LinkParts};
+use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle};
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{InstancePort, SharedStore};
 use quartermaster_actors::rules::Rules;
@@ -19,6 +19,7 @@ use quartermaster_runtime::text::chain;
 use super::cluster::ClusterActors;
 use super::{service, settings};
 use crate::config::{Config, HelperCommand};
+use crate::machine::link_parts;
 
 /// If the helper is one of these programs, its script is among the arguments.
 const INTERPRETERS: [&str; 9] = ["env", "sh", "bash", "dash", "python", "ruby", "perl", "node", "php"];
@@ -35,11 +36,7 @@ pub(super) fn fleet_links(
     let (vault, keeper) =
         VaultKeeper::owned(settings::fleet_vault(config, fleet), VaultEnvironment::system());
     children.push(Box::new(keeper));
-    let parts = LinkParts::real(
-        Arc::new(vault),
-        Arc::new(quartermaster_runtime::clock::now),
-        service::log_changes("fleet"),
-    );
+    let parts = link_parts(Arc::new(vault), service::log_changes("fleet"));
     let link = |collective: &String| {
         let mut settings = settings::fleet_link(config, fleet, collective);
         settings.events = std::mem::take(&mut events);

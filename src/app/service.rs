@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quartermaster_actors::discovery::StartDiscovery;
-use quartermaster_actors::link::{LinkHandle, LinkObserver, LinkParts};
+use quartermaster_actors::link::{LinkHandle, LinkObserver};
 use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
@@ -18,6 +18,7 @@ use super::build::AppParts;
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
 use crate::config::{ClusterMode, Config};
+use crate::machine::link_parts;
 use crate::operate::{Audit, AuditPublisher, Operator, Peers};
 
 /// The control service of one instance.
@@ -54,8 +55,7 @@ pub(super) fn link(
         return daemon.clone();
     }
     let (vault, keeper) = VaultKeeper::owned(settings::control_vault(config), VaultEnvironment::system());
-    let parts =
-        LinkParts::real(Arc::new(vault), Arc::new(quartermaster_runtime::clock::now), log_changes("control"));
+    let parts = link_parts(Arc::new(vault), log_changes("control"));
     let link = LinkHandle::new(settings::control_link(config), parts);
     children.push(Box::new(keeper));
     children.push(Box::new(link.child(RestartPolicy::standard())));

@@ -134,6 +134,7 @@ pub fn link(config: &Config) -> LinkSettings {
     settings.connect_timeout = broker.connect_timeout;
     settings.discovery_timeout = broker.discovery_timeout;
     settings.max_pending = max_cycles(config).saturating_mul(2);
+    settings.reserved_names = ReservedNames::except(&config.allow_reserved_names);
     settings.reserved_names.add(&config.identity);
     settings.reserved_names.add(&config.certname);
     settings
@@ -203,7 +204,7 @@ pub fn control_vault(config: &Config) -> VaultSettings {
     if control.server.is_none() && !control.has_tls() {
         let daemon = vault(config);
         settings.own_tls = Some(daemon.client_tls());
-        settings.tls = daemon.tls;
+        (settings.tls, settings.legacy_names) = (daemon.tls, daemon.legacy_names);
     }
     settings
 }
@@ -271,6 +272,10 @@ pub(super) fn provisioning_hints(config: &Config) -> ConnectHints {
             Security::Insecure => hint(
                 "choria_insecure",
                 "the broker requires TLS: remove `choria_insecure` and set `plugin.security.provider`",
+            ),
+            Security::File { .. } if config.choria.text("plugin.security.provider") != Some("file") => hint(
+                "plugin.choria.ssldir",
+                "certs/ca.pem in `plugin.choria.ssldir` must be the CA of the broker's certificate",
             ),
             Security::File { .. } => hint(
                 "plugin.security.file.ca",

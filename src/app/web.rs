@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use actix_rt::Arbiter;
 use quartermaster_actors::metrics::MetricsHandle;
+use quartermaster_proto::choria::certificate::certificates;
+use quartermaster_proto::choria::pem::{PemError, private_key};
+use quartermaster_runtime::file::{SMALL_FILE, decode, read_any_text};
+use quartermaster_runtime::tls::{KeyPairError, certified_key};
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use secrecy::SecretString;
@@ -61,7 +63,8 @@ pub(crate) fn read_token(path: &Path) -> Result<SecretString, TokenFileError> {
     let mut text = Zeroizing::new(Vec::with_capacity(MAX_TOKEN + 64));
     let most = u64::try_from(MAX_TOKEN + 64).unwrap_or(u64::MAX);
     file.take(most).read_to_end(&mut text).map_err(TokenFileError::Unreadable)?;
-    let token = std::str::from_utf8(&text).map_err(|_| TokenFileError::NoText)?.trim_end();
+    let text = decode(&text).map_err(|_| TokenFileError::NoText)?;
+    let token = text.trim_end();
     if !(MIN_TOKEN..=MAX_TOKEN).contains(&token.len()) {
         return Err(TokenFileError::Length { length: token.len() });
     }
@@ -77,35 +80,26 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 /// Why the listener's certificate can't be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ListenTlsError {
-    #[error("`{path}` does not contain a valid {what}")]
-    File {
-        path: PathBuf,
-        /// `certificate` or `private key`.
-        what: &'static str,
-        #[source]
-        source: rustls::pki_types::pem::Error,
-    },
-    #[error("`{path}` does not contain a certificate")]
-    Empty { path: PathBuf },
-    /// Certificate and key don't match or aren't supported.
-    #[error("the certificate does not match the key")]
+    #[error("cannot read `{}`", .0.display())]
+    Read(PathBuf, #[source] std::io::Error),
+    #[error("`{}` cannot be used", .0.display())]
+    Content(PathBuf, #[source] PemError),
+    #[error(transparent)]
+    KeyPair(#[from] KeyPairError),
+    #[error("failed to set up TLS")]
     Unusable(#[source] rustls::Error),
 }
 
 /// Reads the certificate chain and the private key.
 pub(crate) fn read_certificate(files: &ListenTls) -> Result<CertifiedKey, ListenTlsError> {
-    let wrong = |path: &Path, what: &'static str| {
-        let path = path.to_owned();
-        move |source| ListenTlsError::File { path, what, source }
-    };
-    let chain: Vec<_> = CertificateDer::pem_file_iter(&files.certificate)
-        .and_then(Iterator::collect)
-        .map_err(wrong(&files.certificate, "certificate"))?;
-    if chain.is_empty() {
-        return Err(ListenTlsError::Empty { path: files.certificate.clone() });
-    }
-    let key = PrivateKeyDer::from_pem_file(&files.key).map_err(wrong(&files.key, "private key"))?;
-    CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()).map_err(ListenTlsError::Unusable)
+    let chain = read_pem(&files.certificate, certificates)?;
+    Ok(certified_key(chain, read_pem(&files.key, private_key)?.der())?)
+}
+
+fn read_pem<T>(path: &Path, parse: fn(&str) -> Result<T, PemError>) -> Result<T, ListenTlsError> {
+    let text =
+        read_any_text(path, SMALL_FILE).map_err(|source| ListenTlsError::Read(path.to_owned(), source))?;
+    parse(&text).map_err(|source| ListenTlsError::Content(path.to_owned(), source))
 }
 
 /// Modification time and inode of the two files, to detect changes.
@@ -260,16 +254,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         let files = ListenTls { certificate: at("c.pem"), key: at("k.pem") };
-        assert!(
-            read_certificate(&files)
-                .unwrap_err()
-                .to_string()
-                .contains("does not contain a valid certificate")
-        );
+        assert!(matches!(read_certificate(&files), Err(ListenTlsError::Read(..))));
         write(&files, "one.example.net");
         std::fs::write(&files.certificate, "").unwrap();
+        let empty = quartermaster_runtime::text::causes(&read_certificate(&files).unwrap_err());
         assert!(
-            read_certificate(&files).unwrap_err().to_string().ends_with("does not contain a certificate")
+            empty.ends_with("c.pem` cannot be used: it does not contain a certificate in PEM"),
+            "{empty}"
         );
         write(&files, "one.example.net");
         let other = rcgen::generate_simple_self_signed(["x".to_owned()]).unwrap();

@@ -20,10 +20,10 @@ use secrecy::SecretString;
 
 use super::choria_cfg::ChoriaCfg;
 use super::network::BrokerConfig;
+use super::pattern::{DenyList, default_deny_list};
 use super::rollout::FleetConfig;
 use super::sections::{
-    ClusterConfig, ControlConfig, DenyPattern, HelperCommand, HelperProtocol, ListenAddress, ListenTls,
-    WebConfig, default_deny_list,
+    ClusterConfig, ControlConfig, HelperCommand, HelperProtocol, ListenAddress, ListenTls, WebConfig,
 };
 
 /// All keys in the order of the default file and the reference.
@@ -85,10 +85,13 @@ section! {
         vault as "": VaultSettings = VaultSettings::default();
         /// Names that certificate requests must not contain, as regular expressions that match anywhere in the name. An empty
         /// list means the default.
-        cert_deny_list: Vec<DenyPattern> = default_deny_list();
+        cert_deny_list: DenyList = default_deny_list();
         /// (+) Names and IP addresses that certificate requests may contain besides the server's identity, see
         /// docs/configuration.md#names-in-certificate-requests.
         csr_names: Vec<String> = Vec::new(), example "['${identity}.internal', www.example.net]";
+        /// (+) Machines that may get a certificate although they have the name of a broker or of this instance. Such a
+        /// certificate can be used to pose as that broker or instance.
+        allow_reserved_names: Vec<String> = Vec::new(), example "[broker1.example.net]";
 
         /// Password of the broker user `provisioner`: the broker's `plugin.choria.network.provisioning.client_password`. Broker
         /// addresses, identity and keys are in choria.cfg, see docs/configuration.md#choriacfg.

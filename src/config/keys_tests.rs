@@ -7,7 +7,7 @@ use quartermaster_runtime::config::{Faults, yaml};
 use regex::Regex;
 
 use super::*;
-use crate::config::sections::DEFAULT_DENY_LIST;
+use crate::config::pattern::DEFAULT_DENY_LIST;
 use crate::config::{default_file, read_root};
 
 fn read(text: &str) -> (Config, Faults) {

@@ -123,12 +123,12 @@ mod refused {
     #[test] fn pki_with_ed25519() { yaml("features: {pki: true, ed25519: true}\njwt_verify_cert: signer.pem\njwt_signing_key: k\n").fault(Error, "features.pki", "x509") }
     #[test] fn jwt_without_a_key_to_verify() { yaml("features: {jwt: true}\n").fault(Error, "features.jwt", "jwt_verify_cert") }
     #[test] fn ed25519_without_a_key_to_sign() { yaml("features: {ed25519: true}\njwt_verify_cert: signer.pem\n").fault(Error, "features.ed25519", "jwt_signing_key") }
-    #[test] fn a_verify_key_that_is_neither_file_nor_key() { yaml("jwt_verify_cert: nothere.pem\n").fault(Error, "jwt_verify_cert", "neither \
+    #[test] fn a_verify_key_that_is_neither_file_nor_key() { yaml("strict: true\njwt_verify_cert: nothere.pem\n").fault(Error, "jwt_verify_cert", "neither \
         an existing file"); }
     #[test] fn an_unbalanced_quote_in_the_helper() { yaml("helper: /opt/h 'a\n").fault(Error, "helper", "character 8") }
     #[test] fn an_empty_helper() { yaml("helper: ''\n").fault(Error, "helper", "has no program"); yaml("helper: \"''\"\n").fault(Error, "helper", "has no program") }
     #[test] fn no_helper() { case(PASSWORD, FILES).fault(Error, "helper", "not set") }
-    #[test] fn a_pattern_that_does_not_compile() { yaml("cert_deny_list: [ok, '(x']\n").fault(Error, "cert_deny_list[1]", "not \
+    #[test] fn a_pattern_that_does_not_compile() { yaml("features: {pki: true}\ncert_deny_list: [ok, '(x']\n").fault(Error, "cert_deny_list[1]", "not \
         a valid regular expression"); }
     #[test] fn a_timeout_of_nothing() { yaml("helper_timeout: 0s\n").fault(Error, "helper_timeout", "between 1ms and 1h") }
     #[test] fn two_programs_for_one_helper() { yaml("helper: /bin/true\nhelper_protocol: provider\nproviders: {helper: {source: 'exec:/bin/true'}}\n").fault(Error, "helper", "already \
@@ -138,9 +138,9 @@ mod refused {
         a valid variable name"); }
     #[test] fn a_helper_user_that_is_an_option() { yaml("helper_user: --reuid=0\n").fault(Error, "helper_user", "not a valid user name"); yaml("helper_user: 'a:b:c'\n").fault(Error, "helper_user", "not a valid user name") }
     #[test] fn a_cap_below_first() { yaml("retry: {first: 5m, cap: 1m}\n").fault(Error, "retry.cap", "shorter") }
-    #[test] fn a_bucket_that_cannot_be() { yaml("cluster: {bucket: a.b}\n").fault(Error, "cluster.bucket", "a.b") }
+    #[test] fn a_bucket_that_cannot_be() { yaml("leader_election: true\ncluster: {bucket: a.b}\n").fault(Error, "cluster.bucket", "a.b") }
     #[test] fn claims_that_expire_too_soon() { yaml("cluster: {ttl: 1s}\n").fault(Error, "cluster.ttl", "between 5s and 1h") }
-    #[test] fn claims_where_nobody_logs_in() { yaml("cluster: {connection: control}\n").fault(Error, "cluster.connection", "does \
+    #[test] fn claims_where_nobody_logs_in() { yaml("leader_election: true\ncluster: {connection: control}\n").fault(Error, "cluster.connection", "does \
         not have its own login"); }
     #[test] fn too_many_copies() { yaml("cluster: {replicas: 6}\n").fault(Error, "cluster.replicas", "between 0 and 5") }
     #[test] fn shared_work_with_a_leader() { yaml("leader_election: true\ncluster: {mode: shared}\n").fault(Error, "cluster.mode", "leader_election") }
@@ -157,7 +157,7 @@ mod refused {
     #[test] fn a_port_beyond_all_ports() { yaml("monitor_port: 70000\n").fault(Error, "monitor_port", "65535") }
     #[test] fn two_ports() { yaml("monitor_port: 1\nlisten: 127.0.0.1:2\n").fault(Error, "listen", "monitor_port") }
     #[test] fn half_a_certificate() { yaml("listen: 9090\nlisten_tls: {certificate: /c}\n").fault(Error, "listen_tls.key", "missing"); yaml("listen: 9090\nlisten_tls: {key: /c}\n").fault(Error, "listen_tls.certificate", "missing") }
-    #[test] fn a_name_with_a_port() { yaml("web: {names: [a.example, 'b:1']}\n").fault(Error, "web.names[1]", "without scheme or port") }
+    #[test] fn a_name_with_a_port() { yaml("listen: 9090\nweb: {names: [a.example, 'b:1']}\n").fault(Error, "web.names[1]", "without scheme or port") }
     #[test] fn no_address() { yaml("listen: here\n").fault(Error, "listen", "here") }
     #[test] fn a_provider_that_is_none() { cfg("plugin.security.provider = fiel\nplugin.choria.middleware_hosts = b:1\n").fault(Error, "plugin.security.provider", "`file`") }
     #[test] fn a_provider_that_is_not_supported() { cfg("plugin.security.provider = pkcs11\nplugin.choria.middleware_hosts = b:1\n").fault(Error, "plugin.security.provider", "not supported") }
@@ -166,8 +166,7 @@ mod refused {
     #[test] fn federation() { cfg(&format!("{FILES}plugin.choria.federation.collectives = a\n")).fault(Error, "plugin.choria.federation.collectives", "federation") }
     #[test] fn federation_by_environment() { cfg(FILES).env("CHORIA_FED_COLLECTIVE", "a").fault(Error, "plugin.choria.federation.collectives", "CHORIA_FED_COLLECTIVE") }
     #[test] fn a_broker_without_port() { cfg(&FILES.replace(":4222", "")).load().faults.errors().next().unwrap(); }
-    #[test] fn a_connect_timeout_beyond_two_minutes() { cfg(&format!("{FILES}plugin.choria.network.connect_timeout = 121\n")).fault(Error, "plugin.choria.network.connect_timeout", "two minutes") }
-    #[test] fn an_identity_with_spaces() { cfg(&format!("{FILES}identity = a b\n")).fault(Error, "identity", "full name") }
+    #[test] fn an_identity_without_letters() { cfg(&format!("{FILES}identity = ...\n")).fault(Error, "identity", "full name") }
     #[test] fn an_empty_file() { for text in ["", "# only this\n", "null\n", "---\n"] { let loaded = case(text, FILES).load(); assert!(loaded.config.is_none() && loaded.faults.list()[0].what.contains("empty"), "{text:?}") } }
     #[test] fn a_list_for_a_file() { let loaded = case("- a\n", FILES).load(); assert!(loaded.faults.list()[0].what.contains("a list")) }
     #[test] fn a_state_folder_that_is_a_file() { yaml("state_dir: /dev/null\n").fault(Error, "state_dir", "is not a folder") }
@@ -195,7 +194,8 @@ mod warned {
     #[test] fn a_broker_that_is_not_verified() { cfg(&ISSUER.replace("plugin.security.choria.ca = /ca.pem\n", "")).fault(Warning, "plugin.security.choria.ca", "not verified") }
     #[test] fn a_password_without_tls() { assert!(case(&format!("choria_insecure: true\n{HELPER}{PASSWORD}"), FILES).load().faults.warnings().any(|fault| fault.key.as_deref() == Some("broker_provisioning_password") && fault.what.contains("without TLS"))) }
     #[test] fn a_control_login_without_tls() { yaml("control: {server: 'nats://b:1', user: ops, password: x}\n").fault(Warning, "control.password", "tls://host:port"); yaml("control: {server: 'b:1', credentials: /c}\n").fault(Warning, "control.credentials", "without TLS") }
-    #[test] fn half_a_client_certificate() { cfg(&format!("{ISSUER}plugin.security.choria.key = /k\n")).fault(Warning, "plugin.security.choria.key", "no effect") }
+    #[test] fn half_a_client_certificate() { cfg(&format!("{ISSUER}plugin.security.choria.key = /k\n")).fault(Warning, "plugin.security.choria.key", "no client certificate") }
+    #[test] fn a_connect_timeout_beyond_two_minutes() { cfg(&format!("{FILES}plugin.choria.network.connect_timeout = 121\n")).fault(Warning, "plugin.choria.network.connect_timeout", "120s is used") }
     #[test] fn a_second_document() { let loaded = case(&format!("{HELPER}{PASSWORD}---\nx: 1\n"), FILES).load(); assert!(loaded.faults.list()[0].what.contains("second document")) }
     #[test] fn no_domain_for_srv() { let mut case = cfg(&FILES.replace("plugin.choria.middleware_hosts", "x")); case.machine.full = None; case.fault(Warning, "plugin.choria.srv_domain", "puppet:4222") }
 }
@@ -209,7 +209,7 @@ fn a_small_file_means_what_it_means_to_the_peer() {
     assert_eq!(config.vault.server_jwt_validity, Duration::from_hours(365 * 24));
     assert_eq!(
         config.cert_deny_list.iter().map(|pattern| pattern.0.as_str()).collect::<Vec<_>>(),
-        crate::config::sections::DEFAULT_DENY_LIST
+        crate::config::pattern::DEFAULT_DENY_LIST
     );
     assert_eq!((config.listen, config.cluster.mode), (None, ClusterMode::Off));
     assert_eq!(config.cycle.token.expose_secret(), "s3cret");
@@ -440,7 +440,7 @@ fn names_in_certificate_requests_are_written_in_full() {
         assert_eq!(yaml(&format!("csr_names: ['{good}']\n")).config().csr_names, [good]);
     }
     for bad in ["", "*.example.net", "${host}.internal", "a,DNS:b", r"\.example\.net$"] {
-        yaml(&format!("csr_names: ['{bad}']\n")).fault(
+        yaml(&format!("features: {{pki: true}}\ncsr_names: ['{bad}']\n")).fault(
             Error,
             "csr_names[0]",
             "neither a host name nor an IP address",
@@ -463,6 +463,13 @@ mod deny_patterns {
     #[test] fn they_are_not_anchored() { assert!(denies("[adm]", "x.admin.net")) }
     #[test] fn escaped_slashes_and_quoting() { assert!(denies(r"['a\/b']", "a/b")); assert!(denies(r"['^\Qa.b\E$']", "a.b")); assert!(!denies(r"['^\Qa.b\E$']", "axb")) }
     #[test] fn a_listed_pattern_replaces_the_defaults() { assert!(!denies("[x]", "ops.choria")) }
-    #[test] fn one_that_does_not_compile_refuses() { for bad in ["[", "(a", "*"] { yaml(&format!("cert_deny_list: ['{bad}']\n")).fault(Error, "cert_deny_list[0]", "not a valid regular expression") } }
+    #[test] fn one_that_does_not_compile_refuses() { for bad in ["[", "(a", "*"] { yaml(&format!("features: {{pki: true}}\ncert_deny_list: ['{bad}']\n")).fault(Error, "cert_deny_list[0]", "not a valid regular expression") } }
     #[test] fn one_for_everything_is_warned_about() { yaml("cert_deny_list: ['']\n").fault(Warning, "cert_deny_list[0]", "every name") }
+}
+
+#[test]
+fn unused_settings_with_mistakes_are_dropped() {
+    let text =
+        "providers: {p: {source: 'exec:/bin/true', sha256: mistyped}, q: {source: 'exec:/bin/true'}}\n";
+    assert_eq!(yaml(text).config().providers.values().map(|one| &one.name).collect::<Vec<_>>(), ["q"]);
 }

@@ -9,6 +9,7 @@ pub mod compat;
 mod decisions;
 pub mod keys;
 mod network;
+mod pattern;
 #[cfg(test)]
 mod providers_tests;
 #[cfg(test)]
@@ -22,6 +23,7 @@ mod steps_tests;
 #[cfg(test)]
 #[path = "load_tests.rs"]
 mod tests;
+mod unused;
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -43,6 +45,7 @@ pub(crate) use crate::machine::SystemContext;
 use quartermaster_runtime::config::SettingType as _;
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_runtime::config::{Fault, Faults, Severity};
+use quartermaster_runtime::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
 
 /// The configuration of the packaged service, which commands use by default.
 pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";
@@ -96,6 +99,7 @@ pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> L
         config.choria_file = system.absolute(&choria);
         let has_identity = network::complete(&mut config, cfg, system, &mut faults);
         config.complete(system, &mut faults);
+        config.excuse_unused(&mut faults);
         has_identity.then_some(config)
     });
     faults.sort();
@@ -164,22 +168,25 @@ fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
         faults.about_file(Severity::Error, file, place, what, help);
         None
     };
-    let bytes = match std::fs::read(file) {
+    let bytes = match read_bytes(file, SMALL_FILE) {
         Ok(bytes) => bytes,
         Err(error) => {
             let help = how_to_read(file).unwrap_or_else(|| "name the YAML file with --config".to_owned());
             return refuse(faults, format!("it cannot be read: {error}"), None, &help);
         }
     };
-    let Ok(text) = String::from_utf8(bytes) else {
-        return refuse(faults, "it is not UTF-8".to_owned(), None, "save it as UTF-8");
+    let text = match decode(&bytes) {
+        Ok(text) => text,
+        Err(NotUnicode { line }) => {
+            return refuse(faults, format!("line {line} is not UTF-8"), None, "save it as UTF-8");
+        }
     };
-    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    let text = text.as_str();
     faults.add_text(file, text);
     let document = match yaml::parse(text) {
         Ok(document) => document,
         Err(error) => {
-            let help = "indent with spaces, and close all quotes and brackets";
+            let help = error.help.unwrap_or("indent with spaces, and close all quotes and brackets");
             return refuse(faults, error.what, Some(error.place), help);
         }
     };

@@ -1,10 +1,11 @@
 //! Checks the settings from choria.cfg: identity, security provider and brokers.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quartermaster_actors::link::{ServerAddress, Servers};
-use quartermaster_actors::vault::{ClientTls, PROVISIONER_USER, Security, own_certificate};
+use quartermaster_actors::vault::{ClientTls, LegacyNames, PROVISIONER_USER, Security, own_certificate};
 use quartermaster_proto::choria::{Generation, Identity};
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::suggest::near;
@@ -70,6 +71,7 @@ pub(super) fn complete(
     config.identity = identity.as_ref().map(ToString::to_string).unwrap_or_default();
     (config.security, config.certname) = check.security(config);
     config.broker = check.broker(config);
+    config.vault.legacy_names = check.legacy_names(config);
     config.choria = cfg;
     identity.is_some()
 }
@@ -119,9 +121,13 @@ impl NetworkCheck<'_, '_> {
             }
         });
         let help = "set `identity` to the full name of this machine";
-        Identity::parse(&text)
-            .inspect_err(|error| self.faults.error("identity", error.to_string(), help))
-            .ok()
+        let Err(error) = Identity::parse(&text) else { return Identity::parse(&text).ok() };
+        let Ok(identity) = Identity::parse(&usable_name(&text)) else {
+            return self.faults.reject("identity", error.to_string(), help);
+        };
+        let what = format!("{text:?} cannot be part of a subject, so this instance is called {identity}");
+        self.faults.warning("identity", what, "use only letters, digits, `.`, `-` and `_`");
+        Some(identity)
     }
 
     /// The name in a protocol 1 caller ID. Puppet uses the user name even for root (`always_user`).
@@ -215,7 +221,19 @@ impl NetworkCheck<'_, '_> {
             key: self.cfg.path("plugin.security.choria.key"),
             ca: self.cfg.path("plugin.security.choria.ca"),
         };
-        if tls.certificate.is_some() != tls.key.is_some() {
+        let files = [("certificate", &tls.certificate), ("key", &tls.key)];
+        let missing = files
+            .into_iter()
+            .find(|(_, path)| path.as_ref().is_some_and(|path| matches!(path.try_exists(), Ok(false))));
+        if let Some((name, _)) = missing {
+            let what = "the file does not exist, so the broker gets no client certificate";
+            self.faults.warning(
+                &format!("plugin.security.choria.{name}"),
+                what,
+                "correct the path, or remove the line",
+            );
+            (tls.certificate, tls.key) = (None, None);
+        } else if tls.certificate.is_some() != tls.key.is_some() {
             let (set, unset) =
                 if tls.key.is_some() { ("key", "certificate") } else { ("certificate", "key") };
             let what = format!("it has no effect without `plugin.security.choria.{unset}`");
@@ -268,6 +286,31 @@ impl NetworkCheck<'_, '_> {
         }
     }
 
+    /// Choria's rules for the names of brokers in Puppet networks, if they apply.
+    fn legacy_names(&mut self, config: &Config) -> Option<LegacyNames> {
+        let is_legacy = self.cfg.text("plugin.security.provider").is_none_or(|provider| provider == "puppet")
+            || self.cfg.boolean("plugin.security.support_legacy_certificates") == Some(true);
+        if !is_legacy || !matches!(config.security, Security::File { .. }) {
+            return None;
+        }
+        let listed = if let Servers::List(listed) = &config.broker.servers { listed.as_slice() } else { &[] };
+        let addresses: Vec<IpAddr> =
+            listed.iter().filter_map(|address| address.host().parse().ok()).collect();
+        let has_certificate =
+            matches!(&config.security, Security::File { certificate, .. } if certificate.exists());
+        if let Some(address) = addresses.first().filter(|_| has_certificate) {
+            let what = format!(
+                "any certificate of the CA is accepted for {address}, because Choria's legacy rules do not compare addresses"
+            );
+            self.faults.warning(
+                "plugin.choria.middleware_hosts",
+                what,
+                "use the name in the broker's certificate",
+            );
+        }
+        Some(LegacyNames { addresses })
+    }
+
     fn servers(&mut self) -> Servers {
         const KEY: &str = "plugin.choria.middleware_hosts";
         let mut hosts = Vec::new();
@@ -288,7 +331,7 @@ impl NetworkCheck<'_, '_> {
         let configured = self.system.env.get("CHORIA_SRV_DOMAIN").or(from_file);
         let domain = configured.filter(|domain| !domain.is_empty()).or_else(|| self.system.names.domain());
         if domain.is_none() {
-            let what = "it is not set and the domain of this machine is unknown, so only nats://puppet:4222 is tried";
+            let what = "it is not set and the domain of this machine is unknown, so nats://puppet:4222 is tried until it is known";
             self.faults.warning(
                 "plugin.choria.srv_domain",
                 what,
@@ -312,7 +355,7 @@ impl NetworkCheck<'_, '_> {
                 default
             }
             Some(limit) if limit > MAX_CONNECT_TIMEOUT => {
-                self.faults.error(KEY, "it is longer than two minutes", "use 120s or less");
+                self.faults.warning(KEY, "it is longer than two minutes; 120s is used", "use 120s or less");
                 MAX_CONNECT_TIMEOUT
             }
             Some(limit) => limit,
@@ -349,9 +392,22 @@ impl NetworkCheck<'_, '_> {
     }
 }
 
-/// Parses `[scheme://]host:port` like the Choria Provisioner: with any scheme, but not without a port.
+/// The nearest name to `text` that is a valid identity: without a comment and empty labels, and with `_` for other characters.
+fn usable_name(text: &str) -> String {
+    let name =
+        text.split(" #").next().unwrap_or(text).trim().trim_matches(['"', '\'']).trim_start_matches('-');
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '-'), "_");
+    name.split('.').filter(|label| !label.is_empty()).collect::<Vec<_>>().join(".")
+}
+
+/// Parses `[scheme://]host:port` like the Choria Provisioner: with any scheme but WebSockets, and not without a port.
 fn parse_address(text: &str) -> Result<ServerAddress, String> {
     let rest = match text.split_once("://") {
+        Some((scheme, _)) if ["ws", "wss"].contains(&scheme.to_ascii_lowercase().as_str()) => {
+            return Err(format!(
+                "`{scheme}://` (WebSockets) is not supported: name the broker's NATS port, usually 4222"
+            ));
+        }
         Some((_, rest)) => rest.split(['/', '?', '#']).next().unwrap_or(rest),
         None => text,
     };
@@ -398,6 +454,7 @@ mod tests {
         #[test] fn with_scheme() { address("tls://b:1", "nats://b:1"); address("nats://b:1/", "nats://b:1") }
         #[test] fn ipv6() { address("[::1]:4222", "nats://[::1]:4222"); address("nats://[fe80::1]:1", "nats://[fe80::1]:1") }
         #[test] fn a_password_is_dropped_not_shown() { address("nats://u:secret@b:1", "nats://b:1"); assert!(!parse_address("nats://u:secret@b").unwrap_err().contains("secret")) }
+        #[test] fn websockets() { refused("wss://b:443", "`wss://` (WebSockets) is not supported"); refused("WS://b:80", "WebSockets") }
         #[test] fn no_port() { refused("broker", "no port"); refused("nats://broker", "no port") }
         #[test] fn no_number() { refused("b:x", "not a number"); refused("b:0", "not a number"); refused("b:70000", "not a number") }
         #[test] fn bare_ipv6() { refused("::1:4222", "brackets"); refused("[x]:1", "IPv6") }

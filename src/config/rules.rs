@@ -12,9 +12,9 @@ use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::config::setting::Choice as _;
 
 use super::keys::Config;
+use super::pattern::default_deny_list;
 use super::sections::{
     ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenAddress,
-    default_deny_list,
 };
 use crate::machine::SystemContext;
 

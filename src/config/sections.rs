@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use quartermaster_actors::link::{ServerAddress, ServerAddressError};
 use quartermaster_actors::vault::ClientTls;
-use quartermaster_proto::choria::csr::deny_pattern;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::config::setting::{SettingType, text};
 use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::{choices, section, shell};
-use regex::Regex;
 use secrecy::SecretString;
 use serde_json::Value as Json;
 
@@ -238,75 +236,4 @@ impl SettingType for HelperCommand {
             count => format!("{} ({count} arguments)", self.program).into(),
         }
     }
-}
-
-/// The patterns of the Choria Provisioner.
-pub(crate) const DEFAULT_DENY_LIST: [&str; 4] =
-    [r"\.privileged.mcollective$", r"\.privileged.choria$", r"\.mcollective$", r"\.choria$"];
-
-pub(crate) fn default_deny_list() -> Vec<DenyPattern> {
-    DEFAULT_DENY_LIST.iter().filter_map(|pattern| deny_pattern(pattern).ok()).map(DenyPattern).collect()
-}
-
-#[derive(Debug, Clone)]
-pub struct DenyPattern(pub Regex);
-
-/// A pattern of `cert_deny_list`. It is unanchored and ignores case, because host names do. An invalid pattern is an error. The
-/// Choria Provisioner ignores it, which would allow the names it was meant to deny.
-impl SettingType for DenyPattern {
-    const KIND: &'static str = "regular expression";
-
-    fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
-        let text = text(key, node, faults)?;
-        let pattern = without_slashes(&text);
-        match deny_pattern(&quoted_parts(pattern)) {
-            Ok(regex) => {
-                if regex.is_match("") && regex.is_match("a") {
-                    let what = "the pattern matches every name, so every certificate request is refused";
-                    faults.warning(key, what, "remove or correct it");
-                }
-                Some(Self(regex))
-            }
-            Err(error) => {
-                let reason = error.source.to_string();
-                let reason = reason.lines().last().unwrap_or_default().trim_start_matches("error: ");
-                let what = format!("the pattern {pattern:?} is not a valid regular expression: {reason}");
-                faults.reject(key, what, "correct or remove it")
-            }
-        }
-    }
-
-    fn show(&self) -> Json {
-        self.0.as_str().into()
-    }
-}
-
-/// Removes the slashes of a pattern written as `/…/`.
-fn without_slashes(pattern: &str) -> &str {
-    if pattern.len() > 2 && pattern.starts_with('/') && pattern.ends_with('/') {
-        pattern.trim_matches('/')
-    } else {
-        pattern
-    }
-}
-
-/// Converts `\Q…\E` quotes, which Go's regular expressions support and ours don't.
-fn quoted_parts(pattern: &str) -> String {
-    let mut out = String::new();
-    let mut rest = pattern;
-    while let Some((before, after)) = rest.split_once(r"\Q") {
-        // In `\\Q`, the backslash is escaped and starts no quote.
-        let escaped = before.bytes().rev().take_while(|b| *b == b'\\').count() % 2 == 1;
-        out.push_str(before);
-        if escaped {
-            out.push_str(r"\Q");
-            rest = after;
-            continue;
-        }
-        let (literal, after) = after.split_once(r"\E").unwrap_or((after, ""));
-        out.push_str(&regex::escape(literal));
-        rest = after;
-    }
-    out.push_str(rest);
-    out
 }

@@ -13,6 +13,7 @@
 
 mod busy;
 mod control;
+mod dropin;
 mod elected;
 mod emulated;
 mod endings;

@@ -66,11 +66,21 @@ async fn joins(is_x509: bool) {
     // The proof is worth nothing for another name, with another key, after it has expired, or from another authority.
     let mut trust =
         OwnBroker::open(&MeshSite::open(&dir.path().join("mesh")).unwrap()).unwrap().unwrap().settings.trust;
+    let ssl = config.with_file_name("ssl");
+    if let Ok([key, own]) = std::fs::read(ssl.join("private.pem"))
+        .and_then(|key| Ok([key, std::fs::read(ssl.join("certificate.pem"))?]))
+    {
+        std::fs::write(ssl.join("certificate.pem"), [own, key].join(&b'\n')).unwrap();
+    }
     let honest = JoinSettings::from_choria(&config).unwrap();
     let (keys, pins, now) =
         ([(); 3].map(|()| SigningNkey::generate()), [honest.mesh.pin], quartermaster_runtime::clock::now());
     let request = honest.request(&keys).unwrap();
     assert_eq!(trust.verify(&request, &pins, now), Ok(()));
+    assert!(
+        !serde_json::to_string(&request.proof).unwrap().contains("PRIVATE"),
+        "the key stays on the server"
+    );
     let identity = MachineIdentity::Ed25519(request.proof.document.clone(), SigningNkey::generate());
     for forged in
         [JoinSettings { node: "db1".to_owned(), ..honest.clone() }, JoinSettings { identity, ..honest }]

@@ -15,7 +15,13 @@ fn a_server_is_upgraded_first_and_configured_when_it_is_back_with_the_new_versio
     let mut network = Network::prepare(lab, Kind::Plain, &[name]);
     let repository = Repository::open();
     let site = Site::open(network.path());
-    site.answer(name, &json!({"upgrade": VERSION, "configuration": settings(&network, name)}));
+    // The old version gets no configuration.
+    let (old, new) =
+        (json!({"upgrade": VERSION}), json!({"upgrade": VERSION, "configuration": settings(&network, name)}));
+    site.answer_by_script(
+        name,
+        &format!("if grep -qF '{VERSION}' \"$1\"; then echo '{new}'; else echo '{old}'; fi\n"),
+    );
     network.start_upgradable_server(name);
     Provisioner::configure(&network, "upgrades.yaml", |yaml| {
         format!("{yaml}  upgrades: true\nupgrades_repository: {}\n", repository.url())

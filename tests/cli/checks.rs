@@ -194,7 +194,7 @@ fn json_has_exit_code_and_kinds() {
         (format!("{YAML}{}", step.replace("SOURCE", "builtin/file")), "--json", Some("config")),
         (format!("{YAML}{}", step.replace("SOURCE", "'exec:/bin/false'")), "--json", Some("files")),
         (YAML.replace("FOLDER/helper", "FOLDER/none"), "--json", Some("files")),
-        (format!("{YAML}jwt_verify_cert: FOLDER/none\n"), "--json", Some("files")),
+        (format!("{YAML}features: {{jwt: true}}\njwt_verify_cert: FOLDER/none\n"), "--json", Some("files")),
         (YAML.to_owned(), "--json --connect", Some("broker")),
     ] {
         let output = Site::new(&yaml, CFG).check(&flags.split(' ').collect::<Vec<_>>());
@@ -252,7 +252,7 @@ fn help_version_completions_and_manual_are_answers() {
 
 #[test]
 fn run_refuses_what_check_refuses() {
-    let site = Site::new(&format!("{YAML}cert_deny_list: ['(']\n"), CFG);
+    let site = Site::new(&format!("{YAML}features: {{pki: true}}\ncert_deny_list: ['(']\n"), CFG);
     let output = site.run(&["run", "--config", "p.yaml", "--choria-config", "choria.cfg"]);
     code(&output, 78);
     assert!(stderr(&output).contains("is not a valid regular expression"), "{}", stderr(&output));

@@ -3,6 +3,7 @@
 
 mod checks;
 mod definitions;
+mod dropin;
 mod moved;
 mod running;
 mod schemas;

@@ -43,9 +43,9 @@ const IMPURE: [&str; 17] = [
 
 pub fn proto_is_pure(tree: &Tree) -> Vec<Offence> {
     let rule = "proto, kit and the mesh's wire formats hold wire shapes and pure encoders: no runtime, socket, clock or file";
-    // `provider/kit.rs` runs a provider.
+    // These two run a provider.
     let impure = |file: &str, path: &str| {
-        file != "kit/src/provider/kit.rs"
+        !["kit/src/provider/kit.rs", "kit/src/provider/pipes.rs"].contains(&file)
             && (any(path, &IMPURE) || path.ends_with("Instant::now") || path.ends_with("SystemTime::now"))
     };
     let folders = ["proto/src/", "kit/src/", "mesh/src/wire/"];

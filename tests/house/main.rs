@@ -120,7 +120,11 @@ fn the_packages_depend_on_one_another_as_the_table_says() {
 fn kit_is_small_and_has_no_c_code() {
     let tree = packages::tree_of_kit();
     assert!((2..=25).contains(&tree.len()), "{tree:?}");
-    let is_banned = |package: &String| ["cc ", "-sys ", "tls"].iter().any(|part| package.contains(part));
+    // linux-raw-sys has the kernel's definitions in Rust.
+    let is_banned = |package: &String| {
+        !package.starts_with("linux-raw-sys ")
+            && ["cc ", "-sys ", "tls"].iter().any(|part| package.contains(part))
+    };
     assert!(!tree.iter().any(is_banned), "{tree:?}");
 }
 

@@ -56,7 +56,9 @@ pub fn check(packages: &Packages) -> Vec<String> {
                 offences.push(format!("{package} depends on {name}: packages depend downwards only"));
             }
             let is_pure = ["quartermaster-proto", "quartermaster-kit"].contains(&package.as_str());
-            if is_pure && IMPURE.iter().any(|impure| name.starts_with(impure)) {
+            // The kit redirects standard input and output with it.
+            let is_exception = package == "quartermaster-kit" && name == "rustix";
+            if is_pure && !is_exception && IMPURE.iter().any(|impure| name.starts_with(impure)) {
                 offences.push(format!(
                     "{package} depends on {name}: it must have no runtime, socket, clock or file"
                 ));

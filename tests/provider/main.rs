@@ -3,6 +3,7 @@
 
 mod builtins;
 mod killed;
+mod kits;
 mod steps;
 mod strict;
 mod support;

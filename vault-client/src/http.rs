@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use quartermaster_runtime::text::causes;
 use reqwest::header::HeaderValue;
 use reqwest::redirect::Policy;
@@ -36,8 +37,9 @@ impl HttpClient {
             .timeout(limits.timeout);
         if let Some(path) = ca {
             let name = || path.display().to_string();
-            let pem = std::fs::read(path).map_err(|source| SetupError::File { path: name(), source })?;
-            let found = Certificate::from_pem_bundle(&pem).unwrap_or_default();
+            let pem = read_any_text(path, SMALL_FILE)
+                .map_err(|source| SetupError::File { path: name(), source })?;
+            let found = Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
             if found.is_empty() {
                 return Err(SetupError::Certificates { path: name() });
             }

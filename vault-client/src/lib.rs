@@ -8,11 +8,11 @@ mod session;
 pub use http::HttpClient;
 pub use session::{VaultAccess, VaultAuth, VaultClient, error_text};
 
-use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use quartermaster_runtime::file::{decode_any, read_open};
 use url::{Host, Url};
 use zeroize::Zeroizing;
 
@@ -85,10 +85,7 @@ pub fn read_credential(path: &Path, is_private: IsPrivate) -> Result<Zeroizing<S
     if !is_private(path, mode) {
         return Err(SetupError::TooOpen { path: path.display().to_string(), mode });
     }
-    // Reserve one extra byte, so that the buffer doesn't grow and leave copies in memory.
-    let room = usize::try_from(about.len().min(MAX_CREDENTIAL)).unwrap_or_default() + 1;
-    let mut text = Zeroizing::new(String::with_capacity(room));
-    handle.take(MAX_CREDENTIAL).read_to_string(&mut text).map_err(file)?;
+    let mut text = decode_any(&read_open(&handle, MAX_CREDENTIAL).map_err(file)?);
     let length = text.trim_end_matches(['\r', '\n']).len();
     text.truncate(length);
     Ok(text)

@@ -17,6 +17,7 @@ const RESTART_SPLAY: u32 = 1;
 pub enum HelperWish {
     Defer,
     Shutdown,
+    /// Configure it, unless it is upgraded first.
     Configure,
 }
 
@@ -26,7 +27,7 @@ impl HelperWish {
             Ok(Self::Defer)
         } else if reply.shutdown {
             Ok(Self::Shutdown)
-        } else if reply.configuration.is_empty() {
+        } else if reply.configuration.is_empty() && reply.upgrade.is_empty() {
             Err(CycleError::EmptyConfiguration)
         } else {
             Ok(Self::Configure)

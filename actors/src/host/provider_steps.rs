@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quartermaster_kit::provider::{Limits, Mask, Members, Value};
+use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_providers::steps::{
-    Ledger, LedgerRecord, StepContext, StepReference, StepsOutcome, StopCheck, UndoResult, WriteRecord, mask,
-    pruned,
+    Ledger, LedgerRecord, StepContext, StepReference, StepSpec, StepsOutcome, StopCheck, UndoResult,
+    WriteRecord, mask, pruned,
 };
 use rand::RngExt as _;
 use secrecy::ExposeSecret as _;
@@ -19,10 +19,10 @@ use crate::model::{CycleError, CycleOutcome, Step};
 
 /// Number of attempts for each undo call per cycle.
 const UNDO_TRIES: u32 = 3;
-/// Limits for parsing data from the server and the helper again. It has already been checked.
-const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: 80, max_items: 1_000_000 };
 /// Maximum length of the list of steps that were not undone, in characters.
 const MAX_LEFT: usize = 300;
+/// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
+const KEPT_WHOLE: usize = 1 << 20;
 
 impl Cycle {
     /// Runs the provider steps before or after `configure`.
@@ -43,7 +43,7 @@ impl Cycle {
         if place == Step::Before || self.steps.look(|ledger| ledger.run().is_empty()) {
             let random = hex::encode(rand::rng().random::<[u8; 4]>());
             let run = format!("{}.{}.{random}", self.identity, self.number);
-            let scope = Some(pruned(&known, self.after_references()));
+            let scope = Some(pruned(&known, references(&self.context.settings.steps.after)));
             if !context.write(LedgerRecord::Began { run, scope }).await {
                 return Err(CycleStop::Replaced);
             }
@@ -150,20 +150,25 @@ impl Cycle {
         })
     }
 
-    fn after_references(&self) -> impl Iterator<Item = &StepReference> {
-        self.context.settings.steps.after.iter().flat_map(|spec| {
-            spec.attrs.references().into_iter().chain(spec.when.iter().flat_map(|when| when.references()))
-        })
-    }
-
     /// The values that steps can refer to.
     fn roots(&self) -> Result<Members, CycleError> {
-        Ok([("server".to_owned(), self.server_root()?), ("helper".to_owned(), self.helper_root())].into())
+        let mut roots = Members::from([("server".to_owned(), self.server_root()?)]);
+        if roots.values().any(|server| server.footprint() > KEPT_WHOLE) {
+            let steps = &self.context.settings.steps;
+            roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
+        }
+        roots.insert("helper".to_owned(), self.helper_root());
+        Ok(roots)
     }
 
     fn server_root(&self) -> Result<Value, CycleError> {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get());
-        Ok(self.server_input(String::new())?.server_value(inventory, &LIMITS))
+        let steps = &self.context.settings.steps;
+        let paths = references(&steps.before)
+            .chain(references(&steps.after))
+            .filter_map(|reference| reference.below("server"));
+        let server = self.server_input(String::new())?.server_value(inventory.unwrap_or_default(), paths);
+        server.map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })
     }
 
     fn helper_root(&self) -> Value {
@@ -187,4 +192,10 @@ impl Cycle {
         .into_iter()
         .collect()
     }
+}
+
+fn references(specs: &[StepSpec]) -> impl Iterator<Item = &StepReference> {
+    specs.iter().flat_map(|spec| {
+        spec.attrs.references().into_iter().chain(spec.when.iter().flat_map(|when| when.references()))
+    })
 }

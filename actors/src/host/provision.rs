@@ -173,9 +173,10 @@ impl Cycle {
             csr::check(&reply.csr, &self.identity, &self.context.settings.csr)
                 .map_err(|error| CycleError::Csr(error.to_string()))?;
         if let Some(name) = names.iter().find(|name| self.context.settings.reserved_names.contains(name)) {
-            return Err(
-                CycleError::Csr(format!("{name} is the name of the provisioner or of a broker")).into()
+            let why = format!(
+                "{name} is the name of the provisioner or of a broker; add it to `allow_reserved_names` to provision it"
             );
+            return Err(CycleError::Csr(why).into());
         }
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
         Ok(())
@@ -254,8 +255,11 @@ impl Cycle {
         }
     }
 
-    /// With `strict`, ends the cycle if the server would not come into service with this reply.
+    /// Ends the cycle if the reply has no configuration, and with `strict` if the server would not come into service with it.
     fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
+        if decision.configuration.is_empty() {
+            return Err(CycleError::EmptyConfiguration);
+        }
         let (settings, ServerData { claims, key, csr, .. }) = (&self.context.settings, &self.server);
         let server = ReplyTarget {
             identity: &self.identity,

@@ -41,7 +41,8 @@ section! {
 impl CycleSettings {
     /// Whether Quartermaster signs the certificate for this reply. Fails if the server's name may not get one.
     pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
-        let is_needed = reply.certificate.is_empty() && reply.key.is_none();
+        let is_needed =
+            reply.certificate.is_empty() && reply.key.is_none() && !reply.configuration.is_empty();
         match self.certified_names.as_ref().filter(|_| is_needed) {
             None => Ok(false),
             Some(names) if names.iter().any(|pattern| name.matches(pattern)) => Ok(true),

@@ -36,7 +36,7 @@ pub struct Attempt {
     pub name: String,
     /// Prefix of the client library's own inboxes.
     pub inbox_prefix: String,
-    /// Timeout of the whole attempt.
+    /// Timeout for each address of the broker. The look-up of its name has the timeouts of the system.
     pub timeout: Duration,
     pub ping_interval: Duration,
     /// Provides the login once the broker has sent its nonce.
@@ -52,6 +52,9 @@ pub enum ConnectFault {
     /// For example because a certificate could not be verified.
     #[error("TLS failed: {0}")]
     Tls(String),
+    /// A TLS error whose text includes the cure.
+    #[error("TLS failed: {0}")]
+    TlsDefect(String),
     #[error("the broker does not speak TLS")]
     NoTls,
     /// DNS, TCP or any other network error.
@@ -66,12 +69,21 @@ impl ConnectFault {
         matches!(self, Self::Refused(_))
     }
 
+    /// Of the errors of several brokers, the heaviest is reported: a broker that answers says more than one that doesn't.
+    pub(super) const fn weight(&self) -> u8 {
+        match self {
+            Self::Network(_) | Self::TimedOut(_) => 0,
+            Self::Credentials(_) | Self::Tls(_) | Self::TlsDefect(_) | Self::NoTls => 1,
+            Self::Refused(_) => 2,
+        }
+    }
+
     /// Stable name of the error kind, used to rate-limit log messages.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Refused(_) => "refused",
             Self::Credentials(_) => "credentials",
-            Self::Tls(_) => "tls",
+            Self::Tls(_) | Self::TlsDefect(_) => "tls",
             Self::NoTls => "no tls",
             Self::Network(_) => "network",
             Self::TimedOut(_) => "timed out",

@@ -139,21 +139,24 @@ impl LinkInstance {
         if let Some(trouble) = &found.trouble {
             self.log_limited("resolve", trouble);
         }
+        // The fallback is a guess, until a broker answers there.
+        for address in found.addresses.iter().filter(|_| found.trouble.is_none()).chain(advertised) {
+            self.settings.reserved_names.add(address.host());
+        }
         let mut addresses = found.addresses;
         let unknown: Vec<_> =
             advertised.iter().filter(|address| !addresses.contains(address)).cloned().collect();
         addresses.extend(unknown);
         addresses.sort_by_key(|address| Some(address.to_string().as_str()) == left);
-        for address in &addresses {
-            self.settings.reserved_names.add(address.host());
-        }
         let nowhere = found.trouble.unwrap_or_else(|| "no broker is configured".to_owned());
         let mut last = (None, ConnectFault::Network(nowhere));
         while let Some(address) = self.shared.next_broker(&mut addresses, left) {
             match self.attempt(&address, &caller).await {
-                Ok(session) => return Ok(Connected { session, server: address.to_string(), caller }),
-                // A refused login is more informative than an unreachable broker, so it is the error to report.
-                Err(fault) if fault.is_refusal() || !last.1.is_refusal() => last = (Some(address), fault),
+                Ok(session) => {
+                    self.settings.reserved_names.add(address.host());
+                    return Ok(Connected { session, server: address.to_string(), caller });
+                }
+                Err(fault) if fault.weight() >= last.1.weight() => last = (Some(address), fault),
                 Err(_) => {}
             }
         }
@@ -288,8 +291,8 @@ impl LinkInstance {
             ConnectFault::Tls(_) => hints.tls.help,
             ConnectFault::NoTls => hints.no_tls.help,
             ConnectFault::Refused(_) => hints.login.help,
-            // The message already names the file.
-            ConnectFault::Credentials(_) => "",
+            // The message already names the file or the cure.
+            ConnectFault::Credentials(_) | ConnectFault::TlsDefect(_) => "",
         };
         if !hint.is_empty() {
             text = format!("{text}; {hint}");

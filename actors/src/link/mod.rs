@@ -12,6 +12,8 @@ mod isolation;
 mod messages;
 mod nats;
 mod pending;
+mod resolv_conf;
+mod resolver;
 mod servers;
 mod settings;
 mod subscriptions;
@@ -33,8 +35,9 @@ pub use messages::{
     AgentCall, AgentReply, ConflictFlag, Discovered, LinkError, LinkObserver, LinkSnapshot, LinkState,
 };
 pub use nats::NatsBroker;
+pub use resolver::SystemResolver;
+pub(crate) use servers::SrvResolver;
 pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, SrvTarget, candidates};
-pub(crate) use servers::{SrvResolver, SystemResolver};
 pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};

@@ -6,6 +6,7 @@
 //! and the callback selects it for every connect except the first. Together with `max_reconnects(1)`, this ends the
 //! client without sending a packet.
 
+use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, TryFutureExt};
 use quartermaster_runtime::text::chain;
+use rustls::{CertificateError, OtherError};
 use secrecy::ExposeSecret;
 use tokio::sync::mpsc;
 
@@ -25,7 +27,7 @@ use super::broker::{
     Attempt, Broker, ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture, printable,
 };
 use super::servers::ServerAddress;
-use crate::vault::Login;
+use crate::vault::{BrokerRefusal, Login};
 
 /// Nothing can listen on port 0, so connecting to it fails at once.
 const NOWHERE: &str = "nats://127.0.0.1:0";
@@ -55,9 +57,7 @@ struct NatsSession {
 
 impl Broker for NatsBroker {
     fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>> {
-        let limit = attempt.timeout;
-        let connected = tokio::time::timeout(limit, connect(attempt));
-        Box::pin(async move { connected.await.unwrap_or(Err(ConnectFault::TimedOut(limit))) })
+        Box::pin(connect(attempt))
     }
 }
 
@@ -106,7 +106,7 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     if let Some(tls) = &tls {
         options = options.tls_client_config(tls.as_ref().clone());
     }
-    let client = options.connect(pool).await.map_err(|error| fault(&error))?;
+    let client = options.connect(pool).await.map_err(|error| fault(&error, attempt.timeout))?;
     Ok(Arc::new(NatsSession { client, address, tls, notices: Mutex::new(Some(notices)) }))
 }
 
@@ -134,12 +134,40 @@ fn auth(login: Login) -> Auth {
     auth
 }
 
-fn fault(error: &async_nats::ConnectError) -> ConnectFault {
+/// The error of rustls behind a failed connect.
+fn tls_error(error: &async_nats::ConnectError) -> Option<&rustls::Error> {
+    let mut causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
+    causes.find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
+}
+
+/// Explains the TLS errors that have a known cause.
+fn tls_fault(error: &rustls::Error) -> Option<ConnectFault> {
+    use rustls::AlertDescription as Alert;
+    Some(match error {
+        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => match other.downcast_ref()? {
+            refusal @ BrokerRefusal::UnknownIssuer { .. } => ConnectFault::Tls(refusal.to_string()),
+            refusal => ConnectFault::TlsDefect(refusal.to_string()),
+        },
+        rustls::Error::AlertReceived(alert @ (Alert::BadCertificate | Alert::CertificateExpired | Alert::CertificateRequired | Alert::UnknownCA | Alert::UnsupportedCertificate)) => {
+            ConnectFault::TlsDefect(format!("the broker requires another client certificate ({alert:?}): it must be signed by the broker's CA, be valid now, and allow clientAuth"))
+        }
+        rustls::Error::AlertReceived(Alert::HandshakeFailure | Alert::InsufficientSecurity | Alert::ProtocolVersion) => ConnectFault::TlsDefect(
+            "the broker ended the handshake: it must accept the client certificate, and offer TLS 1.2 or 1.3 with AES-GCM or ChaCha20, and X25519, P-256 or P-384".to_owned(),
+        ),
+        _ => return None,
+    })
+}
+
+fn fault(error: &async_nats::ConnectError, timeout: Duration) -> ConnectFault {
+    if let Some(fault) = tls_error(error).and_then(tls_fault) {
+        return fault;
+    }
     let detail = chain(error);
     let mentions = |word: &str| detail.to_lowercase().contains(word);
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation => ConnectFault::Refused(detail),
         ConnectErrorKind::Authentication => ConnectFault::Credentials(detail),
+        ConnectErrorKind::TimedOut => ConnectFault::TimedOut(timeout),
         ConnectErrorKind::Tls => ConnectFault::Tls(detail),
         // The rustls error for a reply without TLS.
         _ if detail.contains("InvalidContentType") => ConnectFault::NoTls,
@@ -149,7 +177,7 @@ fn fault(error: &async_nats::ConnectError) -> ConnectFault {
     }
 }
 
-fn publish_fault(error: impl std::error::Error) -> PublishFault {
+fn publish_fault(error: impl Error) -> PublishFault {
     PublishFault(chain(&error))
 }
 

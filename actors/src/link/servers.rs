@@ -2,17 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
-use hickory_resolver::TokioResolver;
-use hickory_resolver::config::{NameServerConfig, ResolverConfig};
-use hickory_resolver::net::NetError;
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::RData;
 
 /// Where to find the brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +13,7 @@ pub enum Servers {
     /// SRV records `<service>.<domain>`. The first service with any records is used. If there are none, or no name
     /// server responds, this round uses `fallback`.
     Srv {
-        /// Without a leading dot.
+        /// Without a leading dot. If it is empty, the resolver is asked for the domain of this machine in each round.
         domain: String,
         /// In order of preference, for example `_mcollective-server._tcp`.
         services: Vec<String>,
@@ -106,27 +98,38 @@ impl fmt::Display for ServerAddress {
 /// Names for which no server may get a certificate: those of this provisioner and of all brokers found so far. Clones
 /// share one set.
 #[derive(Debug, Clone, Default)]
-pub struct ReservedNames(Arc<Mutex<BTreeSet<String>>>);
+pub struct ReservedNames {
+    reserved: Arc<Mutex<BTreeSet<String>>>,
+    /// The exceptions that the site has chosen.
+    allowed: Arc<[String]>,
+}
+
+fn normal(name: &str) -> String {
+    name.trim_end_matches('.').to_ascii_lowercase()
+}
 
 impl ReservedNames {
+    /// An empty set that will never contain exactly these names.
+    pub fn except(allowed: &[String]) -> Self {
+        Self { reserved: Arc::default(), allowed: allowed.iter().map(|name| normal(name)).collect() }
+    }
+
     /// Adds a host name or IP address.
     pub fn add(&self, name: &str) {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(name.trim_end_matches('.').to_ascii_lowercase());
+        self.reserved.lock().unwrap_or_else(PoisonError::into_inner).insert(normal(name));
     }
 
     /// Checks whether `name` is reserved, ignoring case. A name without a domain matches its host in every domain,
     /// because clients may know a broker by either name.
     pub fn contains(&self, name: &str) -> bool {
-        let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let reserved = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        reserved.iter().any(|reserved| match (reserved.split_once('.'), name.split_once('.')) {
-            (None, Some((host, _))) => host == reserved,
-            (Some((host, _)), None) => host == name,
-            _ => *reserved == name,
-        })
+        let name = normal(name);
+        let reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+        !self.allowed.contains(&name)
+            && reserved.iter().any(|reserved| match (reserved.split_once('.'), name.split_once('.')) {
+                (None, Some((host, _))) => host == reserved,
+                (Some((host, _)), None) => host == name,
+                _ => *reserved == name,
+            })
     }
 }
 
@@ -153,6 +156,11 @@ pub struct SrvError {
 pub trait SrvResolver: Send + Sync + 'static {
     /// Returns all records of `name`, in any order; empty if there are none.
     fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>>;
+
+    /// The domain of this machine, if it can be found now.
+    fn own_domain(&self) -> BoxFuture<'static, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
 }
 
 /// The brokers to try in one round.
@@ -173,6 +181,12 @@ pub async fn candidates(
     let (domain, services, fallback) = match servers {
         Servers::List(list) => return Candidates { addresses: shuffled(list, random), trouble: None },
         Servers::Srv { domain, services, fallback } => (domain, services, fallback),
+    };
+    let domain = if domain.is_empty() { resolver.own_domain().await } else { Some(domain.clone()) };
+    let Some(domain) = domain else {
+        let trouble =
+            Some("the domain of this machine is unknown, so there are no SRV records for brokers".to_owned());
+        return Candidates { addresses: shuffled(fallback, random), trouble };
     };
     let mut trouble = format!("domain {domain} has no SRV records for brokers");
     for service in services {
@@ -217,77 +231,4 @@ fn ordered(mut targets: Vec<SrvTarget>, random: &dyn Fn() -> u32) -> Vec<ServerA
 fn without_repeats(addresses: impl Iterator<Item = ServerAddress>) -> Vec<ServerAddress> {
     let mut seen = std::collections::HashSet::new();
     addresses.filter(|address| seen.insert(address.clone())).collect()
-}
-
-/// Timeout of a lookup, including retries.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How long to wait for a name server before retrying.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Uses the name servers in `/etc/resolv.conf`. The file is read again for each query, because the network may be
-/// configured after this process starts. Nothing is cached.
-#[derive(Debug, Clone, Default)]
-pub struct SystemResolver {
-    only: Option<SocketAddr>,
-}
-
-impl SystemResolver {
-    /// Uses only this name server, over UDP.
-    #[cfg(test)]
-    pub const fn asking(server: SocketAddr) -> Self {
-        Self { only: Some(server) }
-    }
-
-    fn resolver(&self) -> Result<TokioResolver, NetError> {
-        let mut builder = match self.only {
-            None => TokioResolver::builder_tokio()?,
-            Some(server) => {
-                let mut config = NameServerConfig::udp(server.ip());
-                for connection in &mut config.connections {
-                    connection.port = server.port();
-                }
-                let config = ResolverConfig::from_parts(None, Vec::new(), vec![config]);
-                TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
-            }
-        };
-        let options = builder.options_mut();
-        options.cache_size = 0;
-        options.timeout = ATTEMPT_TIMEOUT;
-        builder.build()
-    }
-}
-
-impl SrvResolver for SystemResolver {
-    fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>> {
-        let me = self.clone();
-        async move {
-            let fault = |reason: String| SrvError { name: name.clone(), reason };
-            let resolver = me.resolver().map_err(|error| fault(error.to_string()))?;
-            // A trailing dot disables the DNS search list.
-            let asked = format!("{}.", name.trim_end_matches('.'));
-            match tokio::time::timeout(LOOKUP_TIMEOUT, resolver.srv_lookup(asked)).await {
-                Err(_) => Err(fault("no name server responded in time".to_owned())),
-                Ok(Err(error)) if error.is_no_records_found() => Ok(Vec::new()),
-                Ok(Err(error)) => Err(fault(error.to_string())),
-                Ok(Ok(lookup)) => {
-                    Ok(lookup.answers().iter().filter_map(|record| target(&record.data)).collect())
-                }
-            }
-        }
-        .boxed()
-    }
-}
-
-fn target(data: &RData) -> Option<SrvTarget> {
-    let RData::SRV(srv) = data else { return None };
-    let host = srv.target.to_utf8();
-    let host = host.trim_end_matches('.');
-    // The target `.` means that the service is not available (RFC 2782).
-    (!host.is_empty()).then(|| SrvTarget {
-        host: host.to_owned(),
-        port: srv.port,
-        priority: srv.priority,
-        weight: srv.weight,
-    })
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quartermaster_kit::provider::{Limits, Members, Segment, ValidationError, Value};
+use quartermaster_kit::provider::{Members, Segment, ValidationError, Value};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
@@ -57,7 +57,7 @@ impl RuleSet {
             rule.names.is_empty()
                 || name.as_ref().is_some_and(|name| rule.names.iter().any(|pattern| name.matches(pattern)))
         };
-        let mut scope = Scope::known(Members::from([("server".to_owned(), self.server(&input))]));
+        let mut scope = Scope::known(Members::from([("server".to_owned(), self.server(&input)?)]));
         for rule in &self.rules {
             let mut note =
                 |matches, why| verdicts.push(RuleVerdict { rule: rule.title.clone(), matches, why });
@@ -89,23 +89,12 @@ impl RuleSet {
         )
     }
 
-    /// Facts are only parsed if an expression needs them, because they can be large.
-    fn server(&self, input: &HelperInput) -> Value {
+    fn server(&self, input: &HelperInput) -> Result<Value, RulesError> {
         let templates =
             self.rules.iter().flat_map(Rule::templates).chain(self.lookup.as_ref().map(|lookup| &lookup.key));
-        let mut paths =
-            templates.flat_map(StepTemplate::references).map(|reference| reference.path.as_slice());
-        let needs_more = paths.any(|path| match path {
-            [Segment::Key(root), rest @ ..] if root == "server" => {
-                !matches!(rest, [Segment::Key(name)] if name == "identity")
-            }
-            _ => false,
-        });
-        if needs_more {
-            input.server_value(Some(&input.inventory), &Limits::PROVIDER)
-        } else {
-            Value::object([("identity", input.identity.as_str().into())])
-        }
+        let paths =
+            templates.flat_map(StepTemplate::references).filter_map(|reference| reference.below("server"));
+        Ok(input.server_value(&input.inventory, paths)?)
     }
 }
 

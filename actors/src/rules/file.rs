@@ -1,7 +1,7 @@
 //! Reads the file of rules. Every problem is an error with its line, because a rule that is half understood may match too much.
 
 use std::collections::BTreeSet;
-use std::io::Read as _;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -10,7 +10,9 @@ use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::setting::{Map, SettingType, join};
 use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
+use quartermaster_runtime::file::{decode, decode_any, read_bytes};
 use serde_json::Value as Json;
+use zeroize::Zeroizing;
 
 use super::SeenFiles;
 use super::lookup::{LookupKeys, RowLookup};
@@ -286,6 +288,7 @@ pub(super) fn parse_yaml(
             ("a second document begins here".to_owned(), place, "keep one document in the file")
         }
         Ok(_) => ("the file is empty".to_owned(), None, "see docs/rules.md"),
+        Err(yaml::YamlError { what, place, help: Some(help) }) => (what, Some(place), help),
         Err(error) if text.contains("${") => {
             (error.what, Some(error.place), "indent with spaces, and put values with `${…}` or `*` in quotes")
         }
@@ -300,39 +303,26 @@ pub(super) fn parse_yaml(
 }
 
 /// Reads a file as editors and spreadsheets save it: UTF-8, or UTF-16 with a byte order mark, or else Latin-1.
-pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<String> {
-    let mut bytes = Vec::new();
-    let problem = match std::fs::File::open(file)
-        .and_then(|open| open.take(limit + 1).read_to_end(&mut bytes))
-    {
-        Err(error) => Some((format!("it cannot be read: {error}"), "correct the path or the permissions")),
-        Ok(length) if length as u64 > limit => {
-            Some((format!("it is larger than {} MiB", limit >> 20), "use `lookup.url`"))
+pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<Zeroizing<String>> {
+    let bytes = match read_bytes(file, limit) {
+        Ok(bytes) => bytes,
+        Err(error) => {
+            let (what, help) = match error.kind() {
+                ErrorKind::FileTooLarge => (error.to_string(), "use `lookup.url`"),
+                _ => (format!("it cannot be read: {error}"), "correct the path or the permissions"),
+            };
+            faults.about_file(Severity::Error, file, None, what, help);
+            return None;
         }
-        Ok(_) => None,
     };
-    if let Some((what, help)) = problem {
-        faults.about_file(Severity::Error, file, None, what, help);
-        return None;
-    }
-    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    Some(match bytes.as_slice() {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest).map_or_else(
-            |_| {
-                faults.about_file(
-                    Severity::Warning,
-                    file,
-                    None,
-                    "it is not UTF-8, and is read as Latin-1",
-                    "save it as UTF-8",
-                );
-                rest.iter().copied().map(char::from).collect()
-            },
-            str::to_owned,
-        ),
-    })
+    Some(decode(&bytes).unwrap_or_else(|_| {
+        faults.about_file(
+            Severity::Warning,
+            file,
+            None,
+            "it is not UTF-8, and is read as Latin-1",
+            "save it as UTF-8",
+        );
+        decode_any(&bytes)
+    }))
 }

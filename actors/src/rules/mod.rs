@@ -38,6 +38,8 @@ const SETTLING: Duration = Duration::from_millis(250);
 pub enum RulesError {
     #[error("the input of the rules is not valid")]
     Input(#[source] serde_json::Error),
+    #[error(transparent)]
+    Facts(#[from] quartermaster_proto::helper::FactsError),
     #[error("{place}: {problem}")]
     Expression { place: String, problem: String },
     #[error("the look-up failed: {0}")]

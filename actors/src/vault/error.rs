@@ -10,6 +10,7 @@ use quartermaster_proto::choria::pem::PemError;
 use quartermaster_proto::choria::sign::SignError;
 use quartermaster_proto::choria::token::TokenError;
 use quartermaster_runtime::supervise::AskError;
+use quartermaster_runtime::tls::KeyPairError;
 use quartermaster_vault_client::{RequestError, SetupError};
 
 use super::settings::NoRandomness;
@@ -19,9 +20,6 @@ pub enum VaultError {
     /// A file can't be read.
     #[error("failed to read {what} `{}`", path.display())]
     Read { what: &'static str, path: PathBuf, source: io::Error },
-    /// A file is too large or not valid UTF-8.
-    #[error("{what} `{}` is not a text file of at most {limit} bytes", path.display())]
-    NotText { what: &'static str, path: PathBuf, limit: u64 },
     /// A key file contains no valid key.
     #[error("{what} `{}` does not contain a valid key", path.display())]
     Key { what: &'static str, path: PathBuf, source: SignError },
@@ -47,9 +45,10 @@ pub enum VaultError {
     #[error("jwt_signing_token and jwt_signing_key cannot issue server tokens")]
     Chain(#[source] ChainError),
     /// A TLS file contains no usable certificate or key.
-    #[error("{what} `{}` cannot be used for TLS: {why}", path.display())]
-    TlsFile { what: &'static str, path: PathBuf, why: &'static str },
-    /// The TLS files don't match each other.
+    #[error("{what} `{}` cannot be used", path.display())]
+    TlsFile { what: &'static str, path: PathBuf, source: PemError },
+    #[error("the certificate `{}` and the key `{}` cannot be used for TLS", certificate.display(), key.display())]
+    KeyPair { certificate: PathBuf, key: PathBuf, source: KeyPairError },
     #[error("failed to set up TLS")]
     Tls(#[source] rustls::Error),
     /// The provisioning token of a host is invalid.

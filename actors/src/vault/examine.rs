@@ -139,16 +139,15 @@ impl VaultFaults {
     fn request_certificate(&mut self, certificate: &Path, key: &Path) {
         let certificate_key = "plugin.security.file.certificate";
         let private_key = "plugin.security.file.key";
-        let read = files::read(certificate_key, certificate)
-            .and_then(|(_, text)| parse_verify_key(&text, certificate));
-        let public = self.need(certificate_key, certificate, read);
+        let chain = self.need(certificate_key, certificate, tls::chain(certificate_key, certificate));
+        let public = chain.and_then(|chain| Some(VerifyKey::from_text(&certificate::armour(chain.first()?))));
         let Some(signing) = self.private(private_key, key, parse_key(private_key)) else { return };
         let Some(der) = signing.rsa_public_der() else {
             let message = "protocol 1 requires an RSA key, but this is an Ed25519 seed".to_owned();
             self.refuse(private_key, key, message);
             return;
         };
-        if public.is_some_and(|public| !matches!(&public, VerifyKey::Rsa { der: of } if of == der)) {
+        if public.is_some_and(|public| !matches!(&public, Ok(VerifyKey::Rsa { der: of }) if of == der)) {
             let message = format!("does not match the certificate `{}`", certificate.display());
             self.refuse(private_key, key, message);
         }
@@ -195,13 +194,10 @@ impl VaultFaults {
         let ClientTls { certificate, key, ca } = settings.client_tls();
         let [certificate_key, private_key, ca_key] = tls_keys(settings);
         let before = self.refusals();
-        if let Some(path) = &certificate {
-            let chain = tls::chain(certificate_key, path);
-            if let Some(first) =
-                self.need(certificate_key, path, chain).and_then(|chain| chain.into_iter().next())
-            {
-                self.certificate_times(certificate_key, path, &first);
-            }
+        if let Some(path) = &certificate
+            && let Some(first) = self.chain(certificate_key, path).first()
+        {
+            self.certificate_times(certificate_key, path, first);
         }
         if let Some(path) = &key {
             if settings.own_tls.is_some() || matches!(settings.security, Security::Choria { .. }) {
@@ -211,16 +207,28 @@ impl VaultFaults {
             }
         }
         if let Some(path) = &ca {
-            self.need(ca_key, path, tls::roots(path));
+            self.chain(ca_key, path);
         }
         // Problems of single files are recorded already. If there are none, check whether the files match each other.
         if settings.tls != TlsMode::Off && self.refusals() == before {
             let verify = settings.tls == TlsMode::Verify;
-            if let Err(error) = tls::client_config(&settings.client_tls(), verify) {
+            if let Err(error) = tls::client_config(settings) {
                 let concerned = if verify && ca.is_none() { ca_key } else { certificate_key };
                 self.add(VaultSeverity::Refuse, concerned, certificate.as_deref(), causes(&error));
             }
         }
+    }
+
+    /// Reads certificates. Warns about a block that is skipped.
+    fn chain(&mut self, key: &'static str, path: &Path) -> Vec<Vec<u8>> {
+        let read = files::read(key, path).and_then(|(_, text)| {
+            Ok((tls::parse_chain(key)(&text, path)?, certificate::first_damaged(&text)))
+        });
+        let (chain, damaged) = self.need(key, path, read).unwrap_or_default();
+        if let Some(damaged) = damaged {
+            self.warn(key, path, format!("{damaged}, so it is skipped"));
+        }
+        chain
     }
 
     fn certificate_times(&mut self, key: &'static str, path: &Path, der: &[u8]) {

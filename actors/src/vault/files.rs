@@ -1,7 +1,6 @@
 //! Reads and parses keys, tokens and NATS credentials, again whenever their files change.
 
 use std::fs::{File, Metadata};
-use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,13 +10,11 @@ use nkeys::KeyPair;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{ClientClaims, VerifyKey, parse_client};
+use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_open};
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
 use super::VaultError;
-
-/// The largest accepted file, in bytes.
-pub(super) const MAX_FILE: u64 = 1 << 20;
 
 /// A file changed less than this many nanoseconds ago is read on each use: a second change within the resolution of the file
 /// system's timestamps could not be detected.
@@ -134,27 +131,9 @@ fn unreadable(what: &'static str, path: &Path, source: std::io::Error) -> VaultE
 /// Reads a text file. Returns its text, which is zeroized when dropped, and the metadata of exactly this content.
 pub(super) fn read(what: &'static str, path: &Path) -> Result<(Stamp, Zeroizing<String>), VaultError> {
     let unreadable = |source| unreadable(what, path, source);
-    let not_text = || VaultError::NotText { what, path: path.to_owned(), limit: MAX_FILE };
     let file = File::open(path).map_err(unreadable)?;
     let meta = file.metadata().map_err(unreadable)?;
-    if meta.is_dir() {
-        return Err(unreadable(std::io::ErrorKind::IsADirectory.into()));
-    }
-    if meta.len() > MAX_FILE {
-        return Err(not_text());
-    }
-    // Allocate the buffer at once. A growing buffer would leave copies of the secret in memory.
-    let room = usize::try_from(meta.len()).unwrap_or_default().saturating_add(1);
-    let mut bytes = Zeroizing::new(Vec::with_capacity(room));
-    file.take(MAX_FILE + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    if bytes.len() as u64 > MAX_FILE {
-        return Err(not_text());
-    }
-    let text = String::from_utf8(std::mem::take(&mut *bytes)).map_err(|error| {
-        drop(Zeroizing::new(error.into_bytes()));
-        not_text()
-    })?;
-    Ok((Stamp::of(&meta), Zeroizing::new(text)))
+    Ok((Stamp::of(&meta), decode_any(&read_open(&file, SMALL_FILE).map_err(unreadable)?)))
 }
 
 /// A client token and its parsed claims.

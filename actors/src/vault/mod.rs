@@ -17,6 +17,7 @@ mod network;
 mod settings;
 mod store;
 mod tls;
+mod verifier;
 
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,8 @@ pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, Va
 pub use self::expiry::LoginFile;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
+pub(crate) use self::verifier::BrokerRefusal;
+pub use self::verifier::LegacyNames;
 pub use error::VaultError;
 pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, own_certificate};
 pub use settings::{

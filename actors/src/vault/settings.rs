@@ -10,7 +10,7 @@ use quartermaster_runtime::section;
 use secrecy::SecretString;
 use zeroize::Zeroizing;
 
-use super::CertificateSettings;
+use super::{CertificateSettings, LegacyNames};
 
 /// The files for TLS. Each is optional.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -30,7 +30,7 @@ pub enum Security {
     Insecure,
     /// Protocol 1, signed with the RSA key of a client certificate (security provider `file`).
     File {
-        /// The certificate, PEM. Sent unchanged with each request.
+        /// The certificate, PEM. Sent with each request, without other content of its file.
         certificate: PathBuf,
         /// Its private key: RSA, PEM.
         key: PathBuf,
@@ -82,6 +82,8 @@ section! {
         certname: String = String::new();
         /// Whether the connection to the broker uses TLS.
         tls: TlsMode = TlsMode::Off;
+        /// `None` if only the alternative names of a broker's certificate count.
+        legacy_names: Option<LegacyNames> = None;
         /// The user name for the broker. Defaults to `provisioner` if there is a password.
         broker_user: Option<String> = None;
         /// The provisioning password of the broker.

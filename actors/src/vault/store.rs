@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use aws_lc_rs::digest::{Digest, SHA256, digest};
 use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::certificate::armour;
 use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Proof;
@@ -102,7 +103,13 @@ impl Store {
             Signer::Insecure => Ok(Proof::Insecure),
             Signer::File { certificate, key } => {
                 let key = key.key(now)?;
-                let certificate = certificate.get(now, |text, _| Ok(text.to_owned()))?;
+                let certificate = certificate.get(now, |text, path| {
+                    // The file may also contain the private key.
+                    Ok(tls::parse_chain("client certificate")(text, path)?
+                        .iter()
+                        .map(|der| armour(der))
+                        .collect())
+                })?;
                 Ok(Proof::V1 {
                     signature: key.sign(body).map_err(VaultError::Sign)?,
                     certificate_pem: String::clone(&certificate),
@@ -154,8 +161,7 @@ impl Store {
     pub(super) fn tls_config(&self) -> Result<Option<Arc<rustls::ClientConfig>>, VaultError> {
         match self.settings.tls {
             TlsMode::Off => Ok(None),
-            TlsMode::Insecure => tls::client_config(&self.settings.client_tls(), false).map(Some),
-            TlsMode::Verify => tls::client_config(&self.settings.client_tls(), true).map(Some),
+            TlsMode::Insecure | TlsMode::Verify => tls::client_config(&self.settings).map(Some),
         }
     }
 

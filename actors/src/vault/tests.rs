@@ -96,7 +96,7 @@ fn errors_of_every_file_and_request_show_no_secret() {
         );
         no_canary_in_error(&store.seal_private_key(&secret(), &"1".repeat(64)).unwrap_err());
     }
-    std::fs::write(&path, [0xff, 0xc0]).unwrap();
+    std::fs::write(&path, CANARY.repeat(1 << 20)).unwrap();
     no_canary_in_error(&files::read("seed", &path).err().unwrap());
     no_canary_in_error(&files::read("seed", Path::new("/")).err().unwrap());
 }

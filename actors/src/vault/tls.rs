@@ -3,61 +3,78 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use quartermaster_runtime::tls::Unverified;
+use quartermaster_proto::choria::broker_certificate::PeerCertificate;
+use quartermaster_proto::choria::certificate::certificates;
+use quartermaster_proto::choria::pem::{self, Block};
+use quartermaster_runtime::tls::certified_key;
+use rustls::client::ResolvesClientCert;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, SignatureScheme};
 
-use super::{ClientTls, VaultError, files};
+use super::verifier::{BrokerTrust, BrokerVerifier};
+use super::{TlsMode, VaultError, VaultSettings, files};
 
-/// Builds a configuration for TLS 1.2 or newer. Uses the client certificate if there is one. If `verify` is false, accepts any
-/// server certificate.
-pub(super) fn client_config(tls: &ClientTls, verify: bool) -> Result<Arc<ClientConfig>, VaultError> {
+/// Builds a configuration for TLS 1.2 or newer. Uses the client certificate if there is one.
+pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig>, VaultError> {
+    let tls = settings.client_tls();
+    let trust = if settings.tls == TlsMode::Verify {
+        let ca = tls.ca.as_deref().ok_or(VaultError::NotConfigured { what: "CA of the broker" })?;
+        Some(BrokerTrust::new(chain("CA", ca)?, settings.legacy_names.clone()))
+    } else {
+        None
+    };
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .map_err(VaultError::Tls)?;
-    let builder = if verify {
-        let ca = tls.ca.as_deref().ok_or(VaultError::NotConfigured { what: "CA of the broker" })?;
-        builder.with_root_certificates(roots(ca)?)
-    } else {
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified::new(provider)))
-    };
+        .map_err(VaultError::Tls)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(BrokerVerifier::new(provider, trust)));
     match (&tls.certificate, &tls.key) {
-        (Some(certificate), Some(key)) => builder
-            .with_client_auth_cert(chain("client certificate", certificate)?, private_key(key)?)
-            .map(Arc::new)
-            .map_err(VaultError::Tls),
+        (Some(certificate), Some(key)) => {
+            let own = certified_key(chain("client certificate", certificate)?, private_key(key)?.der())
+                .map_err(|source| VaultError::KeyPair {
+                    certificate: certificate.clone(),
+                    key: key.clone(),
+                    source,
+                })?;
+            Ok(Arc::new(builder.with_client_cert_resolver(Arc::new(OwnCertificate(Arc::new(own))))))
+        }
         (None, None) => Ok(Arc::new(builder.with_no_client_auth())),
         (Some(_), None) => Err(VaultError::NotConfigured { what: "private key of the client certificate" }),
         (None, Some(_)) => Err(VaultError::NotConfigured { what: "client certificate for the private key" }),
     }
 }
 
-/// Reads CA certificates from a file.
-pub(super) fn roots(path: &Path) -> Result<RootCertStore, VaultError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in chain("CA", path)? {
-        roots.add(certificate).map_err(VaultError::Tls)?;
+/// Sent only if the broker accepts one of its issuers, as in Go. A broker that needs no certificate would refuse a foreign one.
+#[derive(Debug)]
+struct OwnCertificate(Arc<CertifiedKey>);
+
+impl ResolvesClientCert for OwnCertificate {
+    fn resolve(&self, issuers: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        let mut chain = self.0.cert.iter().filter_map(|der| PeerCertificate::parse(der));
+        (issuers.is_empty() || chain.any(|one| issuers.contains(&one.raw_issuer())))
+            .then(|| Arc::clone(&self.0))
     }
-    Ok(roots)
+
+    fn has_certs(&self) -> bool {
+        true
+    }
 }
 
-pub(super) fn chain(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, VaultError> {
-    let (_, text) = files::read(what, path)?;
-    let unusable = |why| VaultError::TlsFile { what, path: path.to_owned(), why };
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let found = found.map_err(|_| unusable("it contains an invalid PEM block"))?;
-    if found.is_empty() { Err(unusable("it does not contain a certificate")) } else { Ok(found) }
+/// The certificates of a file, in DER.
+pub(super) fn chain(what: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, VaultError> {
+    parse_chain(what)(&files::read(what, path)?.1, path)
 }
 
-pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, VaultError> {
+pub(super) fn parse_chain(what: &'static str) -> impl Fn(&str, &Path) -> Result<Vec<Vec<u8>>, VaultError> {
+    move |text, path| {
+        certificates(text).map_err(|source| VaultError::TlsFile { what, path: path.to_owned(), source })
+    }
+}
+
+pub(super) fn private_key(path: &Path) -> Result<Block, VaultError> {
     let what = "private key";
     let (_, text) = files::read(what, path)?;
-    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| VaultError::TlsFile {
-        what,
-        path: path.to_owned(),
-        why: "it does not contain a PEM private key",
-    })
+    pem::private_key(&text).map_err(|source| VaultError::TlsFile { what, path: path.to_owned(), source })
 }

@@ -87,7 +87,7 @@ fn keys_that_do_not_belong_to_their_tokens_are_refused() {
         &site.x509(),
         &[
             (Refuse, "plugin.security.file.key", "does not match the certificate"),
-            (Refuse, "plugin.security.file.certificate", "failed to set up TLS"),
+            (Refuse, "plugin.security.file.certificate", "the certificate does not match the key"),
         ],
     );
 }
@@ -106,7 +106,7 @@ fn keys_of_the_wrong_type_are_refused() {
         &site.x509(),
         &[
             (Refuse, "plugin.security.file.key", "requires an RSA key"),
-            (Refuse, "plugin.security.file.key", "does not contain a PEM private key"),
+            (Refuse, "plugin.security.file.key", "does not contain a private key in PEM"),
         ],
     );
 }
@@ -218,7 +218,7 @@ fn tls_files_that_do_not_match_are_refused() {
     site.put("other.pem", &certificate("provisioner.mcollective", &RSA[1]));
     check(
         &with(TlsMode::Insecure, Some("other.pem"), Some("key.pem"), None),
-        &[(Refuse, certificate_key, "failed to set up TLS")],
+        &[(Refuse, certificate_key, "the certificate does not match the key")],
     );
 }
 

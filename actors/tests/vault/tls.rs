@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::vault::{ClientTls, Security, TlsMode, VaultError, VaultSettings};
+use quartermaster_actors::vault::{ClientTls, Security, TlsMode, VaultSettings};
 use rcgen::KeyPair;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -111,7 +111,7 @@ async fn an_x509_network_shows_its_certificate_and_verifies_the_brokers() {
     let stranger = handshake(Arc::clone(&config), Broker { of_our_ca: false, ..broker() }).unwrap_err();
     assert!(stranger.starts_with("client: invalid peer certificate"), "{stranger}");
     let misnamed = handshake(config, Broker { name: "other.example.net", ..broker() }).unwrap_err();
-    assert!(misnamed.contains("not valid for name"), "{misnamed}");
+    assert!(misnamed.contains("OtherName"), "{misnamed}");
 }
 
 #[actix::test]
@@ -151,7 +151,7 @@ async fn each_connect_uses_renewed_files() {
     let vault = vault(site.x509());
     site.put("key.pem", &RSA[1].serialize_pem());
     let mismatch = vault.tls_config().await.unwrap_err();
-    assert!(matches!(mismatch, VaultError::Tls(_)), "{mismatch}");
+    assert!(mismatch.to_string().ends_with("key.pem` cannot be used for TLS"), "{mismatch}");
     site.put("certificate.pem", &certificate("provisioner.mcollective", &RSA[1]));
     assert!(vault.tls_config().await.is_ok());
 }
@@ -169,5 +169,5 @@ async fn invalid_tls_files_are_named() {
     assert!(no_certificate.contains("does not contain a certificate"), "{no_certificate}");
     let no_key =
         fault(issuer_tls(&site, TlsMode::Insecure, [Some("certificate.pem"), Some("seed"), None])).await;
-    assert!(no_key.contains("does not contain a PEM private key"), "{no_key}");
+    assert!(no_key.contains("does not contain a private key in PEM"), "{no_key}");
 }

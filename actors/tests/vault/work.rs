@@ -245,7 +245,7 @@ async fn unusable_files_are_named() {
     check("token", None, "failed to read client token").await;
     check("seed", Some("zz"), "neither a seed of 64 hexadecimal digits").await;
     check("token", Some("zz"), "token is malformed").await;
-    check("seed", Some(&"x".repeat(2_000_000)), "is not a text file of at most").await;
+    check("seed", Some(&"x".repeat(2_000_000)), "is larger than 1 MiB").await;
 }
 
 #[actix::test]

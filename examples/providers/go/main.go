@@ -1,65 +1,29 @@
-// A provider that reserves and releases names. It uses no extensions of the protocol.
+// A provider that reserves and releases names. kit.go handles the protocol.
 package main
 
-import (
-	"encoding/json"
-	"errors"
-	"fmt"
-	"os"
-)
+import "fmt"
 
 const schema = `{"name":"names","version":"1.0.0","protocol":"1","config":{"prefix":{"type":"string","default":"srv-"}},"actions":{"reserve":{"description":"reserve a name","attrs":{"role":{"type":"string","required":true}},
 "outputs":{"type":"object({name=string})"},"x_returns_undo":true},"release":{"attrs":{"name":{"type":"string","required":true}}}}}`
 
-type object = map[string]any
-
-func fail(code, message string) object {
-	return object{"error": object{"code": code, "message": message}}
-}
-
 func main() {
-	if len(os.Args) > 1 && os.Args[1] == "schema" {
-		fmt.Println(schema)
-		return
+	prefix, taken := "", map[string]bool{}
+	configure := func(config Object) error {
+		prefix, _ = config["prefix"].(string)
+		return nil
 	}
-	prefix, taken, in, out := "", map[string]bool{}, json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
-	for method := ""; method != "shutdown"; {
-		var call struct { // matches names regardless of case
-			ID     json.RawMessage
-			Method string
-			Params *struct {
-				Config, Attrs struct{ Prefix, Role, Name string }
-				Action        string
-				Undo          *struct{ Requested bool }
-			}
-		}
-		err, wrong, answer := in.Decode(&call), &json.UnmarshalTypeError{}, object{"result": object{}}
-		switch method = call.Method; {
-		case errors.As(err, &wrong) || call.Params == nil && (method == "configure" || method == "execute"):
-			answer = fail("invalid_request", "params are missing or wrong")
-		case err != nil:
-			return // the host has gone
-		case method == "describe":
-			answer["result"] = object{"schema": json.RawMessage(schema)}
-		case method == "configure":
-			prefix = call.Params.Config.Prefix
-		case method == "execute" && call.Params.Action == "reserve":
-			name := fmt.Sprintf("%s%s-%d", prefix, call.Params.Attrs.Role, len(taken)+1)
-			result := object{"outputs": object{"name": name}}
-			if taken[name] = true; call.Params.Undo != nil {
-				result["undo"] = object{"action": "release", "attrs": object{"name": name}}
-			}
-			answer["result"] = result
-		case method == "execute" && call.Params.Action == "release" && taken[call.Params.Attrs.Name]:
-			delete(taken, call.Params.Attrs.Name)
-		case method == "execute" && call.Params.Action == "release":
-			answer = fail("not_found", "no such name: "+call.Params.Attrs.Name)
-		case method == "execute":
-			answer = fail("unknown_action", "no such action: "+call.Params.Action)
-		case method != "shutdown":
-			answer = fail("unknown_method", "no such method: "+method)
-		}
-		answer["id"] = call.ID
-		out.Encode(answer)
+	reserve := func(attrs Object) (Object, *Undo, error) {
+		name := fmt.Sprintf("%s%s-%d", prefix, attrs["role"], len(taken)+1)
+		taken[name] = true
+		return Object{"name": name}, &Undo{Action: "release", Attrs: Object{"name": name}}, nil
 	}
+	release := func(attrs Object) (Object, *Undo, error) {
+		name, _ := attrs["name"].(string)
+		if !taken[name] {
+			return nil, nil, Failure{Code: "not_found", Message: "no such name: " + name}
+		}
+		delete(taken, name)
+		return nil, nil, nil
+	}
+	Run(schema, configure, map[string]Action{"reserve": reserve, "release": release})
 }

@@ -1,10 +1,9 @@
 //! A provider that counts, as a program: `quartermaster provider check target/debug/examples/counter-provider`.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal as _, stdin, stdout};
 use std::process::ExitCode;
 
-use quartermaster_kit::provider::kit::{Provider, run};
+use quartermaster_kit::provider::kit::{self, Provider};
 use quartermaster_kit::provider::{
     ErrorCode, Execute, Executed, Invocation, Members, Number, ProviderError, Value,
 };
@@ -48,6 +47,5 @@ impl Provider for Counter {
 }
 
 fn main() -> ExitCode {
-    run(&mut Counter::default(), std::env::args(), stdin().lock(), stdin().is_terminal(), stdout().lock())
-        .into()
+    kit::main(&mut Counter::default())
 }

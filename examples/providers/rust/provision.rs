@@ -1,9 +1,8 @@
 //! The site's helper as a provider, for a plain network: decides what each server becomes. docs/helpers.md shows how to configure it.
 
-use std::io::{IsTerminal as _, stdin, stdout};
 use std::process::ExitCode;
 
-use quartermaster_kit::provider::kit::{Provider, run};
+use quartermaster_kit::provider::kit::{self, Provider};
 use quartermaster_kit::provider::{ErrorCode, Execute, Executed, Members, ProviderError, Value};
 
 const SCHEMA: &str = r#"{"name":"site-helper","version":"1.0.0","protocol":"1",
@@ -70,6 +69,5 @@ impl Provider for Helper {
 }
 
 fn main() -> ExitCode {
-    run(&mut Helper::default(), std::env::args(), stdin().lock(), stdin().is_terminal(), stdout().lock())
-        .into()
+    kit::main(&mut Helper::default())
 }

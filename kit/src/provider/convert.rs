@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use super::number::DigitBudget;
 use super::{Field, Members, Number, Path, Segment, Type, ValidationError, Value};
 use crate::text::escape_bounded;
 
@@ -28,7 +29,7 @@ pub fn validate(ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>>
 
 /// Like [`validate`], but paths begin with `path`.
 pub fn validate_at(path: Path, ty: &Type, value: &Value) -> Result<Value, Vec<ValidationError>> {
-    let mut converter = Converter { path, complaints: Vec::new() };
+    let mut converter = Converter { path, complaints: Vec::new(), digits: DigitBudget::for_text(0) };
     let value = converter.convert(ty, value);
     if converter.complaints.is_empty() { Ok(value) } else { Err(converter.complaints) }
 }
@@ -36,6 +37,7 @@ pub fn validate_at(path: Path, ty: &Type, value: &Value) -> Result<Value, Vec<Va
 struct Converter {
     path: Path,
     complaints: Vec<ValidationError>,
+    digits: DigitBudget,
 }
 
 impl Converter {
@@ -74,7 +76,10 @@ impl Converter {
             (Type::String, Value::Number(number)) => number.normal().into(),
             (Type::String, Value::Bool(flag)) => flag.to_string().into(),
             (Type::Number, Value::String(text)) => match text.parse::<Number>() {
-                Ok(number) => number.into(),
+                Ok(number) => match self.digits.take(&number, text.len()) {
+                    Ok(()) => number.into(),
+                    Err(error) => self.wrong(error.to_string()),
+                },
                 Err(_) => self.wrong("expected a number, found a string that is not a number".to_owned()),
             },
             (Type::Bool, Value::String(text)) => match text.as_str() {

@@ -11,6 +11,7 @@ use std::str::Chars;
 
 use zeroize::Zeroizing;
 
+use super::number::DigitBudget;
 use super::{Limits, Members, Number, NumberError, Value};
 use crate::json::{self, JsonError};
 use crate::text::escape_bounded;
@@ -48,7 +49,13 @@ pub struct Parsed {
 /// Parses a JSON value and the white space around it.
 pub fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> {
     json::check(text.as_bytes(), limits)?;
-    let mut parser = JsonParser { text, at: 0, repeated: None, replaced: false };
+    let mut parser = JsonParser {
+        text,
+        at: 0,
+        digits: DigitBudget::for_text(text.len()),
+        repeated: None,
+        replaced: false,
+    };
     parser.space();
     let value = parser.value()?;
     parser.space();
@@ -61,6 +68,7 @@ pub fn parse(text: &str, limits: &Limits) -> Result<Parsed, SyntaxError> {
 struct JsonParser<'a> {
     text: &'a str,
     at: usize,
+    digits: DigitBudget,
     repeated: Option<String>,
     replaced: bool,
 }
@@ -123,7 +131,9 @@ impl<'a> JsonParser<'a> {
         let number = rest.get(..end).unwrap_or_default().parse::<Number>();
         let offset = self.at;
         self.at += end;
-        number.map(Value::Number).map_err(|source| SyntaxError::Number { offset, source })
+        let number = number.map_err(|source| SyntaxError::Number { offset, source })?;
+        self.digits.take(&number, end)?;
+        Ok(Value::Number(number))
     }
 
     fn list(&mut self) -> Result<Value, SyntaxError> {

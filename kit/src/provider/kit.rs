@@ -1,15 +1,16 @@
 //! For programs that are providers, written in Rust. See docs/writing-a-provider.md for an example.
 //!
-//! Like the rest of this package it does no I/O itself: the caller passes the arguments, the input and the output. A provider with
-//! its own main loop uses [`Responder`] instead of [`run`].
+//! Most providers call [`main`]. One with other streams calls [`serve`], and one with its own main loop uses [`Responder`].
 
-use std::io::{self, BufRead, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal as _, Write};
+use std::process::ExitCode;
 
 use super::compat::schema::unwrapped;
+use super::pipes::PrivatePipes;
 use super::{
-    Attrs, Body, Call, CallId, Declared as _, EncodedFrame, ErrorCode, Execute, Executed, Incoming, Limits,
-    Members, ProviderError, Reply, Request, RequestError, Schema, SchemaError, UndoRequest, ValidationError,
-    Value, decode_incoming, encode_reply,
+    Attrs, Body, Call, CallId, Declared as _, EncodedFrame, ErrorCode, Execute, Executed, Incoming,
+    Invocation, Limits, Members, ProviderError, Reply, Request, RequestError, Schema, SchemaError,
+    UndoRequest, ValidationError, Value, decode_incoming, encode_reply,
 };
 
 const LIMITS: Limits = Limits::PROVIDER;
@@ -33,8 +34,53 @@ pub trait Provider {
 }
 
 /// The main function of a provider. Prints the schema if called with `schema`, explains itself if run in a terminal, and
-/// otherwise handles requests until the input ends. Returns the exit code.
+/// otherwise handles requests until the input ends.
+///
+/// Meanwhile standard input is empty and standard output leads to standard error, also for threads and child programs.
+pub fn main(provider: &mut impl Provider) -> ExitCode {
+    let Ok(pipes) = PrivatePipes::take() else { return ExitCode::FAILURE };
+    start(provider, std::env::args(), BufReader::new(&pipes.input), pipes.input.is_terminal(), &pipes.output)
+        .into()
+}
+
+/// Like [`main`], with the caller's arguments and streams. Returns the exit code. Standard input and output are only redirected
+/// while a method of the provider runs.
 pub fn run(
+    provider: &mut impl Provider,
+    arguments: impl IntoIterator<Item = String>,
+    input: impl BufRead,
+    is_terminal: bool,
+    output: impl Write,
+) -> u8 {
+    start(&mut Shielded(provider), arguments, input, is_terminal, output)
+}
+
+/// Hides the protocol's pipes during each call.
+struct Shielded<'p, P>(&'p mut P);
+
+fn hide_pipes() -> Result<PrivatePipes, ProviderError> {
+    PrivatePipes::take().map_err(|error| {
+        ProviderError::new(ErrorCode::Unavailable, format!("cannot redirect standard output: {error}"))
+    })
+}
+
+impl<P: Provider> Provider for Shielded<'_, P> {
+    fn schema(&self) -> &'static str {
+        self.0.schema()
+    }
+
+    fn configure(&mut self, config: &Members) -> Result<(), ProviderError> {
+        let _pipes = hide_pipes()?;
+        self.0.configure(config)
+    }
+
+    fn execute(&mut self, call: &Execute) -> Result<Executed, ProviderError> {
+        let _pipes = hide_pipes()?;
+        self.0.execute(call)
+    }
+}
+
+fn start(
     provider: &mut impl Provider,
     arguments: impl IntoIterator<Item = String>,
     input: impl BufRead,
@@ -193,14 +239,16 @@ impl Responder {
         undo: UndoRequest,
         result: Result<Executed, ProviderError>,
     ) -> EncodedFrame {
-        let result = result.map(|mut done| {
-            if let Some(declared) = self.schema.actions.get(action) {
-                done.outputs = declared.write_outputs(done.outputs);
-            }
-            done.undo = done.undo.filter(|_| undo.is_wanted()).map(|undo| self.schema.write_undo(undo));
-            Body::executed(done)
-        });
-        reply(id, result)
+        let mut done = match result {
+            Ok(done) => done,
+            Err(error) => return reply(id, Err(error)),
+        };
+        if let Some(declared) = self.schema.actions.get(action) {
+            done.outputs = declared.write_outputs(done.outputs);
+        }
+        done.undo = done.undo.filter(|_| undo.is_wanted()).map(|undo| self.schema.write_undo(undo));
+        let undo = done.undo.clone();
+        reply_or_error(id, Body::executed(done), undo)
     }
 }
 
@@ -210,15 +258,23 @@ fn checked(declared: &Attrs, written: Members) -> Result<Members, ProviderError>
     })
 }
 
-/// Encodes a reply. One that is too large is replaced with an error.
+/// Encodes a reply. One that the host would refuse is replaced with an error, which keeps the undo if possible.
 fn reply(id: CallId, result: Result<Body, ProviderError>) -> EncodedFrame {
-    let encoded = |error| Reply { id, body: Body::Error(Box::new(error)) };
-    let reply = result.map_or_else(encoded, |body| Reply { id, body });
-    encode_reply(&reply, &LIMITS)
-        .or_else(|error| {
-            let error = ProviderError::new(ErrorCode::InternalError, error.to_string());
-            encode_reply(&encoded(error), &LIMITS)
-        })
-        // An error that short always fits.
-        .unwrap_or_default()
+    let body = result.unwrap_or_else(|error| Body::Error(Box::new(error)));
+    reply_or_error(id, body, None)
+}
+
+fn reply_or_error(id: CallId, body: Body, undo: Option<Invocation>) -> EncodedFrame {
+    let encode = |body| {
+        let frame = encode_reply(&Reply { id, body }, &LIMITS).map_err(|error| error.to_string())?;
+        crate::json::check(frame.trim_ascii_end(), &LIMITS).map_err(|error| error.to_string())?;
+        Ok::<_, String>(frame)
+    };
+    encode(body).unwrap_or_else(|why| {
+        let mut error = ProviderError::new(ErrorCode::InternalError, why);
+        let bare = Body::Error(Box::new(error.clone()));
+        error.more.undo = undo;
+        // An error without an undo always fits.
+        encode(Body::Error(Box::new(error))).or_else(|_| encode(bare)).unwrap_or_default()
+    })
 }

@@ -19,13 +19,15 @@ const MIN_ENCODED: usize = 4;
 const LAYERS: usize = 2;
 /// Maximum length of an encoded byte of a secret, in bytes. Each layer can multiply it by six.
 const WIDEST: usize = 36;
+/// Maximum length of an HTML entity, in bytes.
+const LONGEST_ENTITY: usize = 10;
 /// Longer secrets are split into pieces of this length, in bytes. This limits how far a chunk must overlap the next one.
 const PIECE: usize = 512;
 /// Number of bytes decoded at a time, to limit the memory for long texts.
 const CHUNK: usize = 256 * 1024;
 
 /// Masks secrets in text: all strings and numbers of the given values, and the longer lines of secrets with several lines. Also
-/// finds secrets that are encoded in base64 or hex, or contain escapes of JSON or URLs. `true`, `false` and null are not
+/// finds secrets that are encoded in base64 or hex, or contain escapes of JSON, URLs or HTML. `true`, `false` and null are not
 /// treated as secrets.
 ///
 /// ```
@@ -250,7 +252,7 @@ impl DecodedText {
 
     /// Decodes one layer of escapes. Returns one result for each type of escape in the text.
     fn decoded_escapes(&self) -> impl Iterator<Item = Self> {
-        [(b'\\', backslash as fn(&[u8]) -> Escape), (b'%', percent)]
+        [(b'\\', backslash as fn(&[u8]) -> Escape), (b'%', percent), (b'&', entity)]
             .into_iter()
             .filter(|(mark, _)| self.bytes.contains(mark))
             .map(|(mark, decode)| self.decode(mark, decode))
@@ -343,6 +345,29 @@ impl Escape {
 /// Decodes `%41`.
 fn percent(text: &[u8]) -> Escape {
     hexadecimal(text, 1).map_or_else(|| Escape::none(text), |[byte]| Escape::byte(byte, 3))
+}
+
+/// Decodes `&amp;`, `&#39;` and `&#x27;`.
+fn entity(text: &[u8]) -> Escape {
+    let decoded = || {
+        let end = text.iter().take(LONGEST_ENTITY).position(|byte| *byte == b';')?;
+        let character = match std::str::from_utf8(text.get(1..end)?).ok()? {
+            "amp" => '&',
+            "lt" => '<',
+            "gt" => '>',
+            "quot" => '"',
+            "apos" => '\'',
+            name => {
+                let digits = name.strip_prefix('#')?;
+                let code = digits
+                    .strip_prefix(['x', 'X'])
+                    .map_or_else(|| digits.parse(), |hex| u32::from_str_radix(hex, 16));
+                char::from_u32(code.ok()?)?
+            }
+        };
+        Some(Escape::character(character, end + 1))
+    };
+    decoded().unwrap_or_else(|| Escape::none(text))
 }
 
 /// Decodes `\n`, `\/`, `\x41`, `\u0041` and `\u{41}`.

@@ -10,6 +10,7 @@ pub mod kit;
 mod lines;
 mod mask;
 mod number;
+mod pipes;
 mod schema;
 mod types;
 mod value;

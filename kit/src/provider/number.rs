@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::json::JsonError;
+
 /// Maximum number of zeros that an exponent can add: `1e4096` is accepted. Without this limit, a short text could become a very
 /// long number.
 const MAX_ZEROS: i64 = 4_096;
@@ -32,6 +34,27 @@ pub enum NumberError {
     Exponent,
     #[error("infinity and NaN cannot be represented")]
     NotFinite,
+}
+
+/// How many digits the exponents of one document may add, beyond its own length.
+const MAX_ADDED_DIGITS: usize = 256 * 1024;
+
+/// Counts the digits that exponents add to the numbers of one document.
+pub(super) struct DigitBudget {
+    limit: usize,
+    used: usize,
+}
+
+impl DigitBudget {
+    pub const fn for_text(length: usize) -> Self {
+        Self { limit: length.saturating_add(MAX_ADDED_DIGITS), used: 0 }
+    }
+
+    /// Counts a number that was written with this many characters.
+    pub const fn take(&mut self, number: &Number, written: usize) -> Result<(), JsonError> {
+        self.used = self.used.saturating_add(number.0.len().saturating_sub(written));
+        if self.used > self.limit { Err(JsonError::TooManyDigits { limit: self.limit }) } else { Ok(()) }
+    }
 }
 
 struct NumberParts<'a> {

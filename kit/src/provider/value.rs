@@ -59,6 +59,22 @@ impl Value {
         }
     }
 
+    /// Roughly how many bytes of memory its content takes.
+    pub fn footprint(&self) -> usize {
+        // A map allocates room for eleven members at a time.
+        const MEMBER: usize = size_of::<(String, Value)>();
+        match self {
+            Self::Null | Self::Bool(_) => 0,
+            Self::Number(number) => number.as_str().len(),
+            Self::String(text) => text.len(),
+            Self::List(items) => items.iter().map(|item| size_of::<Self>() + item.footprint()).sum(),
+            Self::Object(members) => {
+                let content: usize = members.iter().map(|(name, value)| name.len() + value.footprint()).sum();
+                content + members.len().next_multiple_of(11) * MEMBER
+            }
+        }
+    }
+
     pub const fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }

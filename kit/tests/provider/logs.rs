@@ -151,6 +151,8 @@ fn text_that_decodes_to_a_secret_is_covered() {
         ("caf\u{e9}/1", r"caf\u{e9}/\x31"),
         ("a&b<c", r"a\u0026b\u003Cc"),
         ("a&b<c", "a%26b%3cc"),
+        ("Tr0ub4dor&3<'xyz", "Tr0ub4dor&amp;3&lt;&#39;xyz"),
+        ("a\"b/c", "a&quot;b&#x2F;c"),
         ("a b&c", "a+b%26c"),
         ("\u{1f600}pin", r"\ud83d\ude00pin"),
         // JSON in a JSON string, a URL in JSON, JSON in a URL.

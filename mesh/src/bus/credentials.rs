@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use async_nats::{Auth, AuthError};
 use nkeys::KeyPair;
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use zeroize::Zeroizing;
 
 use crate::signer::SigningNkey;
@@ -43,10 +44,9 @@ impl fmt::Debug for Credentials {
 
 impl Credentials {
     pub fn read(path: &Path) -> Result<Self, CredentialsError> {
-        let text = std::fs::read(path)
-            .map(Zeroizing::new)
+        let text = read_any_text(path, SMALL_FILE)
             .map_err(|source| CredentialsError::Read { path: path.to_owned(), source })?;
-        Self::parse(&text).ok_or_else(|| CredentialsError::NoSeed { path: path.to_owned() })
+        Self::parse(text.as_bytes()).ok_or_else(|| CredentialsError::NoSeed { path: path.to_owned() })
     }
 
     pub fn new(key: &SigningNkey, jwt: String) -> Self {

@@ -2,7 +2,7 @@
 
 use quartermaster_runtime::cli::LogArgs;
 use quartermaster_runtime::exit::Exit;
-use zeroize::Zeroizing;
+use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 
 use super::daemon::{failed, serve, systemd_credential, watched};
 use super::site::SiteArgs;
@@ -22,7 +22,7 @@ pub struct ServeArgs {
 pub(super) fn run_service(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Exit {
     let path =
         systemd_credential(ServeSettings::FILE).unwrap_or_else(|| site_args.site.join(ServeSettings::FILE));
-    let settings = match std::fs::read(&path).map(Zeroizing::new) {
+    let settings = match read_bytes(&path, SMALL_FILE) {
         Ok(text) => decode::<ServeSettings>(&text).map_err(|_| MeshError::Settings(path)),
         Err(_) if matches!(site_args.own_broker(), Ok(None)) => Err(MeshError::NoOwnBroker),
         Err(source) => Err(MeshError::Read { path, source }),

@@ -7,7 +7,6 @@ mod proof;
 
 pub use proof::{JoinTrust, MachineIdentity};
 
-use std::fs;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -15,11 +14,10 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quartermaster_proto::choria::certificate::common_name;
+use quartermaster_proto::choria::certificate::{CertificateFacts, armour, certificates};
 use quartermaster_proto::choria::token::parse_server;
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use quartermaster_runtime::text::causes;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
@@ -95,7 +93,7 @@ impl JoinSettings {
 
     /// Reads the configuration of a provisioned Choria server, and its token or certificate.
     pub fn from_choria(config: &Path) -> Result<Self, MeshError> {
-        let read = |path: &Path| fs::read_to_string(path).map(Zeroizing::new).map_err(MeshError::read(path));
+        let read = |path: &Path| read_any_text(path, SMALL_FILE).map_err(MeshError::read(path));
         let text = read(config)?;
         let setting = |name: &str| {
             text.lines()
@@ -118,11 +116,13 @@ impl JoinSettings {
         if setting("plugin.security.provider") != Some("choria")
             && (setting("plugin.security.file.key").is_some() || !token.exists())
         {
-            let certificate =
-                read(&file("plugin.security.file.certificate", "ssl/certificate.pem"))?.to_string();
+            // The file may also contain the private key.
+            let chain =
+                certificates(&read(&file("plugin.security.file.certificate", "ssl/certificate.pem"))?)
+                    .map_err(|error| invalid(&format!("the server's certificate cannot be read: {error}")))?;
+            let certificate: String = chain.iter().map(|der| armour(der)).collect();
             let key = read(&file("plugin.security.file.key", "ssl/private.pem"))?;
-            let node =
-                CertificateDer::from_pem_slice(certificate.as_bytes()).ok().and_then(|der| common_name(&der));
+            let node = CertificateFacts::first(&certificate).and_then(|facts| facts.common_name);
             let node = node.ok_or_else(|| invalid("the server's certificate has no common name"))?;
             return Ok(Self { mesh, node, identity: MachineIdentity::X509 { certificate, key } });
         }

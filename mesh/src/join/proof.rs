@@ -2,11 +2,12 @@
 
 use aws_lc_rs::signature::{ED25519, UnparsedPublicKey};
 use quartermaster_kit::time::WallClock;
-use quartermaster_proto::choria::certificate::common_name;
+use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, common_name};
+use quartermaster_proto::choria::pem::private_key;
 use quartermaster_proto::choria::token::{VerifyKey, verify_server};
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
-use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -39,8 +40,12 @@ impl MachineIdentity {
             Self::X509 { certificate, key } => {
                 let schemes = default_provider().signature_verification_algorithms.supported_schemes();
                 let sign = || {
-                    let key = Zeroizing::new(PrivateKeyDer::from_pem_slice(key.as_bytes()).ok()?);
-                    any_supported_type(&key).ok()?.choose_scheme(&schemes)?.sign(&text).ok()
+                    let key = private_key(key).ok()?;
+                    any_supported_type(&PrivateKeyDer::try_from(key.der()).ok()?)
+                        .ok()?
+                        .choose_scheme(&schemes)?
+                        .sign(&text)
+                        .ok()
                 };
                 let signature = sign().ok_or_else(|| {
                     MeshError::refused("the server's private key is not an unencrypted PEM key")
@@ -68,7 +73,7 @@ fn issuer(text: &str) -> Result<String, String> {
 }
 
 fn authority(path: &str) -> Result<String, String> {
-    let pem = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let pem = read_any_text(path, SMALL_FILE).map_err(|error| error.to_string())?.to_string();
     if certificates(&pem).next().is_none() || pem.contains("PRIVATE KEY") {
         return Err("the file must contain PEM certificates and no private key".to_owned());
     }
@@ -76,7 +81,7 @@ fn authority(path: &str) -> Result<String, String> {
 }
 
 fn certificates(pem: &str) -> impl Iterator<Item = CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok)
+    blocks(pem, CERTIFICATE).into_iter().map(CertificateDer::from)
 }
 
 fn ensure(is_good: bool, reason: &str) -> Result<(), String> {

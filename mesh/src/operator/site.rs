@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nkeys::KeyPair;
+use quartermaster_runtime::file::{DATA_FILE, read_bytes};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use zeroize::Zeroizing;
@@ -91,7 +92,7 @@ impl Site {
     /// Reads the settings. They are empty if none were saved.
     pub fn settings(&self) -> Result<SiteSettings, MeshError> {
         let path = self.dir.join(SETTINGS);
-        match fs::read(&path) {
+        match read_bytes(&path, DATA_FILE) {
             Ok(text) => serde_json::from_slice(&text).map_err(|_| MeshError::Settings(path)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(SiteSettings::default()),
             Err(source) => Err(MeshError::Read { path, source }),

@@ -17,6 +17,8 @@ const BACKDATED: i64 = 300;
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
+    #[error("its key cannot be read")]
+    KeyFile(#[source] super::pem::PemError),
     #[error("the file of the CA contains no PEM certificate")]
     NoCertificate,
     #[error("the first certificate in the file is not that of a CA")]
@@ -84,7 +86,8 @@ impl Authority {
         if !own.is_ca() {
             return Err(AuthorityError::NotAuthority);
         }
-        let key = KeyPair::from_pem(key).map_err(AuthorityError::Key)?;
+        let key = super::pem::private_key(key).map_err(AuthorityError::KeyFile)?;
+        let key = KeyPair::try_from(key.der()).map_err(AuthorityError::Key)?;
         if own.public_key().subject_public_key.data != key.der_bytes() {
             return Err(AuthorityError::ForeignKey);
         }

@@ -7,6 +7,8 @@ use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use super::pem::{Block, PemError, all_blocks, find_block};
+
 /// The label of PEM blocks.
 pub const CERTIFICATE: &str = "CERTIFICATE";
 /// Maximum number of certificates between one and its root.
@@ -14,8 +16,29 @@ const MAX_CHAIN: usize = 8;
 
 /// The decoded contents of the PEM blocks with this label.
 pub fn blocks(pem: &str, label: &str) -> Vec<Vec<u8>> {
-    let all = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
-    all.filter(|block| block.label == label).map(|block| block.contents).collect()
+    let all = all_blocks(pem).filter_map(|(_, block)| block.ok());
+    all.filter(|block| block.label() == label).map(|block| block.der().to_vec()).collect()
+}
+
+/// The valid certificates of a PEM text. Others are skipped, as in Go.
+///
+/// # Errors
+/// There is none.
+pub fn certificates(pem: &str) -> Result<Vec<Vec<u8>>, PemError> {
+    let mut found = blocks(pem, CERTIFICATE);
+    found.retain(|der| parse(der).is_some());
+    if found.is_empty() {
+        let (line, _) = find_block(pem, "certificate", |label| label == CERTIFICATE)?;
+        return Err(PemError::Damaged { line });
+    }
+    Ok(found)
+}
+
+/// The first damaged block of a PEM text.
+pub fn first_damaged(pem: &str) -> Option<PemError> {
+    let is_damaged = |block: &Block| block.label() == CERTIFICATE && parse(block.der()).is_none();
+    let damaged = all_blocks(pem).find(|(_, block)| block.as_ref().map_or(true, is_damaged));
+    damaged.map(|(line, _)| PemError::Damaged { line })
 }
 
 /// A DER certificate in PEM.
@@ -24,7 +47,7 @@ pub fn armour(der: &[u8]) -> String {
     pem::encode_config(&pem::Pem::new(CERTIFICATE, der), config)
 }
 
-fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
 }
 
@@ -153,8 +176,7 @@ pub fn validity(der: &[u8]) -> Option<(i64, i64)> {
 
 /// `notAfter` of each certificate in a PEM text, in Unix seconds.
 pub fn expiry_dates(pem: &str) -> impl Iterator<Item = i64> {
-    let blocks = x509_parser::pem::Pem::iter_from_buffer(pem.as_bytes()).map_while(Result::ok);
-    blocks.filter_map(|block| Some(validity(&block.contents)?.1))
+    blocks(pem, CERTIFICATE).into_iter().filter_map(|der| Some(validity(&der)?.1))
 }
 
 /// The common name of a DER certificate, which is a Choria server's identity. `None` unless there is exactly one.

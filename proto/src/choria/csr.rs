@@ -9,9 +9,11 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use regex::{Regex, RegexBuilder};
 use x509_parser::asn1_rs::{FromDer as _, Oid};
 use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::error::X509Error;
 use x509_parser::oid_registry::OID_PKCS1_RSAENCRYPTION;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
+use super::broker_certificate::short_rsa_key;
 use super::identity::Identity;
 use super::pem;
 use super::token::shown;
@@ -79,6 +81,10 @@ pub enum CsrError {
     /// The request isn't signed with its own key, so the sender hasn't proven that it owns the key.
     #[error("it is not signed with its own key")]
     ProofOfPossession,
+    #[error("its RSA key has {bits} bits, but at least 2048 are required")]
+    ShortKey { bits: usize },
+    #[error("the algorithm of its key or signature is not supported")]
+    Algorithm,
     /// The subject is not exactly one common name.
     #[error("its subject must be CN=<identity> and nothing else, but is `{subject}`")]
     Subject { subject: String },
@@ -132,8 +138,14 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     let block = only_block(text)?;
     check_encoding(block.der(), 0)?;
     let (_, request) = X509CertificationRequest::from_der(block.der()).map_err(|_| CsrError::Der)?;
-    request.verify_signature().map_err(|_| CsrError::ProofOfPossession)?;
     let info = &request.certification_request_info;
+    if let Some(bits) = short_rsa_key(&info.subject_pki) {
+        return Err(CsrError::ShortKey { bits });
+    }
+    request.verify_signature().map_err(|error| match error {
+        X509Error::SignatureUnsupportedAlgorithm => CsrError::Algorithm,
+        _ => CsrError::ProofOfPossession,
+    })?;
     let [request_parts] = exactly(block.der())?;
     let [info_parts, _algorithm, _signature] = exactly(request_parts.within(SEQUENCE)?)?;
     let [_version, subject, _key, attributes] = exactly(info_parts.within(SEQUENCE)?)?;

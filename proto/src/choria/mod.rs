@@ -2,6 +2,7 @@
 
 pub mod agents;
 pub mod authority;
+pub mod broker_certificate;
 pub mod certificate;
 pub mod chain;
 pub mod csr;

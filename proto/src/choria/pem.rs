@@ -1,6 +1,7 @@
-//! PEM blocks that contain secrets, and the traditional OpenSSL encryption of private keys.
+//! PEM blocks, and the traditional OpenSSL encryption of private keys.
 //!
-//! Certificates are parsed with a library. Private keys are parsed here, so that every copy can be wiped.
+//! Blocks are found here and not by a library, so that every copy of a key can be wiped, and so that a damaged block hides no
+//! other, as in Go.
 
 use std::fmt;
 
@@ -35,6 +36,17 @@ pub enum PemError {
         /// Escaped and shortened.
         label: String,
     },
+    /// Nothing usable was found, and this block may be the reason.
+    #[error("the PEM block that begins in line {line} is damaged")]
+    Damaged { line: usize },
+    #[error("it does not contain a {wanted} in PEM{}", found.as_ref().map(|label| format!(", but `{label}`")).unwrap_or_default())]
+    Missing {
+        wanted: &'static str,
+        /// The label of the first block.
+        found: Option<String>,
+    },
+    #[error("the private key in line {line} is encrypted: remove its password with `openssl pkey`")]
+    Encrypted { line: usize },
     /// The block to encrypt is not a private key.
     #[error("PEM block `{label}` is not a private key")]
     NotAKey {
@@ -75,6 +87,10 @@ impl Block {
         &self.der
     }
 
+    fn is_encrypted(&self) -> bool {
+        self.header("Proc-Type").is_some() || self.label == "ENCRYPTED PRIVATE KEY"
+    }
+
     /// The value of a header, such as `Proc-Type`.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
@@ -86,31 +102,64 @@ pub fn first_block(text: &str) -> Result<Block, PemError> {
     if text.len() > MAX_PEM_TEXT {
         return Err(PemError::TooLong { bytes: text.len() });
     }
-    let mut lines = text.lines().map(str::trim);
-    let label = lines
-        .by_ref()
-        .find_map(|line| line.strip_prefix("-----BEGIN ")?.strip_suffix("-----"))
-        .ok_or(PemError::NoBlock)?;
-    let end = format!("-----END {label}-----");
-    let mut headers = Vec::new();
-    let mut body = Zeroizing::new(String::with_capacity(text.len()));
-    loop {
-        let line = lines.next().ok_or(PemError::NoBlock)?;
-        if line == end {
-            break;
+    all_blocks(text).next().ok_or(PemError::NoBlock)?.1
+}
+
+/// All blocks of a text, each with its first line. Other text before, between and after them is ignored.
+pub fn all_blocks(text: &str) -> impl Iterator<Item = (usize, Result<Block, PemError>)> {
+    // Files that were joined can have a byte order mark in any line.
+    let mut lines = (1..).zip(text.lines().map(|line| line.trim_start_matches('\u{feff}').trim())).peekable();
+    std::iter::from_fn(move || {
+        let (number, label) =
+            lines.by_ref().find_map(|(number, line)| Some((number, line.strip_prefix("-----BEGIN ")?)))?;
+        let mut content = Vec::new();
+        while let Some((_, line)) = lines.next_if(|(_, line)| !line.starts_with("-----")) {
+            content.push(line);
         }
+        let end = lines.next_if(|(_, line)| line.strip_prefix("-----END ") == Some(label));
+        let label = end.and(label.strip_suffix("-----")).ok_or(PemError::NoBlock);
+        Some((number, label.and_then(|label| decode_block(shown(label), &content))))
+    })
+}
+
+fn decode_block(label: String, lines: &[&str]) -> Result<Block, PemError> {
+    let mut headers = Vec::new();
+    let mut body = Zeroizing::new(String::with_capacity(lines.iter().map(|line| line.len()).sum()));
+    for line in lines {
         match line.split_once(':') {
             Some((key, value)) if body.is_empty() => {
                 headers.push((key.trim().to_owned(), value.trim().to_owned()));
             }
-            _ => body.push_str(line),
+            _ => body.extend(line.split([' ', '\t'])),
         }
     }
-    let label = shown(label);
     match STANDARD.decode(body.as_bytes()) {
         Ok(der) => Ok(Block { label, headers, der: Zeroizing::new(der) }),
         Err(_) => Err(PemError::Base64 { label }),
     }
+}
+
+/// The first block whose label is accepted, with its first line. `wanted` names it in the error.
+pub fn find_block(
+    text: &str,
+    wanted: &'static str,
+    accepts: impl Fn(&str) -> bool,
+) -> Result<(usize, Block), PemError> {
+    let (mut damaged, mut found) = (None, None);
+    for (line, block) in all_blocks(text) {
+        match block {
+            Ok(block) if accepts(&block.label) => return Ok((line, block)),
+            Ok(block) => found = found.or(Some(block.label)),
+            Err(_) => damaged = damaged.or(Some(PemError::Damaged { line })),
+        }
+    }
+    Err(damaged.unwrap_or(PemError::Missing { wanted, found }))
+}
+
+/// The first private key of a text. Its label says nothing about its format, because tools confuse them.
+pub fn private_key(text: &str) -> Result<Block, PemError> {
+    let (line, block) = find_block(text, "private key", |label| label.ends_with("PRIVATE KEY"))?;
+    if block.is_encrypted() { Err(PemError::Encrypted { line }) } else { Ok(block) }
 }
 
 /// Writes a PEM block with 64 characters per line and a final newline. The order of `headers` is kept.
@@ -155,7 +204,7 @@ pub fn derive_key(secret: &[u8; 32], iv: &[u8; 16]) -> Zeroizing<[u8; 32]> {
 /// [`PemError`] if there is no block, it is not a private key, or it is already encrypted.
 pub fn encrypt_private_key(pem_text: &str, shared: &[u8; 32], iv: [u8; 16]) -> Result<String, PemError> {
     let block = first_block(pem_text)?;
-    if block.header("Proc-Type").is_some() || block.label() == "ENCRYPTED PRIVATE KEY" {
+    if block.is_encrypted() {
         return Err(PemError::AlreadyEncrypted);
     }
     if !block.label().ends_with("PRIVATE KEY") {

@@ -61,16 +61,15 @@ impl SigningKey {
         Self(KeyPairKind::Ed25519(ed25519_dalek::SigningKey::from_bytes(seed)))
     }
 
-    /// Reads a key file: 64 hex digits are an Ed25519 seed; a PEM block `RSA PRIVATE KEY` (PKCS#1) or `PRIVATE KEY` (PKCS#8) is
-    /// an RSA key. White space around the text is ignored.
+    /// Reads a key file: 64 hex digits are an Ed25519 seed; a private key in PEM (PKCS#1 or PKCS#8) is an RSA key. White
+    /// space around the digits and text around the key are ignored.
     pub fn from_text(text: &str) -> Result<Self, SignError> {
         if text.len() > MAX_KEY_TEXT {
             return Err(SignError::TooLong { bytes: text.len() });
         }
         let trimmed = text.trim();
-        if trimmed.starts_with("-----BEGIN RSA PRIVATE KEY") || trimmed.starts_with("-----BEGIN PRIVATE KEY")
-        {
-            return Self::from_rsa_pem(trimmed);
+        if text.contains("-----BEGIN ") {
+            return Self::from_rsa_pem(text);
         }
         let mut seed = Zeroizing::new([0_u8; 32]);
         hex::decode_to_slice(trimmed, seed.as_mut_slice()).map_err(|_| SignError::UnknownKey)?;
@@ -78,12 +77,8 @@ impl SigningKey {
     }
 
     fn from_rsa_pem(text: &str) -> Result<Self, SignError> {
-        let block = pem::first_block(text).map_err(SignError::Pem)?;
-        let pair = if block.label() == "PRIVATE KEY" {
-            RsaKeyPair::from_pkcs8(block.der())
-        } else {
-            RsaKeyPair::from_der(block.der())
-        };
+        let block = pem::private_key(text).map_err(SignError::Pem)?;
+        let pair = RsaKeyPair::from_pkcs8(block.der()).or_else(|_| RsaKeyPair::from_der(block.der()));
         Ok(Self(KeyPairKind::Rsa(pair.map_err(|_| SignError::NotRsa)?)))
     }
 

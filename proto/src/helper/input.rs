@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use quartermaster_kit::json;
-use quartermaster_kit::provider::{ActionSchema, Limits, Members, Schema, ValidationError, Value, validate};
+use quartermaster_kit::provider::{
+    ActionSchema, Limits, Members, Schema, Segment, SyntaxError, ValidationError, Value, validate,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -76,16 +78,43 @@ impl HelperInput {
         set.map(|(name, text)| (name, Value::from_json(text.get(), limits).unwrap_or_default())).collect()
     }
 
-    /// The value of `server` in the expressions of steps and rules. `inventory` is JSON; without it, the facts are empty.
-    pub fn server_value(&self, inventory: Option<&str>, limits: &Limits) -> Value {
-        let inventory =
-            inventory.and_then(|text| Value::from_json(text, limits).ok()).unwrap_or_else(Value::empty);
-        let mut server = Self { inventory: String::new(), ..self.clone() }.members(limits);
-        let version = inventory.get("version").and_then(Value::as_str).unwrap_or_default();
-        server.insert("version".to_owned(), version.into());
-        server.insert("facts".to_owned(), inventory.get("facts").cloned().unwrap_or_else(Value::empty));
-        server.insert("inventory".to_owned(), inventory);
-        Value::Object(server)
+    /// The value of `server` in the expressions of steps and rules, as far as `paths` below it need it. `inventory` is JSON, and is
+    /// only parsed for such a path, because it can be large.
+    pub fn server_value<'p>(
+        &self,
+        inventory: &str,
+        paths: impl IntoIterator<Item = &'p [Segment]>,
+    ) -> Result<Value, FactsError> {
+        let names: Vec<_> = paths.into_iter().map(|path| path.first()).collect();
+        let needs = |wanted: &str| {
+            names.iter().any(|name| !matches!(name, Some(Segment::Key(name)) if name != wanted))
+        };
+        let mut server = Self { inventory: String::new(), ..self.clone() }.members(&Limits::PROVIDER);
+        let mut parsed = Members::new();
+        if !inventory.is_empty() && ["version", "facts", "inventory"].into_iter().any(needs) {
+            // Objects take far more memory than their text, so they are counted first.
+            let objects = inventory.split('{').filter(|rest| rest.trim_start().starts_with('"')).count();
+            let smallest = Value::Object([(String::new(), Value::Null)].into()).footprint();
+            if objects.saturating_mul(smallest) > MAX_FACTS_MEMORY {
+                return Err(FactsError::TooLarge);
+            }
+            if let Value::Object(members) = Value::from_json(inventory, &Limits::PROVIDER)? {
+                parsed = members;
+            }
+        }
+        server.insert(
+            "version".to_owned(),
+            parsed.get("version").and_then(Value::as_str).unwrap_or_default().into(),
+        );
+        let facts = if needs("inventory") {
+            parsed.get("facts").cloned()
+        } else {
+            std::mem::take(&mut parsed).remove("facts")
+        };
+        let facts = facts.filter(|_| needs("facts")).unwrap_or_else(Value::empty);
+        server.extend([("facts".to_owned(), facts), ("inventory".to_owned(), parsed.into())]);
+        let server = Value::Object(server);
+        if server.footprint() > MAX_FACTS_MEMORY { Err(FactsError::TooLarge) } else { Ok(server) }
     }
 
     /// The claim `ou` of the server's provisioning token.
@@ -98,6 +127,18 @@ impl HelperInput {
     pub fn to_json(&self) -> Vec<u8> {
         std::mem::take(&mut *json::to_secret_bytes(self))
     }
+}
+
+/// The memory that the values of one server may take while steps or rules use them, in bytes.
+const MAX_FACTS_MEMORY: usize = 8 << 20;
+
+/// Why steps and rules can't use a server's inventory.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FactsError {
+    #[error("the server's facts cannot be used: {0}")]
+    Syntax(#[from] SyntaxError),
+    #[error("the server's facts would take more than {} MiB of memory", MAX_FACTS_MEMORY >> 20)]
+    TooLarge,
 }
 
 /// The action that decides how a host is provisioned.

@@ -100,24 +100,37 @@ pub fn reply_of_outputs(outputs: &provider::Value) -> Result<HelperReply, Helper
     reply(&ReplyValue::reply(&Zeroizing::new(outputs.to_json())))
 }
 
-fn reply(value: &ReplyValue<'_>) -> Result<HelperReply, HelperReplyError> {
+fn reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
     let members = value.members()?;
     let member = |key| value.member(&members, key);
     let flag = |key| member(key).map_or(Ok(false), |value| value.bool());
     let text = |key| member(key).map_or(Ok(String::new()), |value| value.string());
-    let map = |key| member(key).map_or(Ok(BTreeMap::new()), |value| value.string_map());
+    let (defer, shutdown) = (flag("defer")?, flag("shutdown")?);
+    // A helper that defers often lacks values. Only the Choria Provisioner's checks apply to what is never sent.
+    let map =
+        |key, read: fn(&ReplyValue<'a>) -> Result<BTreeMap<String, String>, HelperReplyError>| match member(
+            key,
+        ) {
+            Some(value)
+                if (defer || shutdown) && value.read::<BTreeMap<String, Option<String>>>("").is_ok() =>
+            {
+                Ok(read(&value).unwrap_or_default())
+            }
+            Some(value) => read(&value),
+            None => Ok(BTreeMap::new()),
+        };
     Ok(HelperReply {
-        defer: flag("defer")?,
-        shutdown: flag("shutdown")?,
+        defer,
+        shutdown,
         msg: text("msg")?,
         key: Some(text("key")?).filter(|key| !key.is_empty()).map(SecretString::from),
         certificate: text("certificate")?,
         ca: text("ca")?,
         ssldir: text("ssldir")?,
         server_claims: member("server_claims").map(|value| ServerClaimsOrder::read(&value)).transpose()?,
-        configuration: member("configuration").map_or(Ok(BTreeMap::new()), |value| value.settings())?,
-        action_policies: map("action_policies")?,
-        opa_policies: map("opa_policies")?,
+        configuration: map("configuration", ReplyValue::settings)?,
+        action_policies: map("action_policies", ReplyValue::string_map)?,
+        opa_policies: map("opa_policies", ReplyValue::string_map)?,
         upgrade: text("upgrade")?,
         // Existing helpers may use this key for something else, because the Choria Provisioner ignores it.
         revision: text("revision").unwrap_or_default(),

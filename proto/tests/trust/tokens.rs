@@ -133,8 +133,12 @@ fn a_key_is_read_from_certificate_public_key_or_hex() {
 
 #[test]
 fn what_is_no_key_is_refused() {
-    let check =
-        |text: &str| assert!(matches!(VerifyKey::from_text(text), Err(TokenError::Key { .. })), "{text}");
+    let check = |text: &str| {
+        assert!(
+            matches!(VerifyKey::from_text(text), Err(TokenError::Key { .. } | TokenError::KeyFile(_))),
+            "{text}"
+        )
+    };
     check("");
     check("/etc/choria/missing.pem");
     check("abcd");

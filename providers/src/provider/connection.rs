@@ -380,8 +380,7 @@ impl Connection {
 
     fn frame(&self, line: &[u8]) -> Result<(), CallError> {
         let settings = &self.parts.settings;
-        let logs_stray =
-            settings.compat.stray_stdout == StrayStdout::Log && self.status().phase != Phase::Starting;
+        let logs_stray = settings.compat.stray_stdout == StrayStdout::Log;
         let decoded = match decode(line, &settings.limits()) {
             Ok(decoded) => decoded,
             Err(error) if error.is_stray() && logs_stray => {

@@ -54,12 +54,7 @@ impl ProviderEvent {
             }
             Self::Crashed(process, error, delay) => {
                 let why = error.message();
-                tracing::error!(
-                    provider,
-                    process,
-                    "Provider crashed and will be restarted after {}: {why}",
-                    rounded(*delay)
-                );
+                tracing::error!(provider, process, backoff = rounded(*delay), "Provider crashed: {why}");
             }
             Self::Replaced(process, why) => {
                 tracing::warn!(provider, process, "Provider is being replaced: {why}");

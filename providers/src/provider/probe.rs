@@ -9,8 +9,8 @@ use quartermaster_kit::time::rounded;
 use quartermaster_runtime::child::{Execution, Orphans, RunEnding, RunError, RunLimits, execute};
 
 use super::call::{CallError, CallOutcome};
-use super::program::{command, verify};
-use super::settings::ProviderSettings;
+use super::program::{command, not_started, verify};
+use super::settings::{ProviderSettings, StrayStdout};
 use crate::provider::ProviderSource;
 
 const LIMITS: Limits = Limits::PROVIDER_SCHEMA;
@@ -43,7 +43,17 @@ pub async fn probe(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
         let error = ProviderError::new(HostCode::Exited, format!("did not print its schema: {how}"));
         return Err(probe.failed(error, &run.stderr));
     }
-    parse(&run.stdout).map_err(|error| probe.failed(error, &run.stderr))
+    let tolerates_banner = settings.compat.stray_stdout == StrayStdout::Log;
+    parse(if tolerates_banner { after_banner(&run.stdout) } else { &run.stdout })
+        .map_err(|error| probe.failed(error, &run.stderr))
+}
+
+/// The output from the first line that begins an object.
+fn after_banner(output: &[u8]) -> &[u8] {
+    let lines = output.split_inclusive(|byte| *byte == b'\n');
+    let banner: usize =
+        lines.take_while(|line| !line.trim_ascii_start().starts_with(b"{")).map(<[u8]>::len).sum();
+    output.get(banner..).filter(|rest| !rest.is_empty()).unwrap_or(output)
 }
 
 fn parse(printed: &[u8]) -> Result<Probed, ProviderError> {
@@ -94,7 +104,13 @@ impl ProbeRun<'_> {
         let launch = command(self.settings, &verified.path, arguments);
         execute(&launch, &limits, self.orphans, input, is_complete, |_| {}).await.map_err(|error| {
             let (RunError::Start(source) | RunError::Follow(source)) = &error;
-            self.failed(ProviderError::new(HostCode::SpawnFailed, format!("{error}: {source}")), &[])
+            self.failed(
+                ProviderError::new(
+                    HostCode::SpawnFailed,
+                    format!("{error}: {}", not_started(self.settings, source)),
+                ),
+                &[],
+            )
         })
     }
 

@@ -60,9 +60,7 @@ pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
     let mark = orphans.begin();
     let deadline = Instant::now() + settings.timeouts.describe;
     let (leader, pipes) = GroupLeader::start(&launch, &mark, deadline).await.map_err(|error| {
-        let hint = settings.install_hint.as_deref().filter(|_| error.kind() == std::io::ErrorKind::NotFound);
-        let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-        let what = format!("{} could not be started: {error}{hint}", settings.program().display());
+        let what = format!("could not be started: {}", not_started(settings, &error));
         settings.error(CallOutcome::NotSent, HostCode::SpawnFailed, &what)
     })?;
     let child = Rc::new(Child { leader, _mark: mark, _verified: verified });
@@ -79,6 +77,16 @@ pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
         }),
         signal: Box::new(move |signal| child.leader.signal(signal)),
     })
+}
+
+/// The program, why it could not be started, and what to do.
+pub(super) fn not_started(settings: &ProviderSettings, error: &io::Error) -> String {
+    let hint = settings.missing_hint().filter(|_| error.kind() == io::ErrorKind::NotFound);
+    format!(
+        "{}: {error}{}",
+        settings.program().display(),
+        hint.map(|hint| format!("; {hint}")).unwrap_or_default()
+    )
 }
 
 fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphans) -> Process {

@@ -210,6 +210,15 @@ impl fmt::Debug for ProviderSettings {
 }
 
 impl ProviderSettings {
+    /// What to do if the program doesn't exist.
+    pub fn missing_hint(&self) -> Option<&str> {
+        let has_arguments =
+            self.program().to_string_lossy().rsplit('/').next().is_some_and(|name| name.contains(' '));
+        self.install_hint
+            .as_deref()
+            .or(has_arguments.then_some("a provider takes no arguments, so pass them in `config`"))
+    }
+
     /// Settings with default limits, no configuration and an empty environment.
     pub fn new(name: impl Into<String>, program: impl Into<PathBuf>) -> Self {
         Self { name: name.into(), source: ProviderSource::Program(program.into()), ..Self::default() }

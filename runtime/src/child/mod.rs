@@ -138,6 +138,13 @@ pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
     ))
 }
 
+/// Whether this is a text file without `#!` at its start, which the kernel refuses with "Exec format error".
+pub fn lacks_interpreter_line(script: &Path) -> bool {
+    let mut start = Vec::new();
+    let is_read = File::open(script).and_then(|file| file.take(LONGEST_LINE).read_to_end(&mut start)).is_ok();
+    is_read && !start.starts_with(b"#!") && !start.contains(&0)
+}
+
 #[cfg(test)]
 mod interpreter_tests {
     use super::*;

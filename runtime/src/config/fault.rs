@@ -1,5 +1,6 @@
 //! Configuration errors and warnings with file, position, key, description and advice.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,6 +29,8 @@ pub enum FaultKind {
     /// In the connection or the login to the broker.
     Broker,
 }
+
+const MAX_FAULTS: usize = 200;
 
 /// A range of text in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -191,8 +194,17 @@ impl Faults {
         self.texts.extend(other.texts);
     }
 
+    /// Adds a problem, up to a limit for each severity.
     pub fn push(&mut self, fault: Fault) {
-        self.list.push(fault);
+        match self.list.iter().filter(|known| known.severity == fault.severity).count().cmp(&MAX_FAULTS) {
+            Ordering::Less => self.list.push(fault),
+            Ordering::Equal => {
+                let what =
+                    format!("more than {MAX_FAULTS} problems of this severity; the others are not shown");
+                self.list.push(Fault { what, place: None, key: None, help: None, ..fault });
+            }
+            Ordering::Greater => {}
+        }
     }
 
     /// Runs `check` and gives this kind to the problems that it adds. Calls may be nested; the innermost applies.
@@ -248,6 +260,19 @@ impl Faults {
     pub fn only(mut self, keep: impl Fn(&Fault) -> bool) -> Self {
         self.list.retain(keep);
         self
+    }
+
+    /// Turns errors into warnings if `unused` says why their key has no effect. Returns these keys.
+    pub fn excuse(&mut self, unused: impl Fn(&str) -> Option<&'static str>) -> Vec<String> {
+        let mut excused = Vec::new();
+        for fault in self.list.iter_mut().filter(|fault| fault.severity == Severity::Error) {
+            if let Some(why) = fault.key.as_deref().and_then(&unused) {
+                fault.severity = Severity::Warning;
+                fault.what = format!("{} (not used, because {why})", fault.what);
+                excused.extend(fault.key.clone());
+            }
+        }
+        excused
     }
 
     /// Adds a warning, or an error with `strict: true`.

@@ -13,7 +13,7 @@ use quartermaster_actors::vault::Security;
 use quartermaster_actors::{journal, vault};
 use quartermaster_kit::provider::Schema;
 use quartermaster_providers::provider::{ProviderSettings, ProviderSource};
-use quartermaster_runtime::child::{SETPRIV, find_program, missing_interpreter};
+use quartermaster_runtime::child::{SETPRIV, find_program, lacks_interpreter_line, missing_interpreter};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::telemetry::LogTarget;
 use quartermaster_runtime::{clock, text};
@@ -166,7 +166,12 @@ fn helper(config: &Config, path: &OsString, faults: &mut Faults) {
         }
         found => {
             let found = found.unwrap_or_else(|| program.into());
-            startable("helper", &found, path, "install the helper, or correct the path", faults);
+            // `setpriv` passes a script without an interpreter to the shell.
+            if startable("helper", &found, path, "install the helper, or correct the path", faults)
+                && config.helper_runs.user.is_none()
+            {
+                interpreter_line("helper", &found, faults);
+            }
         }
     }
 }
@@ -232,6 +237,17 @@ fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mu
     false
 }
 
+fn interpreter_line(key: &str, program: &Path, faults: &mut Faults) {
+    if lacks_interpreter_line(program) {
+        let what = format!("`{}` cannot be started: it does not begin with `#!`", program.display());
+        faults.error(
+            key,
+            what,
+            "make `#!` and the path of its interpreter the first line, without a byte order mark",
+        );
+    }
+}
+
 /// Checks that a provider's program exists, is executable and matches the pinned digest, without starting it.
 fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, faults: &mut Faults) {
     let key = format!("providers.{}.source", provider.name);
@@ -247,7 +263,7 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
         }
         return;
     }
-    let hint = provider.install_hint.as_deref().unwrap_or("install it, or correct the path");
+    let hint = provider.missing_hint().unwrap_or("install it, or correct the path");
     let program = provider.program();
     if program.as_os_str().is_empty() {
         // Already reported.

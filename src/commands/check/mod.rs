@@ -86,6 +86,7 @@ pub(crate) fn load_and_examine(
     let Loaded { mut config, mut faults } = load(yaml, choria, system);
     if let Some(config) = &mut config {
         let mut schemas = faults.with_kind(FaultKind::Files, |faults| examine(config, system, faults));
+        config.excuse_unused(&mut faults);
         faults.sort();
         for (name, provider) in &mut config.providers {
             provider.probed = schemas.remove(name);

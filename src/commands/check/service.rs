@@ -5,6 +5,7 @@ use std::path::Path;
 
 use quartermaster_runtime::child::system_tool;
 use quartermaster_runtime::config::Faults;
+use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use quartermaster_runtime::shell::split;
 use quartermaster_runtime::telemetry::LogTarget;
 use rustix::thread::CapabilitySet;
@@ -68,7 +69,7 @@ impl InstalledService {
         environment.extend(assignments(get("Environment").unwrap_or_default()));
         for file in get("EnvironmentFiles").unwrap_or_default().lines() {
             let file = file.split(" (").next().unwrap_or(file);
-            environment.extend(file_assignments(&std::fs::read_to_string(file).unwrap_or_default()));
+            environment.extend(file_assignments(&read_text(file, SMALL_FILE).unwrap_or_default()));
         }
         Ok(Some(Self { account, capabilities, environment, unit }))
     }

@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_actors::service::EndpointKind;
+use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use secrecy::SecretString;
 use serde_json::Value;
 
@@ -151,7 +152,7 @@ fn login(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
     };
     let password = match &access.password_file {
         None => None,
-        Some(file) => match std::fs::read_to_string(file) {
+        Some(file) => match read_text(file, SMALL_FILE) {
             Ok(text) => Some(SecretString::from(text.trim_end_matches(['\r', '\n']))),
             Err(error) => return Err(unreadable(file, &error)),
         },

@@ -8,7 +8,7 @@ mod sample;
 #[cfg(test)]
 mod tests;
 
-use std::io::{IsTerminal as _, Read as _};
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -28,6 +28,7 @@ use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::file::{DATA_FILE, decode, read_bytes, read_stream};
 use quartermaster_runtime::text::causes;
 use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
@@ -39,8 +40,6 @@ use crate::commands::check::{Style, render};
 use crate::config::{Config, HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load};
 
 const NO_FILE: &str = "/dev/null";
-/// Maximum size of the recorded input, in bytes.
-const MAX_INPUT: u64 = 64 * 1024 * 1024;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -258,17 +257,12 @@ fn input(
 }
 
 fn read(file: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {
-    let mut bytes = Zeroizing::new(Vec::new());
-    if file.as_os_str() == "-" {
-        let stdin = std::io::stdin();
-        if stdin.is_terminal() {
-            return Err(std::io::Error::other("standard input is a terminal"));
-        }
-        stdin.lock().take(MAX_INPUT).read_to_end(&mut bytes)?;
-    } else {
-        std::fs::File::open(file)?.take(MAX_INPUT).read_to_end(&mut bytes)?;
-    }
-    Ok(bytes)
+    let bytes = match std::io::stdin() {
+        _ if file.as_os_str() != "-" => read_bytes(file, DATA_FILE)?,
+        stdin if stdin.is_terminal() => return Err(std::io::Error::other("standard input is a terminal")),
+        stdin => read_stream(stdin.lock(), DATA_FILE)?,
+    };
+    Ok(Zeroizing::new(decode(&bytes).map_err(std::io::Error::other)?.as_bytes().to_vec()))
 }
 
 /// Starts a helper that is a provider, makes one call and stops it. Returns its reply, or why there is none.

@@ -146,16 +146,17 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
         outcome.request("shutdown", &ShutdownInput { token: site.token.into() });
         return outcome;
     }
-    if wish.is_err() {
-        outcome.errors.push("`configuration` is empty: the server would not be configured".to_owned());
-    }
     outcome.errors.extend(site.certifies.clone().err());
     outcome.check_certificate(reply, site);
     outcome.check_token(reply, server, site);
     if outcome.upgrade(reply, server, site) {
         outcome.decision = HelperDecision::Upgrade;
     } else {
-        if wish.is_ok() {
+        if reply.configuration.is_empty() {
+            outcome
+                .errors
+                .insert(0, "`configuration` is empty: the server would not be configured".to_owned());
+        } else {
             outcome.check_needs(reply, server, site);
         }
         outcome.configure(reply, server, site);

@@ -1,18 +1,16 @@
 //! The files that `init` reads and writes.
 
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::{
     DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown,
 };
 use std::path::{Path, PathBuf};
 
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
 use zeroize::Zeroizing;
 
 use super::InitError;
-
-/// Maximum size of a file that is read, in bytes.
-const MAX_FILE: u64 = 1 << 20;
 
 struct NewFile {
     /// Relative, with slashes.
@@ -107,14 +105,7 @@ impl NewFile {
 }
 
 pub(super) fn read(path: &Path) -> Result<Zeroizing<String>, InitError> {
-    let read = || {
-        let file = File::open(path)?;
-        // A buffer that grows would leave copies of a key in memory.
-        let room = usize::try_from(file.metadata()?.len().min(MAX_FILE)).unwrap_or_default() + 1;
-        let mut text = Zeroizing::new(String::with_capacity(room));
-        file.take(MAX_FILE).read_to_string(&mut text).map(|_| text)
-    };
-    read().map_err(|source| InitError::Read { path: path.to_owned(), source })
+    read_any_text(path, SMALL_FILE).map_err(|source| InitError::Read { path: path.to_owned(), source })
 }
 
 pub(super) fn unusable(path: &Path, why: impl Into<String>) -> InitError {

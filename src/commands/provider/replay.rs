@@ -1,10 +1,10 @@
 //! `provider replay`: acts as the provider whose messages `--trace-wire` has recorded.
 
-use std::fs::File;
-use std::io::{BufRead as _, BufReader, Write as _, stdin, stdout};
+use std::io::{BufRead as _, Write as _, stdin, stdout};
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::file::read_text;
 use serde_json::{Value, json};
 
 use super::CommandResult;
@@ -29,6 +29,9 @@ pub struct ReplayArgs {
     #[arg(value_name = "schema", value_parser = ["schema"], hide = true)]
     pub what: Option<String>,
 }
+
+/// Maximum size of a recording, in bytes.
+const MAX_TRACE: u64 = 64 << 20;
 
 /// A recorded request and its response.
 struct RecordedCall {
@@ -137,8 +140,8 @@ fn is_masked(text: &str) -> bool {
 fn calls(file: &Path, provider: Option<&str>) -> std::io::Result<Vec<RecordedCall>> {
     let mut asked: Vec<(u64, Value, RecordedCall)> = Vec::new();
     let mut calls = Vec::new();
-    for line in BufReader::new(File::open(file)?).lines() {
-        let Ok(traced) = serde_json::from_str::<TracedFrame>(&line?) else { continue };
+    for line in read_text(file, MAX_TRACE)?.lines() {
+        let Ok(traced) = serde_json::from_str::<TracedFrame>(line) else { continue };
         if provider.is_some_and(|name| name != traced.provider) {
             continue;
         }

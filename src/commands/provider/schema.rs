@@ -15,6 +15,7 @@ use quartermaster_providers::provider::{
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::file::{DATA_FILE, read_bytes, read_text};
 use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +62,7 @@ pub(crate) async fn cached_schema(
     let file = pinned
         .zip(user_folder("XDG_CACHE_HOME", ".cache"))
         .map(|(sha256, folder)| folder.join(format!("schemas/{sha256}.{way}.json")));
-    let cached = file.as_ref().and_then(|file| fs::read(file).ok());
+    let cached = file.as_ref().and_then(|file| read_bytes(file, DATA_FILE).ok());
     if let Some(read) = cached.and_then(|cached| Schema::from_probe(&cached).ok()) {
         return Ok((Arc::new(read.value.with_rules(settings.compat.value_rules())), read.warnings));
     }
@@ -182,7 +183,7 @@ fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Sche
 }
 
 fn read(file: &Path) -> Result<LockFile, String> {
-    let text = match std::fs::read_to_string(file) {
+    let text = match read_text(file, DATA_FILE) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Ok(LockFile { form: FORM, ..LockFile::default() });

@@ -31,10 +31,10 @@ use quartermaster_providers::steps::{
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::file::{DATA_FILE, read_text};
 use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
-use zeroize::Zeroizing;
 
 use self::output::{RunOutput, StepsView, to_json, to_text};
 use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
@@ -229,6 +229,8 @@ async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
         };
         if let Some(why) = why.as_deref().filter(|_| !args.keep) {
             session.undo(why, &stop_undo).await?;
+        } else {
+            session.show_unknown();
         }
         session.end(status, why.as_deref(), None)?;
         Ok(if why.is_none() { Exit::Success } else { Exit::Failure })
@@ -309,8 +311,8 @@ fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
 }
 
 fn read(file: &Path) -> Result<Members, StepsError> {
-    let text = std::fs::read_to_string(file).map_err(|source| StepsError::Read(file.to_owned(), source))?;
-    object(&Zeroizing::new(text), file)
+    let text = read_text(file, DATA_FILE).map_err(|source| StepsError::Read(file.to_owned(), source))?;
+    object(&text, file)
 }
 
 fn object(text: &str, file: &Path) -> Result<Members, StepsError> {

@@ -232,7 +232,7 @@ impl RunRecord {
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(fail("opened"))?;
         lock(&file, path)?;
         if file.metadata().map_err(fail("read"))?.len() > MAX_BYTES {
-            return Err(invalid());
+            return Err(fail("read")(io::Error::other(format!("it is larger than {} GiB", MAX_BYTES >> 30))));
         }
         let mut text = Vec::new();
         (&file).take(MAX_BYTES).read_to_end(&mut text).map_err(fail("read"))?;

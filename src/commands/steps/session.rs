@@ -7,9 +7,9 @@ use std::time::Duration;
 use actix_rt::Arbiter;
 use futures::future::join_all;
 use quartermaster_kit::provider::{
-    Declared as _, ErrorCode, Executed, Invocation, LookupResult, Members, Schema,
+    Declared as _, ErrorCode, Executed, Invocation, Level, LookupResult, Members, Schema,
 };
-use quartermaster_providers::provider::{CallError, ProviderEvent, ProviderHandle, ProviderParts};
+use quartermaster_providers::provider::{CallError, LogLine, ProviderEvent, ProviderHandle, ProviderParts};
 use quartermaster_providers::steps::{
     Boxed, Ledger, LedgerRecord, Providers, StepCall, StepContext, StepLog, StepPort, UndoResult,
 };
@@ -61,12 +61,15 @@ impl RunProviders {
             let mut settings = provider.with_environment();
             run.clone_into(&mut settings.run);
             let (name, masked) = (provider.name.clone(), secrets.clone());
-            let log = Arc::new(move |mut event: ProviderEvent| {
+            let log = Arc::new(move |event: ProviderEvent| match event {
                 // Other providers' secrets may be among its attributes.
-                if let ProviderEvent::Log(_, line) = &mut event {
-                    line.text = masked.mask(&line.text);
+                ProviderEvent::Log(_, line) if !matches!(line.level, Level::Trace | Level::Debug) => {
+                    say(&format!("{}\n", masked.mask(&line.text)));
                 }
-                event.log(&name);
+                ProviderEvent::Log(process, line) => {
+                    ProviderEvent::Log(process, LogLine { text: masked.mask(&line.text), ..line }).log(&name);
+                }
+                event => event.log(&name),
             });
             let mut parts = ProviderParts::new(settings, log, Orphans::unadopted());
             if let Some(trace) = trace {
@@ -214,6 +217,14 @@ impl StepsSession {
         self.log.look(|ledger| self.output.show_permanent(ledger));
         result.left.iter().for_each(|left| self.output.show(RunEvent::Left(left)));
         Ok(result)
+    }
+
+    /// Shows the steps whose outcome is unknown, for a run that is not undone.
+    pub fn show_unknown(&self) {
+        let left = self.log.look(Ledger::left);
+        left.iter()
+            .filter(|left| left.asks_operator())
+            .for_each(|left| self.output.show(RunEvent::Left(left)));
     }
 
     /// Records and shows how the run ended.

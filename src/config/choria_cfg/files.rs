@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::config::fault::{Faults, Severity, TextPosition};
+use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
 use quartermaster_runtime::suggest::misspells;
 
 use super::{ChoriaCfg, SETTINGS};
@@ -95,8 +96,13 @@ impl CfgReader<'_> {
     /// Reads keys that begin with `prefix`. Their values only take effect if `applies` is set. Returns false if the file can't be read.
     fn read_file(&mut self, file: &Path, prefix: &str, applies: bool) -> bool {
         let Self { cfg, system, faults } = self;
-        let text = match std::fs::read(file) {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        let text = match read_bytes(file, SMALL_FILE) {
+            Ok(bytes) if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") => {
+                let what = "it is in UTF-16, which Choria cannot read";
+                faults.about_file(Severity::Warning, file, None, what, "save the file as UTF-8");
+                decode_any(&bytes)
+            }
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned().into(),
             Err(error) => {
                 let what = format!("it cannot be read: {error}");
                 let help =
@@ -108,6 +114,22 @@ impl CfgReader<'_> {
         faults.add_text(file, &text);
         for line in parse_lines(&text) {
             match line {
+                // Choria's own programs read the same file, and lose this line too.
+                CfgLine::Junk { text: marked, place } | CfgLine::Item { key: marked, place, .. }
+                    if marked.starts_with(BYTE_ORDER_MARK) =>
+                {
+                    let rest = marked.trim_start_matches(BYTE_ORDER_MARK).trim();
+                    if !rest.is_empty() && !rest.starts_with('#') {
+                        let what = "the line begins with a byte order mark, so Choria ignores it";
+                        faults.about_file(
+                            Severity::Warning,
+                            file,
+                            Some(place),
+                            what,
+                            "save the file as UTF-8 without the mark",
+                        );
+                    }
+                }
                 CfgLine::Junk { text, place } => {
                     let what = if text.ends_with('=') {
                         "the key has no value; the line is ignored"
@@ -128,12 +150,22 @@ impl CfgReader<'_> {
                     }
                     if let Some(near) = misspelt(&full) {
                         faults.add_place(&full, file, place);
-                        let help = format!("did you mean `{near}`?");
+                        let help = if near.eq_ignore_ascii_case(&full) {
+                            format!("keys are case-sensitive: write `{near}`")
+                        } else {
+                            format!("did you mean `{near}`?")
+                        };
                         faults.warning(&full, "unknown key; it has no effect", &help);
                     } else if value.len() > 1 && value.starts_with('"') && value.ends_with('"') && !is_secret
                     {
                         let help = "remove them; values are written without quotes here";
                         faults.warning(&full, "the quotes are part of the value", help);
+                    } else if value.contains(" #") && !is_secret && full != "identity" && is_known(&full) {
+                        faults.warning(
+                            &full,
+                            "the comment is part of the value",
+                            "move it to a line of its own",
+                        );
                     }
                 }
             }
@@ -142,13 +174,24 @@ impl CfgReader<'_> {
     }
 }
 
-/// A known key that differs from `key` by at most two edits.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+fn is_known(key: &str) -> bool {
+    SETTINGS.iter().any(|(name, ..)| *name == key)
+}
+
+/// A known key that differs from `key` in case, in invisible characters, or by at most two edits.
 fn misspelt(key: &str) -> Option<&'static str> {
-    let known = SETTINGS.iter().map(|(name, ..)| *name);
-    if !key.starts_with("plugin.") || known.clone().any(|name| name == key) {
+    if is_known(key) {
         return None;
     }
-    misspells(key, known)
+    let visible: String = key.to_ascii_lowercase().chars().filter(char::is_ascii_graphic).collect();
+    let known = SETTINGS.iter().map(|(name, ..)| *name);
+    // Choria has other short keys, which are close to `ttl`.
+    known
+        .clone()
+        .find(|name| *name == visible)
+        .or_else(|| misspells(&visible, known.filter(|name| name.len() > 3)))
 }
 
 /// A line that is neither blank nor a comment.

@@ -2,7 +2,6 @@
 
 mod files;
 #[cfg(test)]
-#[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
@@ -88,7 +87,7 @@ settings! {
     "plugin.security.cipher_suites": List;
     /// Accepted, without effect.
     "plugin.security.ecc_curves": List;
-    /// Accepted, without effect.
+    /// With the provider `file`, accept a broker whose certificate has its name only as the common name. `puppet` always does.
     "plugin.security.support_legacy_certificates": Bool;
     /// Accepted, without effect.
     "plugin.security.client_anon_tls": Bool;
@@ -101,7 +100,7 @@ settings! {
     "plugin.choria.use_srv": Bool;
     /// Domain of these records. Default: this machine's.
     "plugin.choria.srv_domain": Text, "CHORIA_SRV_DOMAIN";
-    /// Limit of one connection attempt, at most 120s. Default: 2s.
+    /// Limit of the attempt to connect to one address, without the look-up of the name; at most 120s. Default: 2s.
     "plugin.choria.network.connect_timeout": Duration;
     /// Not supported: if it is set, the instance does not start.
     "plugin.choria.federation.collectives": List, "CHORIA_FED_COLLECTIVE";

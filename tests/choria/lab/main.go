@@ -23,6 +23,8 @@ lab stranger DIR NAME                     take NAME's provisioning lock as someb
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
 lab reprovision DIR NAME                  call NAME back to provisioning mode as choria=operator (issuer networks)
 lab ping FILE COLLECTIVE TIME             ping all servers with the client configuration FILE, print names and status codes
+lab connect FILE [--disable-tls] TRIES    connect with the client configuration FILE, print the broker's name or the error
+lab read yaml|regexp                      say how the Choria Provisioner reads each input of the JSON list on stdin
 lab expire DIR FILE TIME                  let a token or ca.pem of the network expire after TIME
 lab certify DIR INPUT TIME                add a certificate that lasts TIME to the reply on stdin; INPUT is the helper's input
 lab verify DIR NAME                       check NAME's server token and seed, print its claims`
@@ -64,6 +66,12 @@ func run(args []string) error {
 		return reprovision(folder{args[0]}, args[1])
 	case command == "ping" && len(args) == 3:
 		return ping(args[0], args[1], args[2])
+	case command == "connect" && len(args) >= 2:
+		return connectOnce(args[0], args[1] == "--disable-tls", args[len(args)-1])
+	case command == "read" && args[0] == "yaml":
+		return answerEach(readYAML)
+	case command == "read" && args[0] == "regexp":
+		return answerEach(matchPattern)
 	case command == "expire" && len(args) == 3:
 		return expire(folder{args[0]}, args[1], args[2])
 	case command == "certify" && len(args) == 3:

@@ -41,3 +41,12 @@ fn an_idempotent_action_with_an_unknown_outcome_is_repeated() {
     site.undo().ended(0);
     assert!(site.things().is_empty());
 }
+
+#[test]
+fn ignored_step_with_unknown_outcome_is_named() {
+    let site =
+        Site::new(&[super::site::step("a", "make", "name: a, how: die-after", ", on_failure: ignore")]);
+    let applied = site.run(&["apply", "steps.yaml"]).ended(0);
+    applied.says(&["left: step a: the outcome of things make is unknown", "succeeded"]);
+    assert!(!applied.err.contains("will be restarted"), "{applied:?}");
+}

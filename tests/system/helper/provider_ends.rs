@@ -45,7 +45,7 @@ serve(decide=slow)";
         kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
     }
     eventually("the deaths are noticed", || {
-        instance.log().matches("Provider crashed and will be restarted").count() == started.len()
+        instance.log().matches("Provider crashed: ").count() == started.len()
     })
     .await;
     let more = provided.site.servers("late", 5, |_| ()).await;

@@ -401,6 +401,15 @@ fn a_different_version_is_installed_instead_of_configuring() {
 }
 
 #[test]
+fn configuration_is_only_needed_when_it_is_sent() {
+    let only = |version: &str| world(all()).helper(&format!(r#"{{"upgrade":"{version}"}}"#)).play();
+    assert_eq!(only("99.0.0").outcome, CycleOutcome::Updating);
+    assert_eq!(cause(&only("0.29.4")), "empty_configuration");
+    let deferred = world(all()).helper(r#"{"defer":true,"configuration":{"a":null,"b":"1\n2"}}"#).play();
+    assert!(matches!(deferred.outcome, CycleOutcome::Deferred { .. }), "{:?}", deferred.outcome);
+}
+
+#[test]
 fn an_equal_version_by_rpm_rules_is_not_installed_again() {
     // The recorded server runs version 0.29.4.
     for version in ["0.29.4", "0.29_4", "0.029.4"] {

@@ -87,6 +87,20 @@ async fn srv_records_are_looked_up_for_every_connect() {
     rig.ready().await;
     let hosts: Vec<_> = rig.broker.attempts().iter().map(|address| address.host().to_owned()).collect();
     assert_eq!(hosts, ["puppet", "first", "second"]);
+    let reserved =
+        ["puppet.example.net", "first", "second"].map(|name| rig.link.reserved_names().contains(name));
+    assert_eq!(reserved, [false, true, true], "the fallback was only a guess");
+}
+
+#[actix::test]
+async fn fallback_is_reserved_when_a_broker_answers_there() {
+    tokio::time::pause();
+    let fallback = vec![ServerAddress::new("puppet", 4222)];
+    let rig = Rig::start(|settings| {
+        settings.servers = Servers::Srv { domain: String::new(), services: Vec::new(), fallback }
+    });
+    rig.ready().await;
+    assert!(rig.link.reserved_names().contains("puppet.example.net"));
 }
 
 #[actix::test]

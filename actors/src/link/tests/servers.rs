@@ -1,3 +1,5 @@
+use futures::future::BoxFuture;
+
 use crate::link::fake::FakeResolver;
 use crate::link::{ReservedNames, ServerAddress, Servers, SrvTarget, candidates};
 
@@ -117,5 +119,43 @@ fn reserved_names_match_with_and_without_domain() {
     }
     for free in ["nats1", "web1.example.net", "prov1.example.org", "prov1.example.net.org", "example"] {
         assert!(!names.contains(free), "{free}");
+    }
+}
+
+#[test]
+fn allowed_name_is_not_reserved() {
+    let names = ReservedNames::except(&["Broker1.example.net.".to_owned()]);
+    names.add("broker1");
+    assert!(!names.contains("broker1.example.net"));
+    assert!(names.contains("broker1.example.org"));
+}
+
+/// Knows the domain of the machine from the second question on.
+#[derive(Default)]
+struct LateDomain(std::sync::atomic::AtomicBool);
+
+impl crate::link::SrvResolver for LateDomain {
+    fn srv(
+        &self,
+        host: String,
+    ) -> BoxFuture<'static, Result<Vec<SrvTarget>, crate::link::servers::SrvError>> {
+        Box::pin(async { Ok(vec![SrvTarget { host, port: 1, priority: 0, weight: 0 }]) })
+    }
+
+    fn own_domain(&self) -> BoxFuture<'static, Option<String>> {
+        let is_known = self.0.swap(true, std::sync::atomic::Ordering::SeqCst);
+        Box::pin(async move { is_known.then(|| "example.net".to_owned()) })
+    }
+}
+
+#[tokio::test]
+async fn unknown_domain_is_looked_up_again() {
+    let fallback = vec![ServerAddress::new("puppet", 1)];
+    let (servers, resolver) = (
+        Servers::Srv { domain: String::new(), services: vec!["s".to_owned()], fallback },
+        LateDomain::default(),
+    );
+    for expected in ["puppet", "s.example.net"] {
+        assert_eq!(candidates(&servers, &resolver, &|| 0).await.addresses[0].host(), expected);
     }
 }

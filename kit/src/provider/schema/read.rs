@@ -17,6 +17,8 @@ use crate::text::escape_bounded;
 const FILE: &str = "file";
 /// Maximum number of errors reported for a schema.
 const MAX_FAULTS: usize = 50;
+/// Maximum memory for the defaults and allowed values of a schema, in bytes.
+const MAX_VALUES: usize = 16 << 20;
 
 /// An error in a schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -95,7 +97,7 @@ impl Schema {
         let members = document
             .as_object()
             .ok_or_else(|| SchemaError::Missing(format!("expected an object, found {}", document.kind())))?;
-        let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new() };
+        let mut reader = SchemaReader { faults: Vec::new(), warnings: Vec::new(), values: 0 };
         match members.get("protocol") {
             Some(Value::Number(number)) if number.as_str() == PROTOCOL => {
                 reader.tolerate(OldForm::ProtocolNumber);
@@ -142,9 +144,25 @@ impl<'a> SchemaObject<'a> {
 struct SchemaReader {
     faults: Vec<SchemaFault>,
     warnings: Vec<Warning>,
+    /// The memory that defaults and allowed values take, in bytes.
+    values: usize,
 }
 
 impl SchemaReader {
+    /// Counts a converted value, which can be much larger than its text. Returns `None` past the limit.
+    fn counted(&mut self, place: &str, value: Value) -> Option<Value> {
+        self.values = self.values.saturating_add(value.footprint());
+        if self.values > MAX_VALUES {
+            let limit = MAX_VALUES >> 20;
+            self.fault(
+                place.to_owned(),
+                format!("defaults and allowed values take more than {limit} MiB of memory"),
+            );
+            return None;
+        }
+        Some(value)
+    }
+
     fn fault(&mut self, place: String, message: impl Into<String>) {
         if self.faults.len() < MAX_FAULTS {
             self.faults.push(SchemaFault { place, message: message.into() });
@@ -267,6 +285,9 @@ impl SchemaReader {
 
     /// Returns `None` and reports an error if the type is invalid.
     fn attr(&mut self, at: &SchemaObject<'_>, name: &str) -> Option<AttrSchema> {
+        if self.values > MAX_VALUES {
+            return None;
+        }
         let text = self.text(at, "type");
         let ty = if text.is_empty() { Ok(Type::Any) } else { text.parse::<Type>() };
         let ty = ty.map_err(|error| self.fault(at.inside("type"), error.to_string())).ok()?;
@@ -288,7 +309,9 @@ impl SchemaReader {
         if attr.required && attr.default.is_some() {
             self.warn(at.place.clone(), "a required attribute has no use for a default");
         }
-        self.choices(at, name, default.and_then(Result::ok).as_ref(), &mut attr);
+        let default =
+            default.and_then(Result::ok).and_then(|value| self.counted(&at.inside("default"), value));
+        self.choices(at, name, default.as_ref(), &mut attr);
         Some(attr)
     }
 
@@ -306,7 +329,10 @@ impl SchemaReader {
         let place = at.inside("x_enum");
         for choice in self.member(at, "x_enum", "a list", Value::as_list).unwrap_or_default() {
             match validate_at(Path::of(name), &attr.ty, choice) {
-                Ok(choice) => attr.choices.push(choice),
+                Ok(choice) => {
+                    let Some(choice) = self.counted(&place, choice) else { return };
+                    attr.choices.push(choice);
+                }
                 Err(complaints) => {
                     for complaint in complaints {
                         self.fault(place.clone(), complaint.to_string());

@@ -310,7 +310,8 @@ impl From<HostCode> for ErrorCode {
 
 impl fmt::Display for ErrorCode {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&escape_bounded(self.as_str(), 60))
+        let poses_as_host = matches!(self, Self::Other(code) if code.starts_with("host."));
+        write!(out, "{}{}", if poses_as_host { "provider:" } else { "" }, escape_bounded(self.as_str(), 60))
     }
 }
 
@@ -336,6 +337,7 @@ mod tests {
         for code in HostCode::ALL {
             assert_eq!(ErrorCode::from_wire(code.name()), ErrorCode::Other(code.name().into()));
             assert!(code.name().starts_with("host."));
+            assert_eq!(ErrorCode::from_wire(code.name()).to_string(), format!("provider:{}", code.name()));
         }
     }
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::{fmt, fs, io};
 
 use aws_lc_rs::hmac;
+use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 use zeroize::Zeroizing;
 
 use super::NodeError;
@@ -95,7 +96,7 @@ fn open_or_make(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
 
 fn read(path: &Path) -> Result<Zeroizing<[u8; 32]>, NodeError> {
     let shown = || path.display().to_string();
-    let bytes = fs::read(path).map(Zeroizing::new).map_err(NodeError::file(path))?;
+    let bytes = read_bytes(path, SMALL_FILE).map_err(NodeError::file(path))?;
     let key = <[u8; 32]>::try_from(bytes.as_slice()).map_err(|_| NodeError::Key { path: shown() })?;
     Ok(Zeroizing::new(key))
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
+use quartermaster_runtime::file::{DATA_FILE, read_text};
 use quartermaster_runtime::supervise::Heartbeat;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -160,7 +161,7 @@ pub async fn run(
     check_location(&mut store, settings.external.is_some())?;
     let VaultOptions { pins, audit, rules, socket: socket_path } = settings.options;
     let rules = match &rules {
-        Some(path) => Rules::parse(&fs::read_to_string(path).map_err(ServiceError::file(path))?)?,
+        Some(path) => Rules::parse(&read_text(path, DATA_FILE).map_err(ServiceError::file(path))?)?,
         None => Rules::default(),
     };
     let audit = AuditLog::open(&audit).map_err(ServiceError::file(&audit))?;

@@ -17,11 +17,11 @@ pub(crate) use claims::{Claims, check_times, decode, decode_unverified};
 
 use jsonwebtoken::{Algorithm, DecodingKey};
 use quartermaster_kit::text::escape_bounded;
-use x509_parser::pem::parse_x509_pem;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::choria::chain::ChainError;
+use crate::choria::pem::{PemError, find_block};
 use crate::choria::sign::MAX_KEY_TEXT;
 
 /// A public key that verifies tokens. Only its type decides which algorithms are accepted, not the token.
@@ -36,14 +36,14 @@ pub enum VerifyKey {
 
 impl VerifyKey {
     /// Reads a verification key: a PEM `CERTIFICATE` or `PUBLIC KEY` is an RSA key, 64 hex digits are an Ed25519 key. White
-    /// space around the text is ignored.
+    /// space around the digits and text around the block are ignored.
     pub fn from_text(text: &str) -> Result<Self, TokenError> {
         if text.len() > MAX_KEY_TEXT {
             return Err(TokenError::Key { what: "too long" });
         }
         let trimmed = text.trim();
-        if trimmed.starts_with("-----BEGIN CERTIFICATE") || trimmed.starts_with("-----BEGIN PUBLIC KEY") {
-            return rsa_from_pem(trimmed);
+        if text.contains("-----BEGIN ") {
+            return rsa_from_pem(text);
         }
         let mut key = [0_u8; 32];
         hex::decode_to_slice(trimmed, &mut key)
@@ -76,16 +76,15 @@ impl VerifyKey {
 
 fn rsa_from_pem(text: &str) -> Result<VerifyKey, TokenError> {
     let not_rsa = TokenError::Key { what: "the PEM block does not contain an RSA public key" };
-    let Ok((_, block)) = parse_x509_pem(text.as_bytes()) else {
-        return Err(TokenError::Key { what: "invalid PEM block" });
-    };
-    let spki_der = if block.label == "CERTIFICATE" {
-        match X509Certificate::from_der(&block.contents) {
+    let is_public = |label: &str| label == "CERTIFICATE" || label.ends_with("PUBLIC KEY");
+    let (_, block) = find_block(text, "certificate or public key", is_public).map_err(TokenError::KeyFile)?;
+    let spki_der = if block.label() == "CERTIFICATE" {
+        match X509Certificate::from_der(block.der()) {
             Ok((_, certificate)) => certificate.public_key().raw.to_vec(),
             Err(_) => return Err(TokenError::Key { what: "invalid certificate" }),
         }
     } else {
-        block.contents
+        block.der().to_vec()
     };
     match SubjectPublicKeyInfo::from_der(&spki_der) {
         Ok((_, spki))
@@ -112,6 +111,8 @@ pub(crate) fn shown(text: &str) -> String {
 /// Why a token was refused. Messages are short, printable, and don't contain secret claims.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
+    #[error("failed to read a verification key")]
+    KeyFile(#[source] PemError),
     #[error("token of {bytes} bytes is longer than {} bytes", MAX_TOKEN)]
     TooLong { bytes: usize },
     /// The text is not a JSON Web Token.

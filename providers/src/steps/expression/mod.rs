@@ -57,6 +57,14 @@ pub struct StepReference {
     pub path: Vec<Segment>,
 }
 
+impl StepReference {
+    /// The rest of the path, if it begins with `root`.
+    pub fn below(&self, root: &str) -> Option<&[Segment]> {
+        let (first, rest) = self.path.split_first()?;
+        matches!(first, Segment::Key(name) if name == root).then_some(rest)
+    }
+}
+
 impl fmt::Display for StepReference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (position, segment) in self.path.iter().enumerate() {

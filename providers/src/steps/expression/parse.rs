@@ -409,9 +409,13 @@ fn continues_name(next: char) -> bool {
 }
 
 fn literal_number(text: &str) -> Result<StepTemplate, String> {
-    text.parse::<Number>()
-        .map(|number| StepTemplate::Literal(number.into()))
-        .map_err(|error| error.to_string())
+    /// Enough for every floating-point number.
+    const MAX_ADDED_DIGITS: usize = 400;
+    let number = text.parse::<Number>().map_err(|error| error.to_string())?;
+    if number.as_str().len() > text.len() + MAX_ADDED_DIGITS {
+        return Err(format!("an exponent of more than {MAX_ADDED_DIGITS} zeros"));
+    }
+    Ok(StepTemplate::Literal(number.into()))
 }
 
 fn depth(template: &StepTemplate) -> usize {

@@ -17,6 +17,7 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::table;
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::file::{DATA_FILE, read_text};
 use serde::Serialize;
 
 use self::process::{LIMITS, TestedProcess};
@@ -113,9 +114,9 @@ fn json_arguments(args: &ProviderCheckArgs) -> Result<(Members, Tries), (String,
 /// Parses the value of an option: a JSON object, or `@` and the name of a file with one.
 fn members(option: &str, given: &str) -> Result<Members, (String, Exit)> {
     let text = match given.strip_prefix('@') {
-        Some(file) => std::fs::read_to_string(file)
+        Some(file) => read_text(file, DATA_FILE)
             .map_err(|error| (format!("cannot read {file}: {error}"), Exit::Failure))?,
-        None => given.to_owned(),
+        None => given.to_owned().into(),
     };
     json_object(&text).map_err(|why| {
         (format!("{option} must be a JSON object, or @ and the name of a file with one: {why}"), Exit::Usage)

@@ -1,8 +1,6 @@
 //! Loads a scenario with the values of its variables and the configurations and schemas of its providers.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
@@ -111,19 +109,8 @@ pub(crate) fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario,
 
 /// Reads a text file, which may contain secrets.
 pub(crate) fn read_text(file: &Path) -> Result<Zeroizing<String>, StepsError> {
-    let fail = |source| StepsError::Read(file.to_owned(), source);
-    let invalid = |why: String| fail(io::Error::new(io::ErrorKind::InvalidData, why));
-    let mut bytes = Zeroizing::new(Vec::new());
-    let limit = u64::try_from(MAX_BYTES + 1).unwrap_or(u64::MAX);
-    File::open(file).and_then(|file| file.take(limit).read_to_end(&mut bytes)).map_err(fail)?;
-    if bytes.len() > MAX_BYTES {
-        return Err(invalid(format!("it is larger than {} MiB", MAX_BYTES >> 20)));
-    }
-    let text = std::str::from_utf8(&bytes).map_err(|error| {
-        let line = bytes.get(..error.valid_up_to()).unwrap_or_default().split(|byte| *byte == b'\n').count();
-        invalid(format!("line {line} is not UTF-8; save the file as UTF-8"))
-    })?;
-    Ok(Zeroizing::new(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned()))
+    quartermaster_runtime::file::read_text(file, MAX_BYTES as u64)
+        .map_err(|source| StepsError::Read(file.to_owned(), source))
 }
 
 /// Reads `required_providers` like the section `providers` of a configuration. Returns `None` if it has errors.

@@ -1,0 +1,88 @@
+//! Reads resolv.conf as Go programs do. Libraries refuse files that the system accepts, such as one without a name server or with
+//! an unusual search domain, so lines and options that mean nothing here are skipped.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
+
+const PORT: u16 = 53;
+/// Further name servers are ignored.
+const MAX_SERVERS: usize = 3;
+const MAX_DOTS: u16 = 15;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct ResolvConf {
+    pub servers: Vec<SocketAddr>,
+    search: Vec<String>,
+    /// A name with fewer dots is tried in the search domains first.
+    ndots: u16,
+    /// For one question to one server.
+    pub timeout: Duration,
+    /// How often each server is asked.
+    pub attempts: u16,
+    pub uses_tcp: bool,
+}
+
+impl ResolvConf {
+    /// A file that can't be read counts as empty.
+    pub fn of_system() -> Self {
+        let text = read_any_text("/etc/resolv.conf", SMALL_FILE).unwrap_or_default();
+        Self::parse(&text, &rustix::system::uname().nodename().to_string_lossy())
+    }
+
+    pub fn parse(text: &str, hostname: &str) -> Self {
+        let timeout = Duration::from_secs(5);
+        let mut conf =
+            Self { servers: Vec::new(), search: Vec::new(), ndots: 1, timeout, attempts: 2, uses_tcp: false };
+        for line in text.lines() {
+            let mut words = line.split_ascii_whitespace();
+            match words.next() {
+                Some("nameserver") => {
+                    // The DNS library has no way to name the interface after `%`.
+                    let address =
+                        words.next().and_then(|word| word.split('%').next()?.parse::<IpAddr>().ok());
+                    conf.servers.extend(address.map(|address| SocketAddr::new(address, PORT)));
+                }
+                Some("domain") => conf.search = words.take(1).map(str::to_owned).collect(),
+                Some("search") => conf.search = words.map(str::to_owned).collect(),
+                Some("options") => words.for_each(|option| conf.set(option)),
+                _ => {}
+            }
+        }
+        conf.servers.truncate(MAX_SERVERS);
+        if conf.servers.is_empty() {
+            conf.servers = vec![(Ipv4Addr::LOCALHOST, PORT).into(), (Ipv6Addr::LOCALHOST, PORT).into()];
+        }
+        conf.search.retain(|domain| domain != ".");
+        if conf.search.is_empty() {
+            conf.search.extend(hostname.split_once('.').map(|(_, domain)| domain.to_owned()));
+        }
+        conf
+    }
+
+    fn set(&mut self, option: &str) {
+        let (name, value) = option.split_once(':').unwrap_or((option, ""));
+        let digits = value.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+        let number: u16 = digits.parse().unwrap_or_default();
+        match name {
+            "ndots" => self.ndots = number.min(MAX_DOTS),
+            "timeout" => self.timeout = Duration::from_secs(number.max(1).into()),
+            "attempts" => self.attempts = number.max(1),
+            "use-vc" | "usevc" | "tcp" => self.uses_tcp = true,
+            _ => {}
+        }
+    }
+
+    /// The complete names to try for `name`, in order, each with a final dot.
+    pub fn names(&self, name: &str) -> Vec<String> {
+        if name.ends_with('.') {
+            return vec![name.to_owned()];
+        }
+        let mut names: Vec<String> =
+            self.search.iter().map(|domain| format!("{name}.{}.", domain.trim_end_matches('.'))).collect();
+        let place = if name.matches('.').count() >= usize::from(self.ndots) { 0 } else { names.len() };
+        names.insert(place, format!("{name}."));
+        names
+    }
+}

@@ -1,0 +1,145 @@
+//! Parses YAML into a tree that records the position of every value.
+//!
+//! `parsers` reads the syntax, `tree` builds the values within limits, and `scalar` gives them their types. Only the first
+//! document is used; aliases and merge keys are resolved.
+
+mod parsers;
+mod scalar;
+mod tree;
+
+use std::borrow::Cow;
+
+use self::tree::TreeBuilder;
+use super::fault::TextPosition;
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct YamlNode {
+    pub place: TextPosition,
+    pub value: YamlValue,
+}
+
+impl YamlNode {
+    /// Turns numbers and booleans into text where YAML would change them, such as `1.10`, `0640` and `no`. `text` is the file.
+    pub fn keep_as_written(&mut self, text: &str) {
+        let usual = match &mut self.value {
+            YamlValue::List(items) => return items.iter_mut().for_each(|item| item.keep_as_written(text)),
+            YamlValue::Map(entries) => {
+                return entries.iter_mut().for_each(|(_, node)| node.keep_as_written(text));
+            }
+            YamlValue::Null | YamlValue::Text(_) => return,
+            YamlValue::Bool(flag) => flag.to_string(),
+            YamlValue::Integer(number) => number.to_string(),
+            YamlValue::Float(number) => number.to_string(),
+        };
+        let written = text.get(self.place.offset..self.place.offset.saturating_add(self.place.length));
+        // An alias has only its own name at this place.
+        if let Some(written) = written
+            .map(str::trim)
+            .filter(|written| !written.eq_ignore_ascii_case(&usual) && !written.starts_with('*'))
+        {
+            self.value = YamlValue::Text(written.to_owned());
+        }
+    }
+
+    /// Where to report problems with this value of `key`: at the key if the value is empty or on another line.
+    pub const fn position(&self, key: &YamlKey) -> TextPosition {
+        if self.place.line == key.place.line && self.place.length > 0 { self.place } else { key.place }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub enum YamlValue {
+    /// `null`, `~` or an empty value.
+    Null,
+    Bool(bool),
+    Integer(i64),
+    /// Any other number, including integers that exceed `i64`.
+    Float(f64),
+    Text(String),
+    List(Vec<YamlNode>),
+    /// The entries in the order of the file, including duplicates.
+    Map(Vec<(YamlKey, YamlNode)>),
+}
+
+impl YamlValue {
+    /// The type for messages.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Null => "null",
+            Self::Bool(_) => "a boolean",
+            Self::Integer(_) | Self::Float(_) => "a number",
+            Self::Text(_) => "text",
+            Self::List(_) => "a list",
+            Self::Map(_) => "a map",
+        }
+    }
+}
+
+/// A key of a map. Numbers and booleans are converted to strings, like in the Choria Provisioner.
+#[derive(Debug, Clone, PartialEq)]
+pub struct YamlKey {
+    pub text: String,
+    pub place: TextPosition,
+}
+
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
+#[error("{what}")]
+pub struct YamlError {
+    pub what: String,
+    pub place: TextPosition,
+    /// How to fix it. `None` for syntax errors, whose likely cause depends on the kind of file.
+    pub help: Option<&'static str>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct YamlDocument {
+    /// The first document; `None` if there is none.
+    pub root: Option<YamlNode>,
+    /// The start of a second document, which is ignored.
+    pub second: Option<TextPosition>,
+}
+
+/// Maximum number of nodes, including copies made by aliases.
+const MAX_NODES: usize = 20_000;
+const LARGE_TEXT: usize = 256 * 1024;
+
+/// Parses `text`.
+///
+/// # Errors
+/// A syntax error with its position, or too many, too large or too deeply nested values.
+pub fn parse(text: &str) -> Result<YamlDocument, YamlError> {
+    parse_up_to(text, MAX_NODES)
+}
+
+/// Like [`parse`], for data with up to this many values.
+pub fn parse_up_to(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {
+    // Both parsers mishandle a block scalar in a last line without a line end.
+    let ended = if text.ends_with('\n') { Cow::Borrowed(text) } else { Cow::Owned(format!("{text}\n")) };
+    parsers::check_tag_prefixes(text)?;
+    let mut tree = TreeBuilder::new(text, max_nodes);
+    // The strict parser reads all that is in brackets before it reports the first value, with a hundred bytes for each.
+    if text.len() > LARGE_TEXT {
+        match parsers::read_leniently(&ended, &mut tree) {
+            Ok(()) => return Ok(tree.finish()),
+            Err(error) if error.help.is_none() && text.matches(',').count() <= MAX_NODES => {}
+            Err(error) => return Err(parsers::explain(text, error)),
+        }
+        tree = TreeBuilder::new(text, max_nodes);
+    }
+    let strict = match parsers::read_strictly(&ended, &mut tree) {
+        Err(error) if error.help.is_none() => error,
+        read => return read.map(|()| tree.finish()),
+    };
+    tree = TreeBuilder::new(text, max_nodes);
+    match parsers::read_leniently(&ended, &mut tree) {
+        Ok(()) => Ok(tree.finish()),
+        // What the strict parser stopped at is not the mistake if the other one got past it.
+        Err(error) if error.help.is_some() || tree.last_line() > strict.place.line => {
+            Err(parsers::explain(text, error))
+        }
+        Err(_) => Err(parsers::explain(text, strict)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

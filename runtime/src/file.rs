@@ -1,0 +1,129 @@
+//! Reads files up to a limit, and text as editors save it. Buffers are wiped, because files may contain secrets.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
+/// The limit for configuration files, keys, tokens and certificates, in bytes.
+pub const SMALL_FILE: u64 = 1 << 20;
+/// The limit for files with data for providers, in bytes.
+pub const DATA_FILE: u64 = 16 << 20;
+
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// Reads a file. Fails with [`ErrorKind::FileTooLarge`] if it has more than `limit` bytes.
+pub fn read_bytes(path: impl AsRef<Path>, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    read_open(&File::open(path)?, limit)
+}
+
+/// Like [`read_bytes`], for an open file.
+pub fn read_open(file: &File, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    let length = file.metadata()?.len();
+    if length > limit {
+        return Err(too_large(limit));
+    }
+    // A buffer that grows would leave copies of a secret in memory.
+    let room = usize::try_from(length).unwrap_or_default().saturating_add(1);
+    fill(Vec::with_capacity(room), file, limit)
+}
+
+/// Like [`read_bytes`], for a stream of unknown length.
+pub fn read_stream(stream: impl Read, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    fill(Vec::new(), stream, limit)
+}
+
+fn fill(buffer: Vec<u8>, from: impl Read, limit: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut bytes = Zeroizing::new(buffer);
+    from.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit { Err(too_large(limit)) } else { Ok(bytes) }
+}
+
+fn too_large(limit: u64) -> io::Error {
+    let size = if limit >= 1 << 20 { format!("{} MiB", limit >> 20) } else { format!("{} KiB", limit >> 10) };
+    io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than {size}"))
+}
+
+/// Reads a file with [`read_bytes`] and [`decode`].
+pub fn read_text(path: impl AsRef<Path>, limit: u64) -> io::Result<Zeroizing<String>> {
+    decode(&read_bytes(path, limit)?).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+}
+
+/// Reads a file with [`read_bytes`] and [`decode_any`].
+pub fn read_any_text(path: impl AsRef<Path>, limit: u64) -> io::Result<Zeroizing<String>> {
+    Ok(decode_any(&read_bytes(path, limit)?))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} is not UTF-8; save the file as UTF-8")]
+pub struct NotUnicode {
+    pub line: usize,
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark. The mark is removed.
+pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotUnicode> {
+    match bytes {
+        [0xff, 0xfe, rest @ ..] => decode_wide(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_wide(rest, u16::from_be_bytes),
+        _ => {
+            let bytes = without_mark(bytes);
+            let text = std::str::from_utf8(bytes).map_err(|error| {
+                let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
+                NotUnicode { line: before.split(|byte| *byte == b'\n').count() }
+            })?;
+            Ok(Zeroizing::new(text.to_owned()))
+        }
+    }
+}
+
+fn decode_wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<Zeroizing<String>, NotUnicode> {
+    let mut text = Zeroizing::new(String::with_capacity(bytes.len() / 2 * 3));
+    let (units, rest) = bytes.as_chunks();
+    let characters = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
+    for character in characters.chain(rest.first().map(|_| None)) {
+        let character = character.ok_or_else(|| NotUnicode { line: text.split('\n').count() })?;
+        text.push(character);
+    }
+    Ok(text)
+}
+
+/// Like [`decode`], but anything else is read as Latin-1. For files whose content is ASCII, except for comments.
+pub fn decode_any(bytes: &[u8]) -> Zeroizing<String> {
+    decode(bytes).unwrap_or_else(|_| {
+        let mut text = Zeroizing::new(String::with_capacity(bytes.len() * 2));
+        text.extend(without_mark(bytes).iter().copied().map(char::from));
+        text
+    })
+}
+
+fn without_mark(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encodings_of_editors_are_decoded() {
+        let forms: [&[u8]; 4] =
+            [b"a\n\xc3\xbc", b"\xef\xbb\xbfa\n\xc3\xbc", b"\xff\xfea\0\n\0\xfc\0", b"\xfe\xff\0a\0\n\0\xfc"];
+        for form in forms {
+            assert_eq!(*decode(form).unwrap(), "a\nü", "{form:?}");
+        }
+        assert_eq!(decode(b"a\n\xfc"), Err(NotUnicode { line: 2 }));
+        assert_eq!(decode(b"\xff\xfe\n\0a"), Err(NotUnicode { line: 2 }));
+        assert_eq!(*decode_any(b"a\n\xfc"), "a\nü");
+    }
+
+    #[test]
+    fn limit_holds_for_files_and_devices() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), [b'a'; 2048]).unwrap();
+        assert_eq!(read_bytes(file.path(), 2048).unwrap().len(), 2048);
+        for path in [file.path(), Path::new("/dev/zero")] {
+            assert_eq!(read_bytes(path, 1024).unwrap_err().to_string(), "it is larger than 1 KiB");
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Settings that no enabled feature uses. A mistake in one of them is a warning, unless the site has chosen `strict`.
+
+use quartermaster_providers::provider::HELPER_PROVIDER;
+use quartermaster_runtime::config::Faults;
+
+use super::{ClusterMode, Config, HelperProtocol};
+
+impl Config {
+    pub(crate) fn excuse_unused(&mut self, faults: &mut Faults) {
+        if faults.strict {
+            return;
+        }
+        // An undo from an earlier start would still run the provider, and renewals still read the signer.
+        for key in faults.excuse(|key| self.why_unused(key)) {
+            let mut parts = key.split(['.', '[']);
+            match (parts.next(), parts.next()) {
+                (Some("providers"), Some(name)) => self.providers.retain(|_, provider| provider.name != name),
+                (Some("jwt_signing_key" | "jwt_signing_token"), _) => {
+                    (self.vault.jwt_signing_key, self.vault.jwt_signing_token) = (None, None);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn why_unused(&self, key: &str) -> Option<&'static str> {
+        let features = self.cycle.features;
+        let mut parts = key.split(['.', '[']);
+        let (is_used, why) = match (parts.next()?, parts.next()) {
+            ("jwt_verify_cert", _) => (features.jwt, "`features.jwt` is off"),
+            ("jwt_signing_key" | "jwt_signing_token", _) => (features.ed25519, "`features.ed25519` is off"),
+            ("cert_deny_list" | "csr_names" | "allow_reserved_names", _) => {
+                (features.pki, "`features.pki` is off")
+            }
+            ("upgrades_repository", _) => (features.upgrades, "`features.upgrades` is off"),
+            ("cluster", Some("bucket" | "connection")) => {
+                (self.cluster.mode != ClusterMode::Off || self.staging.shared, "there is no cluster")
+            }
+            ("web" | "listen_tls", Some(_)) => (self.listen.is_some(), "the web listener is disabled"),
+            ("providers", Some(name)) => {
+                let is_helper = name == HELPER_PROVIDER && self.helper_protocol == HelperProtocol::Provider;
+                (
+                    is_helper || self.steps.all().any(|step| step.provider == name),
+                    "no step names this provider",
+                )
+            }
+            _ => return None,
+        };
+        (!is_used).then_some(why)
+    }
+}

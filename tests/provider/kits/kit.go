@@ -1,0 +1,1 @@
+../../../examples/providers/go/kit.go
