@@ -11,6 +11,8 @@ use serde_json::{Map, Value};
 
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;
+/// The version of the engine's ledger, which has the old values of managed keys since 3.
+pub(crate) const LEDGER: u64 = 3;
 /// The member of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
 /// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ only in their
@@ -20,19 +22,28 @@ pub(crate) const HEADER: &str = "Mesh-Format";
 /// Data that a newer version wrote. It is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{what} has format {found}, but this version of quartermaster-mesh reads formats up to {CURRENT}: \
+    "{what} has format {found}, but this version of quartermaster-mesh reads formats up to {known}: \
      install the newer version again, or restore a backup from before the upgrade"
 )]
 pub struct NewerFormat {
     /// The path of a file, or the name of an entry.
     pub what: String,
     pub found: u64,
+    pub known: u64,
 }
 
 /// Refuses a version that is higher than [`CURRENT`].
 pub(crate) fn check(what: impl std::fmt::Display, found: Option<u64>) -> Result<(), NewerFormat> {
+    check_up_to(CURRENT, what, found)
+}
+
+pub(crate) fn check_up_to(
+    known: u64,
+    what: impl std::fmt::Display,
+    found: Option<u64>,
+) -> Result<(), NewerFormat> {
     match found {
-        Some(found) if found > CURRENT => Err(NewerFormat { what: what.to_string(), found }),
+        Some(found) if found > known => Err(NewerFormat { what: what.to_string(), found, known }),
         _ => Ok(()),
     }
 }

@@ -29,6 +29,7 @@ pub mod vault;
 pub mod wire;
 
 mod compat;
+mod encoding;
 mod files;
 mod lines;
 mod peers;

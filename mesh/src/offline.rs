@@ -8,8 +8,9 @@ use std::{fs, io};
 
 use crate::archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates};
 use crate::check;
-use crate::check::plans::{plan_faults, plan_for, provision_faults};
-use crate::template::Template;
+use crate::check::plans::{plan_faults, plan_for, plan_warnings, provision_faults};
+use crate::encoding::Encoding;
+use crate::template::{Template, near_misses};
 use crate::wire::plan::{
     Digest, ModuleFile, Placement, Plan, Planned, Reference, read_assignment, read_module_file,
 };
@@ -35,6 +36,8 @@ pub struct Findings {
     pub file: PathBuf,
     /// Errors, each with its location.
     pub faults: Vec<String>,
+    /// Probable mistakes.
+    pub warnings: Vec<String>,
     /// Unknown members of the plan, which are ignored.
     pub unknown: Vec<String>,
     /// Placeholders as `kind:name`, each with the files or lines that use it.
@@ -48,6 +51,11 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, OfflineError> {
     let mut bytes = Vec::new();
     File::open(path).map_err(fault)?.take(limit + 1).read_to_end(&mut bytes).map_err(fault)?;
     if bytes.len() > MAX_FETCHED { Err(ArchiveError::TooLong(bytes.len()).into()) } else { Ok(bytes) }
+}
+
+/// Reads a module's file or an assignment as editors save it: with a byte order mark, or in UTF-16.
+pub(crate) fn read_document(path: &Path) -> Result<Vec<u8>, OfflineError> {
+    Ok(Encoding::Bytes.encode(&Encoding::decode(&read_file(path)?).1))
 }
 
 /// Reads templates from an archive, or from a folder with the contents of one. The same limits apply to both.
@@ -122,7 +130,7 @@ pub fn check(path: &Path, templates: Option<&Path>) -> Result<Vec<Findings>, Off
 }
 
 fn check_file(file: &Path, templates: Option<&Path>) -> Result<(Findings, Option<ModuleFile>), OfflineError> {
-    let text = read_file(file)?;
+    let text = read_document(file)?;
     let beside = file.parent().map(|folder| folder.join(TEMPLATES)).filter(|beside| beside.is_dir());
     let templates = templates.or(beside.as_deref()).map(read_templates).transpose()?;
     // A module has the name of its folder.
@@ -147,6 +155,7 @@ pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Tem
     };
     let Some(templates) = templates else { return findings };
     findings.faults = plan_faults(&node, &module, &plan, templates);
+    findings.warnings = plan_warnings(&plan, templates);
     if let Ok(sources) = check::read(&plan.contents, templates) {
         let registry: BTreeMap<Kind, RegistryEntry> =
             RegistryEntry::defaults(None).into_iter().map(|entry| (entry.kind, entry)).collect();
@@ -195,6 +204,7 @@ pub(crate) fn check_template(text: &[u8], filters: bool) -> Findings {
             return findings;
         }
     };
+    findings.warnings = near_misses(text, &template, false);
     let mut needs: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for found in template.placeholders() {
         let shown = format!("{}:{}", found.kind, found.name);

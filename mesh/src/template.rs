@@ -11,11 +11,16 @@
 //! Dollar signs are escaped by doubling them. If the number n of dollars before the brace is odd, the result is (n-1)/2 dollars
 //! and the value. If n is even, the result is n/2 dollars and the rest as written.
 
+mod filter;
+pub(crate) mod jinja;
+mod misses;
+
+pub(crate) use self::filter::{FilterError, ValueFilter, json_string};
+pub(crate) use self::misses::near_misses;
+
 use std::fmt;
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use quartermaster_kit::text::escape_bounded;
 use zeroize::Zeroizing;
 
@@ -46,6 +51,8 @@ pub struct Placeholder {
     pub filters: Vec<ValueFilter>,
     /// Line number, starting at 1.
     pub line: usize,
+    /// A Jinja template has a default for it.
+    pub is_optional: bool,
 }
 
 /// A placeholder with an unknown filter.
@@ -106,26 +113,50 @@ impl Template {
         })
     }
 
-    /// Replaces every placeholder with its value. Fails with the first placeholder of which a filter rejects the value.
-    pub fn fill(
-        &self,
-        mut value: impl FnMut(&Placeholder) -> Value,
-    ) -> Result<Zeroizing<Vec<u8>>, (&Placeholder, FilterError)> {
-        let values = self.placeholders().map(|placeholder| {
-            let filtered = placeholder.filters.iter().try_fold(value(placeholder), |value, filter| {
-                filter.apply(value.as_bytes(), value.is_json()).map(Value::bytes)
-            });
-            filtered.map_err(|error| (placeholder, error))
-        });
-        let values = values.collect::<Result<Vec<_>, _>>()?;
-        let mut values = values.iter();
+    /// Replaces the placeholders with these texts, in order.
+    pub fn join<'t>(&'t self, mut texts: impl Iterator<Item = &'t [u8]>) -> Zeroizing<Vec<u8>> {
         let pieces = self.parts.iter().map(|part| match part {
             TemplatePart::Text(text) => text.as_slice(),
-            TemplatePart::Placeholder(_) => values.next().map(Value::as_bytes).unwrap_or_default(),
+            TemplatePart::Placeholder(_) => texts.next().unwrap_or_default(),
         });
-        let pieces: Vec<&[u8]> = pieces.collect();
         // This allocates the whole length first, so no part of a secret remains in a buffer that had to grow.
-        Ok(Zeroizing::new(pieces.concat()))
+        Zeroizing::new(pieces.collect::<Vec<_>>().concat())
+    }
+}
+
+/// A value at one place of a text.
+#[derive(Debug, Clone, Default)]
+pub struct Inserted {
+    /// What the program should read.
+    pub meant: Value,
+    pub written: Value,
+    /// The filter that made one from the other.
+    pub filter: Option<ValueFilter>,
+    /// What that filter writes before and after a harmless value.
+    pub around: [String; 2],
+}
+
+impl Inserted {
+    /// Applies the filters from left to right.
+    pub fn new(value: Value, filters: &[ValueFilter]) -> Result<Self, FilterError> {
+        let mut inserted = Self { meant: value.clone(), written: value, ..Self::default() };
+        for filter in filters {
+            let written =
+                Value::bytes(filter.apply(inserted.written.as_bytes(), inserted.written.is_json())?);
+            inserted = match filter {
+                ValueFilter::Line => Self { written, ..inserted },
+                ValueFilter::Base64 | ValueFilter::Urlencode => {
+                    Self { meant: written.clone(), written, ..Self::default() }
+                }
+                _ => Self {
+                    meant: inserted.written,
+                    written,
+                    filter: Some(*filter),
+                    around: filter.quotes().map(str::to_owned),
+                },
+            };
+        }
+        Ok(inserted)
     }
 }
 
@@ -133,7 +164,7 @@ impl Placeholder {
     fn parse(kind: &str, name: &str, has_filters: bool, line: usize) -> Result<Self, TemplateError> {
         let kind = kind.to_owned();
         if !has_filters {
-            return Ok(Self { kind, name: name.to_owned(), filters: Vec::new(), line });
+            return Ok(Self { kind, name: name.to_owned(), filters: Vec::new(), line, is_optional: false });
         }
         let mut words = name.split('|');
         let name = words.next().unwrap_or_default().to_owned();
@@ -144,7 +175,7 @@ impl Placeholder {
                 None => return Err(TemplateError { line, kind, name, filter: word.to_owned() }),
             }
         }
-        Ok(Self { kind, name, filters, line })
+        Ok(Self { kind, name, filters, line, is_optional: false })
     }
 }
 
@@ -169,18 +200,24 @@ fn split_placeholder(bytes: &[u8]) -> Option<(&str, &str, &[u8])> {
 pub struct Value {
     bytes: Arc<Zeroizing<Vec<u8>>>,
     is_json: bool,
+    /// False for the default, which stands for a missing value.
+    exists: bool,
 }
 
 impl Value {
     /// Creates a value from the vault or a collection.
     pub fn bytes(bytes: Zeroizing<Vec<u8>>) -> Self {
-        Self { bytes: Arc::new(bytes), is_json: false }
+        Self { bytes: Arc::new(bytes), is_json: false, exists: true }
     }
 
     /// Converts a stored JSON value: a string to its characters, anything else to its JSON text. `null` is an error.
     pub fn stored(value: &Json) -> Result<Self, ValueError> {
         let text = value.text()?.into_owned();
-        Ok(Self { bytes: Arc::new(Zeroizing::new(text.into_bytes())), is_json: !value.is_string() })
+        Ok(Self {
+            bytes: Arc::new(Zeroizing::new(text.into_bytes())),
+            is_json: !value.is_string(),
+            exists: true,
+        })
     }
 
     pub fn as_bytes(&self) -> &[u8] {
@@ -197,120 +234,6 @@ impl fmt::Debug for Value {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("Value([redacted])")
     }
-}
-
-/// Converts a value for the format of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueFilter {
-    /// A JSON string with its quotes, also valid in YAML. A stored value that is not a string is inserted as JSON.
-    Json,
-    /// A TOML basic string with its quotes.
-    Toml,
-    /// A single-quoted shell word.
-    Shell,
-    Base64,
-    /// The unchanged value, which must be a single line.
-    Line,
-}
-
-/// Why a filter rejects a value. It never contains the value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum FilterError {
-    /// `json` and `toml` require UTF-8.
-    #[error("the value is not UTF-8")]
-    NotText,
-    /// `line` allows no CR, LF or NUL, `shell` no NUL.
-    #[error("the value contains a character that is not allowed here (CR, LF or NUL)")]
-    Forbidden,
-}
-
-impl ValueFilter {
-    pub fn parse(word: &str) -> Option<Self> {
-        match word {
-            "json" => Some(Self::Json),
-            "toml" => Some(Self::Toml),
-            "shell" => Some(Self::Shell),
-            "base64" => Some(Self::Base64),
-            "line" => Some(Self::Line),
-            _ => None,
-        }
-    }
-
-    /// Applies the filter. `is_json` says that the value is JSON text of something other than a string.
-    fn apply(self, value: &[u8], is_json: bool) -> Result<Zeroizing<Vec<u8>>, FilterError> {
-        let text = || std::str::from_utf8(value).map_err(|_| FilterError::NotText);
-        match self {
-            Self::Json if is_json => Ok(Zeroizing::new(value.to_vec())),
-            Self::Json => text().map(|text| quoted(text, json_escape)),
-            Self::Toml => text().map(|text| quoted(text, toml_escape)),
-            Self::Shell => shell(value),
-            Self::Base64 => {
-                let mut out = Zeroizing::new(vec![0; value.len().div_ceil(3) * 4]);
-                // The buffer has exactly the encoded length, so this can't fail.
-                let _ = STANDARD.encode_slice(value, &mut out);
-                Ok(out)
-            }
-            Self::Line if value.iter().any(|byte| matches!(byte, b'\r' | b'\n' | 0)) => {
-                Err(FilterError::Forbidden)
-            }
-            Self::Line => Ok(Zeroizing::new(value.to_vec())),
-        }
-    }
-}
-
-/// An escape has at most six bytes per byte of input, so the buffer never grows and leaves no copy in memory.
-fn quoted(text: &str, escape: fn(char) -> Option<&'static str>) -> Zeroizing<Vec<u8>> {
-    let mut out = Zeroizing::new(Vec::with_capacity(text.len() * 6 + 2));
-    out.push(b'"');
-    for character in text.chars() {
-        if let Some(short) = escape(character) {
-            out.extend_from_slice(short.as_bytes());
-        } else if character < ' ' || character == '\u{7f}' {
-            out.extend_from_slice(format!("\\u{:04x}", u32::from(character)).as_bytes());
-        } else {
-            out.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
-        }
-    }
-    out.push(b'"');
-    out
-}
-
-fn json_escape(character: char) -> Option<&'static str> {
-    match character {
-        // YAML treats these characters as line breaks. JSON allows the escapes.
-        '\u{85}' => Some("\\u0085"),
-        '\u{2028}' => Some("\\u2028"),
-        '\u{2029}' => Some("\\u2029"),
-        other => toml_escape(other),
-    }
-}
-
-fn toml_escape(character: char) -> Option<&'static str> {
-    match character {
-        '"' => Some("\\\""),
-        '\\' => Some("\\\\"),
-        '\n' => Some("\\n"),
-        '\r' => Some("\\r"),
-        '\t' => Some("\\t"),
-        _ => None,
-    }
-}
-
-fn shell(value: &[u8]) -> Result<Zeroizing<Vec<u8>>, FilterError> {
-    if value.contains(&0) {
-        return Err(FilterError::Forbidden);
-    }
-    let mut out = Zeroizing::new(Vec::with_capacity(value.len() * 4 + 2));
-    out.push(b'\'');
-    for byte in value {
-        if *byte == b'\'' {
-            out.extend_from_slice(br"'\''");
-        } else {
-            out.push(*byte);
-        }
-    }
-    out.push(b'\'');
-    Ok(out)
 }
 
 #[cfg(test)]

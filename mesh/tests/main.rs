@@ -13,3 +13,8 @@ mod upgrades;
 mod vault;
 mod wire_fuzzing;
 mod wire_properties;
+
+/// As in the program, whose engine some tests run.
+#[global_allocator]
+static ALLOCATOR: zeroizing_alloc::ZeroAlloc<std::alloc::System> =
+    zeroizing_alloc::ZeroAlloc(std::alloc::System);

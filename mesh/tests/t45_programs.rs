@@ -10,6 +10,7 @@ use std::{
 
 use quartermaster_mesh::engine::program::{ActionError, SystemRunner};
 use quartermaster_mesh::wire::plan::OnChange;
+use quartermaster_mesh::wire::report::ProgramResult::{Done, Failed};
 use quartermaster_mesh::wire::report::{Action, ProgramResult};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
@@ -151,6 +152,19 @@ fn t45_units_of_a_real_service_manager_are_told() {
     if let Some(dir) = env::var_os(UNITS) {
         return tell_units(dir.as_ref());
     }
+    beside_systemd();
+}
+
+#[test]
+fn units_run_with_their_changes_or_the_module_fails() {
+    if let Some(dir) = env::var_os(UNITS) {
+        return change_a_unit(dir.as_ref());
+    }
+    beside_systemd();
+}
+
+/// Runs the current test again, beside its own systemd.
+fn beside_systemd() {
     let skip = |why: &str| require::skip(&format!("needs a service manager ({why})"));
     let Some(groups) = Groups::new() else { require::skip("needs control groups") };
     let dir = tempfile::tempdir().unwrap();
@@ -160,7 +174,7 @@ fn t45_units_of_a_real_service_manager_are_told() {
     fs::set_permissions(dir.path().join("run"), fs::Permissions::from_mode(0o700)).unwrap();
     let at = dir.path().display();
     let runs = format!(
-        "[Unit]\nStartLimitIntervalSec=0\n[Service]\nExecStartPre=/bin/sh -c 'echo started >> {at}/log; test ! -e {at}/fails'\nExecStart=/bin/sleep 1000\nExecReload=/bin/sh -c 'echo reloaded >> {at}/log'\n"
+        "[Service]\nExecStartPre=/bin/sh -c 'echo started >> {at}/log; test ! -e {at}/fails'\nExecStart=/bin/sleep 1000\nExecReload=/bin/sh -c 'echo reloaded >> {at}/log'\n"
     );
     fs::write(units.join("qm-runs.service"), &runs).unwrap();
     fs::write(units.join("qm-stopped.service"), runs).unwrap();
@@ -197,7 +211,7 @@ fn t45_units_of_a_real_service_manager_are_told() {
 /// Runs next to the systemd started by the test above.
 #[tokio::main(flavor = "current_thread")]
 async fn tell_units(dir: &Path) {
-    let machine = SystemRunner { commands: None, is_user: true };
+    let machine = SystemRunner::new(None, true);
     let restart = |unit: &str, start| OnChange::Restart { unit: format!("{unit}.service"), start };
     let reload = |unit: &str, start| OnChange::Reload { unit: format!("{unit}.service"), start };
     let log = || {
@@ -232,8 +246,60 @@ async fn tell_units(dir: &Path) {
     let failed = machine.run(restart("qm-runs", false)).await;
     assert!(matches!(failed, Err(ActionError::Failed(_))), "{failed:?}");
     fs::remove_file(dir.join("fails")).unwrap();
-    assert_eq!(machine.run(restart("qm-runs", true)).await, Ok(()));
+    assert_eq!(machine.run(restart("qm-runs", false)).await, Ok(()));
     assert!(is_active("qm-runs"));
     let unknown = machine.run(restart("qm-nobody", true)).await;
     assert!(matches!(unknown, Err(ActionError::Failed(_))), "{unknown:?}");
+}
+
+/// The engine changes a drop-in of a unit with systemd's default limits.
+fn change_a_unit(dir: &Path) {
+    let systemctl = |arguments: &str| {
+        let done = Command::new("systemctl").arg("--user").args(arguments.split(' ')).output().unwrap();
+        String::from_utf8_lossy(&done.stdout).trim().to_owned()
+    };
+    let (mut engine, units) = (Engine::new(), dir.join("config/systemd/user"));
+    let (seen, drop_in) = (dir.join("seen"), "systemd/user/qm-app.service.d/a.conf");
+    let unit = format!(
+        "[Service]\nEnvironment=LIFE=1000\nExecStart=/bin/sh -c 'echo $$WORKERS > {}; sleep $$LIFE; exit 1'\n",
+        seen.display()
+    );
+    fs::write(units.join("qm-app.service"), unit).unwrap();
+    let folder = PathBuf::from(engine.path(drop_in)).with_file_name("");
+    fs::create_dir_all(&folder).unwrap();
+    std::os::unix::fs::symlink(folder, units.join("qm-app.service.d")).unwrap();
+    systemctl("daemon-reload");
+    let plan = engine.declare(
+        "app",
+        &engine.file(drop_in, r#""owner-at-runtime":"owned","on-change":{"restart":"qm-app.service"}"#),
+    );
+    engine.start();
+    let set = |environment: &str| {
+        let written = engine.write(
+            "app",
+            plan,
+            vec![engine.filled(drop_in, format!("[Service]\nEnvironment={environment}\n").as_bytes())],
+        );
+        written.programs.iter().map(|program| program.result).collect::<Vec<_>>()
+    };
+    // Others use up the limit of five starts in ten seconds.
+    for _ in 0..5 {
+        systemctl("restart qm-app");
+    }
+    for workers in 1..=7 {
+        assert_eq!(set(&format!("WORKERS={workers}")), [Done, Done], "{workers}");
+        eventually_blocking("it runs with the new value", || {
+            fs::read_to_string(&seen).unwrap_or_default().trim() == workers.to_string()
+        });
+        assert_eq!(systemctl("is-active qm-app"), "active");
+    }
+    // It fails at once, and stays failed in the report until a change cures it.
+    assert_eq!(set("LIFE=0"), [Done, Failed]);
+    assert_eq!(set("LIFE=0"), [Failed]);
+    assert_eq!(set("LIFE=1000"), [Done, Done]);
+    // It fails later.
+    systemctl("kill qm-app --signal=KILL");
+    eventually_blocking("it has failed", || systemctl("is-active qm-app") == "failed");
+    assert_eq!(set("LIFE=1000"), [Failed]);
+    assert_eq!((set("LIFE=999"), systemctl("is-active qm-app").as_str()), (vec![Done, Done], "active"));
 }

@@ -43,7 +43,8 @@ fn plans() -> impl Strategy<Value = Plan> {
             attributes: Attributes { mode: Mode::parse(&format!("{mode:04o}")), ..Attributes::default() },
             on_change: seed.then(|| OnChange::Command(vec!["/bin/x".to_owned(), String::new()])),
             filters: seed,
-            format: Format::ALL.get(usize::from(mode % 8)).copied(),
+            engine: quartermaster_mesh::wire::plan::TemplateEngine::ALL[usize::from(mode % 2)],
+            format: Format::ALL.get(usize::from(mode % 15)).copied(),
         });
         let secrets = secrets.into_iter().enumerate().map(|(at, has_path)| SecretPlan {
             name: format!("s{at}"),

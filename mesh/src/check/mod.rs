@@ -3,6 +3,7 @@
 mod format;
 pub(crate) mod plans;
 mod resolve;
+mod secrets;
 
 pub(crate) use resolve::{CheckError, Meaning, ValueFault, Want, binding, provision_of, secret_of};
 
@@ -10,9 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::resolve::{meaning, similar_name};
 use crate::archive::Templates;
+use crate::encoding::Encoding;
+use crate::template::jinja::JinjaTemplate;
 use crate::template::{Placeholder, Template};
 use crate::wire::Kind;
-use crate::wire::plan::{Contents, Format, Mode, Plan, WriteMode};
+use crate::wire::plan::{Contents, FilePlan, Format, Managed, Mode, Plan, TemplateEngine, WriteMode};
 use crate::wire::records::Need;
 use crate::wire::registry::RegistryEntry;
 
@@ -48,6 +51,8 @@ pub struct Prepared {
     pub items: Vec<PreparedItem>,
     /// All values that are needed from elsewhere.
     pub wants: BTreeSet<Want>,
+    /// Those of them that no template has a default for.
+    pub required: BTreeSet<Want>,
 }
 
 /// Checks a plan with its templates. Fails with the first permanent error.
@@ -65,12 +70,13 @@ pub fn prepare(
         let want = Want::Vault(secret);
         // Every secret that the plan names is requested, even if no template uses it yet.
         prepared.wants.insert(want.clone());
+        prepared.required.insert(want.clone());
         if let Some(path) = path.clone() {
             prepared.files.push(PreparedFile { path, filled: ContentSource::Value(want), sensitive: true });
         }
     }
     for (file, source) in plan.contents.files.iter().zip(sources.files) {
-        let meanings = meanings(node, module, plan, &source, &mut prepared.wants)?;
+        let meanings = meanings(node, module, plan, &source, &mut prepared)?;
         let is = |kind| move |meaning: &Meaning| meaning.kind() == kind;
         let has_consumers = meanings.iter().any(is(Kind::Consumers));
         let sensitive = has_consumers || meanings.iter().any(is(Kind::Secret));
@@ -88,7 +94,7 @@ pub fn prepare(
         prepared.files.push(PreparedFile { path: file.path.clone(), filled, sensitive });
     }
     for (item, source) in plan.contents.items.iter().zip(sources.items) {
-        let meanings = meanings(node, module, plan, &source, &mut prepared.wants)?;
+        let meanings = meanings(node, module, plan, &source, &mut prepared)?;
         for (placeholder, meaning) in source.template.placeholders().zip(&meanings) {
             let what = match meaning.kind() {
                 Kind::Secret => "items are stored in a bucket and cannot contain secrets",
@@ -119,9 +125,9 @@ pub fn faults(node: &str, module: &str, plan: &Plan, sources: ParsedTemplates) -
 
 impl ParsedTemplate {
     /// The error for one of the template's placeholders. `near` is a similar name that exists.
-    fn fault(&self, found: &Placeholder, what: &'static str, near: Option<String>) -> CheckError {
+    fn fault(&self, found: &Placeholder, what: &str, near: Option<String>) -> CheckError {
         let Placeholder { line, kind, name, .. } = found.clone();
-        CheckError::Placeholder { template: self.name.clone(), line, kind, name, what, near }
+        CheckError::Placeholder { template: self.name.clone(), line, kind, name, what: what.into(), near }
     }
 }
 
@@ -130,14 +136,15 @@ fn meanings(
     module: &str,
     plan: &Plan,
     source: &ParsedTemplate,
-    wants: &mut BTreeSet<Want>,
+    prepared: &mut Prepared,
 ) -> Result<Vec<Meaning>, CheckError> {
     let mut found = Vec::new();
     for placeholder in source.template.placeholders() {
         let meaning = meaning(module, node, plan, placeholder)
             .map_err(|what| source.fault(placeholder, what, similar_name(plan, placeholder)))?;
         if let Meaning::Want(want) | Meaning::Bound(want, _) = &meaning {
-            wants.insert(want.clone());
+            prepared.wants.insert(want.clone());
+            prepared.required.extend(Some(want.clone()).filter(|_| !placeholder.is_optional));
         }
         found.push(meaning);
     }
@@ -149,9 +156,14 @@ fn meanings(
 pub struct ParsedTemplate {
     /// Name in the archive.
     pub name: String,
+    /// For Jinja, only the values that it refers to.
     pub template: Template,
+    jinja: Option<JinjaTemplate>,
     /// Declared format of the filled text.
     pub format: Option<Format>,
+    managed: Option<Managed>,
+    /// The path of its file, or nothing for an item.
+    path: String,
 }
 
 /// The templates of a plan, in the order of its files and items.
@@ -163,17 +175,27 @@ pub struct ParsedTemplates {
 
 /// Parses every template that the plan names. Fails if the archive lacks one, or if a filter is unknown.
 pub fn read(contents: &Contents, templates: &Templates) -> Result<ParsedTemplates, CheckError> {
-    let source = |name: &str, filters: bool, format: Option<Format>| {
-        let Some(bytes) = templates.get(name) else {
-            return Err(CheckError::Missing { template: name.to_owned() });
+    let source = |name: &str, file: Option<&FilePlan>, format: Option<Format>| {
+        let template = name.to_owned();
+        let Some(bytes) = templates.get(name) else { return Err(CheckError::Missing { template }) };
+        let managed = file.and_then(|file| {
+            if let WriteMode::Managed(managed) = &file.write { Some(managed.clone()) } else { None }
+        });
+        // The part of a managed file gets the encoding of that file.
+        let decoded = managed.as_ref().map(|_| Encoding::Bytes.encode(&Encoding::decode(bytes).1));
+        let bytes = decoded.as_deref().unwrap_or(bytes);
+        let (parsed, jinja) = if file.is_some_and(|file| file.engine == TemplateEngine::Jinja) {
+            let jinja = JinjaTemplate::parse(bytes).map_err(|error| CheckError::Jinja { template, error })?;
+            (jinja.references(), Some(jinja))
+        } else {
+            let parsed = Template::parse(bytes, file.is_some_and(|file| file.filters));
+            (parsed.map_err(|error| CheckError::Filter { template, error })?, None)
         };
-        match Template::parse(bytes, filters) {
-            Ok(template) => Ok(ParsedTemplate { name: name.to_owned(), template, format }),
-            Err(error) => Err(CheckError::Filter { template: name.to_owned(), error }),
-        }
+        let path = file.map(|file| file.path.clone()).unwrap_or_default();
+        Ok(ParsedTemplate { name: name.to_owned(), template: parsed, jinja, format, managed, path })
     };
-    let files = contents.files.iter().map(|file| source(&file.template, file.filters, file.filled_format()));
-    let items = contents.items.iter().map(|item| source(&item.template, false, item.format));
+    let files = contents.files.iter().map(|file| source(&file.template, Some(file), file.filled_format()));
+    let items = contents.items.iter().map(|item| source(&item.template, None, item.format));
     Ok(ParsedTemplates { files: files.collect::<Result<_, _>>()?, items: items.collect::<Result<_, _>>()? })
 }
 
@@ -215,4 +237,6 @@ fn owner(kind: &str, name: &str, plan: &Plan, registry: &BTreeMap<Kind, Registry
 }
 
 #[cfg(test)]
-mod tests;
+mod jinja_tests;
+#[cfg(test)]
+pub(crate) mod tests;

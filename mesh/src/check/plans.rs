@@ -1,8 +1,11 @@
 //! Checks of whole plans, for the operator's commands with and without a broker.
 
 use crate::archive::Templates;
+use crate::template::near_misses;
 use crate::wire::is_bucket_name;
-use crate::wire::plan::{Digest, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan};
+use crate::wire::plan::{
+    Digest, Format, MergeMode, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan, WriteMode,
+};
 
 /// Creates the plan for a node. The node's placement values take precedence over those of the module file.
 pub(crate) fn plan_for(
@@ -16,7 +19,28 @@ pub(crate) fn plan_for(
         placed.entry(*kind).or_default().extend(values.clone());
     }
     let templates = TemplatesPlan { reference, digest };
-    Plan { templates, placement: placed, contents: file.contents.clone() }
+    let mut contents = file.contents.clone();
+    for file in &mut contents.files {
+        if let WriteMode::Managed(managed) = &mut file.write
+            && managed.format == Format::Yaml
+        {
+            managed.merge.get_or_insert(MergeMode::Path);
+        }
+    }
+    Plan { templates, placement: placed, contents }
+}
+
+/// Returns what is probably a mistake in the templates of a plan.
+pub(crate) fn plan_warnings(plan: &Plan, templates: &Templates) -> Vec<String> {
+    let sources = super::read(&plan.contents, templates).unwrap_or_default();
+    let mut warnings = Vec::new();
+    for source in sources.files.iter().chain(&sources.items) {
+        let bytes = templates.get(&source.name).map_or(&[][..], |bytes| bytes);
+        let mut found = near_misses(bytes, &source.template, source.jinja.is_some());
+        found.extend(source.unfiltered_secrets());
+        warnings.extend(found.iter().map(|what| format!("template `{}`, {what}", source.name)));
+    }
+    warnings
 }
 
 /// Returns all permanent errors of a plan with its templates.

@@ -4,6 +4,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::suggest::{hint, misspells};
 
 use crate::managed::ManagedError;
+use crate::template::jinja::JinjaError;
 use crate::template::{FilterError, Placeholder, TemplateError};
 use crate::wire::Kind;
 use crate::wire::plan::{Plan, ProvisionPlan};
@@ -17,6 +18,8 @@ pub enum CheckError {
     Missing { template: String },
     #[error("template `{}`, {error}", escape_bounded(template, 120))]
     Filter { template: String, error: TemplateError },
+    #[error("template `{}`, {error}", escape_bounded(template, 120))]
+    Jinja { template: String, error: JinjaError },
     #[error("template `{}`: {error}", escape_bounded(template, 120))]
     Format { template: String, error: ManagedError },
     #[error(
@@ -31,7 +34,7 @@ pub enum CheckError {
         line: usize,
         kind: String,
         name: String,
-        what: &'static str,
+        what: Box<str>,
         /// A similar name that exists.
         near: Option<String>,
     },

@@ -8,7 +8,7 @@ use crate::wire::value::Json;
 use crate::{archive::Templates, template::Value};
 
 /// Returns a plan with these members.
-fn plan(members: &str) -> Plan {
+pub fn plan(members: &str) -> Plan {
     let text = format!(
         r#"{{"node":"web1","module":"forge","provisioning":{{"templates":{{"reference":"file:/t","digest":"sha256:{}"}},{members}}}}}"#,
         "0".repeat(64)
@@ -21,7 +21,7 @@ fn plan(members: &str) -> Plan {
     }
 }
 
-fn templates(texts: &[(&str, &str)]) -> Templates {
+pub fn templates(texts: &[(&str, &str)]) -> Templates {
     texts.iter().map(|(name, text)| ((*name).to_owned(), text.as_bytes().into())).collect()
 }
 
@@ -271,7 +271,8 @@ fn a_value_cannot_change_other_settings_of_its_file() {
         let what = "its value would change other settings or make the text invalid";
         let template_line = template.lines().position(|line| line.contains("${")).unwrap() + 1;
         let expected = format!("template `a`, line {template_line}: config a: {what}");
-        assert_eq!(filled(format, template, &[("a", value)]), Err(expected), "{format} {value}");
+        let error = filled(format, template, &[("a", value)]).unwrap_err();
+        assert!(error.starts_with(&expected) && error.contains("filter"), "{format} {value}: {error}");
     }
 }
 
@@ -336,4 +337,104 @@ fn a_value_may_be_anything_that_stays_in_its_place() {
 fn a_template_without_the_declared_format_is_refused_before_any_value_is_there() {
     let error = filled("json", "{\"a\":${config:a}\n", &[]).unwrap_err();
     assert!(error.starts_with("template `a`: the new content is not json: it is not valid JSON"), "{error}");
+}
+
+/// Fills a template of either engine with the secret `v`.
+pub fn fill_secret(format: &str, template: &str, secret: &[u8]) -> Result<Vec<u8>, String> {
+    let engine = if template.contains("{{") { "jinja" } else { "placeholders" };
+    let members = format!(
+        r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"owned","filters":true,"engine":"{engine}","format":"{format}"}}],"secrets":[{{"name":"v"}}]"#
+    );
+    let prepared = checked(&members, template, "")?;
+    let ContentSource::Template(source, meanings) = &prepared.files[0].filled else { panic!("no template") };
+    let values = vec![Value::bytes(secret.to_vec().into()); meanings.len()];
+    source.fill(meanings, &values).map(|text| text.to_vec()).map_err(|error| error.to_string())
+}
+
+#[test]
+fn secrets_that_were_right_still_work() {
+    for (format, template, secret) in [
+        ("ini", "[db]\npassword = ${secret:v}\n", "YWJj+/8=="),
+        ("ini", "[db]\npassword = ${secret:v}\n", "s3cret! 50%"),
+        ("ini", "[db]\nurl = pg://u:${secret:v}@db/x\n", "p-4_X"),
+        ("ini", "[client]\npassword = ${secret:v|json}\n", "a#b;c"),
+        ("ini", "PASSWORD=${secret:v|shell}\n", "it's $x"),
+        ("json", "{\"pin\":${secret:v}}", "1234"),
+        ("json", "{\"key\":${secret:v}}", "{\"id\":\"x\"}"),
+        ("yaml", "key: ${secret:v}\n", "{\"id\":\"x\"}"),
+        ("yaml", "key: ${secret:v|base64}\n", "\0\u{1}x"),
+        ("yaml", "run: login ${secret:v|shell}\n", "it's"),
+        ("yaml", "cfg: |\n  {\"pw\":${secret:v|json}}\n", "a\"b"),
+        ("yaml", "url: pg://u:${secret:v|urlencode}@db\n", "a #b"),
+        ("yaml", "pin: ${secret:v|raw}\n", "1234"),
+        ("yaml", "key: |\n  {{ secret.v | indent(2) }}\nnext: 1\n", "-----BEGIN\nab\n-----END\n"),
+        ("yaml", "key: |\n{{ secret.v | indent(2, first=true) }}\n", "a\n\nb"),
+    ] {
+        assert_eq!(fill_secret(format, template, secret.as_bytes()).err(), None, "{template}");
+    }
+    assert!(
+        fill_secret("yaml", "url: pg://u:${secret:v|json}@db\n", b"a").unwrap_err().contains("`urlencode`")
+    );
+}
+
+#[test]
+fn check_refuses_what_no_machine_could_write() {
+    let check = |format: &str, template: &str| {
+        let file = format!(
+            r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"managed","managed":{{"format":"{format}"}}}}]"#
+        );
+        checked(&file, template, "").err().unwrap_or_default()
+    };
+    for template in [
+        "[mysqld]\nskip-name-resolve\n",
+        "[Service]\nExecStart=\nExecStart=/bin/true\n",
+        "[a]\nlist = one\n  two\n",
+        "\u{feff}[a]\r\nport: 2\r\n",
+    ] {
+        assert_eq!(check("ini", template), "");
+    }
+    for (format, template, words) in [
+        ("python", "[a]\nx = 1\nX = 2\n", "twice (line 3)"),
+        ("env", "A=1\nreboot\n", "neither a section"),
+        ("json", "[${config:a}]", "its root is not a mapping"),
+        ("yaml", "a: 1\n---\nb: 2\n", "several documents"),
+    ] {
+        assert!(check(format, template).contains(words), "{}", check(format, template));
+    }
+}
+
+#[test]
+fn probable_mistakes_are_warned_about() {
+    let warnings = |members: &str, template: &str| {
+        let file = format!(
+            r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"owned"{members}}}],"secrets":[{{"name":"v"}}]"#
+        );
+        plans::plan_warnings(&plan(&file), &templates(&[("a", template)])).join("\n")
+    };
+    let (yaml, jinja) = (r#","format":"yaml","filters":true"#, r#","format":"toml","engine":"jinja""#);
+    for (members, template, words) in [
+        ("", "\n${config:v|json}", "line 2: all of `v|json` is the name of the value: filters need"),
+        ("", "${config:v:-5}", "for a default"),
+        ("", "{{ config.v }}", "Jinja needs"),
+        (yaml, "a: ${secret:v}", "use the filter `json`"),
+        (jinja, "a = {{ secret.v }}", "use the filter `toml`"),
+        (jinja, "a = ${config:v}", "in Jinja"),
+    ] {
+        assert!(warnings(members, template).contains(words), "{template}: {}", warnings(members, template));
+    }
+    for miss in [
+        "${Config:v}",
+        "${config: v}",
+        "${ config:v}",
+        "${config.v}",
+        "${config:v",
+        "${config:}",
+        "$config:v",
+        "$(secret:v)",
+        "{config:v}",
+    ] {
+        assert!(warnings("", miss).contains("a placeholder has the form"), "{miss}");
+    }
+    let fine = "${config:v} $${config:v} ${PORT:-80} ${DIR} ${SHELL} ${dir:0:2} {port: 80} config: a.config.b ${secret:v}";
+    assert_eq!(warnings("", fine) + &warnings(yaml, "a: ${secret:v|json}"), "");
 }

@@ -165,7 +165,7 @@ fn warn(done: &AssignResult) {
         let conflict = format!("{} also belongs to {}", escaped(path), escaped(other));
         say(&format!("warning: {conflict}; the engine uses the module whose name sorts first\n"));
     }
-    for what in &done.unserved {
+    for what in done.unserved.iter().chain(&done.warnings) {
         say(&format!("warning: {}\n", escaped(what)));
     }
 }
@@ -197,7 +197,7 @@ fn pack_checked(
 
 /// Reads a module's file. Unknown members are printed.
 fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
-    let (file, unknown) = read_module_file(&read_file(path)?)
+    let (file, unknown) = read_module_file(&crate::offline::read_document(path)?)
         .map_err(|fault| MeshError::refused(format!("{}: {fault}", path.display())))?;
     for place in unknown {
         let place = escaped(&place);
@@ -266,13 +266,17 @@ fn print_findings(found: &[Findings], is_json: bool, out: &mut Out) -> Exit {
         found.needs.iter().map(|(need, by)| format!("{need}, used by {}", by.join(", "))).collect()
     };
     if is_json {
-        let file = |found: &Findings| json!({"file": found.file, "faults": found.faults, "unknown": found.unknown, "needs": needs(found)});
+        let file = |found: &Findings| json!({"file": found.file, "faults": found.faults, "warnings": found.warnings, "unknown": found.unknown, "needs": needs(found)});
         print_json(out, &json!({"ok": count == 0, "files": found.iter().map(file).collect::<Value>()}));
     } else {
         for found in found {
             let needs = needs(found);
-            let sections =
-                [("fault:", &found.faults), ("unknown member:", &found.unknown), ("needs", &needs)];
+            let sections = [
+                ("fault:", &found.faults),
+                ("warning:", &found.warnings),
+                ("unknown member:", &found.unknown),
+                ("needs", &needs),
+            ];
             for (label, lines) in sections {
                 for line in lines {
                     out.text(&format!("{}: {label} {}\n", found.file.display(), escaped(line)));

@@ -92,6 +92,11 @@ pub fn summarize(report: &Report) -> String {
                     parts.push(format!("{} {word}", counted(count, "program")));
                 }
             }
+            parts.extend(
+                files
+                    .iter()
+                    .filter_map(|file| Some(escaped(&format!("{}: {}", file.path, file.note.as_ref()?)))),
+            );
             if parts.is_empty() { "no files".to_owned() } else { parts.join(", ") }
         }
         Outcome::Waiting { waiting } => {

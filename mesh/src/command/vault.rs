@@ -25,6 +25,7 @@ use crate::vault::service::{
 use crate::vault::{SecretValue, StoreKey, service};
 use crate::wire::accounts::Account;
 use crate::wire::vault::MAX_VALUE;
+use quartermaster_runtime::cli::out::say;
 
 const STORE: &str = "/var/lib/quartermaster-vault/store";
 /// Name of the systemd credential with the token for an external store.
@@ -108,6 +109,9 @@ pub enum VaultCommand {
         /// Give it to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
+        /// Remove spaces and line breaks from its start and end
+        #[arg(long)]
+        trim: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
@@ -223,8 +227,14 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
                 Ok("encrypted with the new key\n".to_owned())
             });
         }
-        Some(VaultCommand::Set { name, now, socket }) => match read_value(io::stdin().lock()) {
-            Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
+        Some(VaultCommand::Set { name, now, trim, socket }) => match read_value(io::stdin().lock()) {
+            Ok(value) => {
+                let value = if *trim { SecretValue::new(trimmed(value.expose()).to_vec()) } else { value };
+                if let Some(doubt) = doubt(value.expose()) {
+                    say(&format!("warning: {doubt}\n"));
+                }
+                (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false)
+            }
             Err(error) => return fail(&error),
         },
         Some(VaultCommand::Rotate { name, random, now, socket }) => {
@@ -334,6 +344,25 @@ fn read_value(input: impl Read) -> Result<SecretValue, String> {
         return Err(format!("a value can have at most {MAX_VALUE} bytes"));
     }
     Ok(SecretValue::new(bytes))
+}
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+fn trimmed(value: &[u8]) -> &[u8] {
+    value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii()
+}
+
+/// What `echo` and editors add to a value. Several lines, such as PEM, usually end with a newline.
+fn doubt(value: &[u8]) -> Option<&'static str> {
+    if value.trim_ascii().is_empty() {
+        Some("the value is empty or only white space")
+    } else if value.starts_with(BYTE_ORDER_MARK) {
+        Some("the value begins with a byte order mark, which is stored too; --trim removes it")
+    } else if value.ends_with(b"\n") && !value.trim_ascii_end().contains(&b'\n') {
+        Some("the value ends with a newline, which is stored too; --trim removes it")
+    } else {
+        None
+    }
 }
 
 /// Sends a request to a running vault.

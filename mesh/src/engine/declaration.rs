@@ -108,7 +108,7 @@ fn declared_files(contents: &Contents) -> Result<Vec<DeclaredFile>, PathError> {
 fn merge_mode(mode: &WriteMode) -> WriteMode {
     match mode {
         WriteMode::Managed(managed) if managed.format != Format::Block => {
-            WriteMode::Managed(Managed::from(managed.format))
+            WriteMode::Managed(Managed { merge: managed.merge, ..managed.format.into() })
         }
         other => other.clone(),
     }
@@ -197,7 +197,7 @@ impl Declarations {
 }
 
 /// The declared owner, group and mode. `None` if not declared.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DeclaredAttributes {
     pub user: Option<u32>,
     pub group: Option<u32>,
@@ -234,6 +234,30 @@ impl DeclaredAttributes {
         let mode = self.mode.or(before.map(|before| before.mode)).unwrap_or(ORDINARY);
         let has_new_owner = before.is_some_and(|before| (before.user, before.group) != (user, group));
         FileAttributes { user, group, mode: if has_new_owner { mode & !SET_ID } else { mode } }
+    }
+
+    /// The mode for an existing managed file with a secret: its own, unless other users have access.
+    pub(crate) const fn private_mode(had: u32) -> u32 {
+        if had & OTHERS == 0 { had } else { had & !0o077 }
+    }
+
+    /// Adds the attributes that a file has now and is about to lose, unless an earlier value is known.
+    pub(crate) fn with_replaced(self, had: FileAttributes, gets: FileAttributes) -> Self {
+        let old = |known: Option<u32>, had: u32, gets: u32| known.or(Some(had)).filter(|old| *old != gets);
+        Self {
+            user: old(self.user, had.user, gets.user),
+            group: old(self.group, had.group, gets.group),
+            mode: old(self.mode, had.mode, gets.mode),
+        }
+    }
+
+    /// Gives a file these attributes back.
+    pub(crate) fn restore(self, has: FileAttributes) -> FileAttributes {
+        FileAttributes {
+            user: self.user.unwrap_or(has.user),
+            group: self.group.unwrap_or(has.group),
+            mode: self.mode.unwrap_or(has.mode),
+        }
     }
 
     /// True if the attributes match everything that is declared.

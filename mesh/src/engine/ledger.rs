@@ -1,6 +1,7 @@
 //! A database of what the engine did: the files it wrote, the folders it created, and the programs it still has to notify.
 
 mod migrate;
+mod taken;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,13 +12,15 @@ use std::path::{Path, PathBuf};
 use redb::{Builder, Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 
+use self::taken::{TAKEN, TakenKey};
+use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::format::NewerFormat;
-use crate::managed::Keys;
+use crate::managed::{Claims, Keys, Taken};
 use crate::wire::plan::{Format, OnChange, WriteMode};
 
 /// A file that the engine wrote, or that already had the requested content.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRecord {
     pub module: String,
     pub write: WriteMode,
@@ -30,14 +33,32 @@ pub struct FileRecord {
     pub attributes: FileAttributes,
     /// The engine created the file. False if it already existed.
     pub created: bool,
+    /// Stored encrypted, in its own table.
+    #[serde(skip)]
+    pub taken: Taken,
+    /// The owner, group and mode that a managed file had, as far as the engine changed them.
+    #[serde(default)]
+    pub replaced: DeclaredAttributes,
+    /// The engine's part has a secret.
+    #[serde(default)]
+    pub is_private: bool,
 }
 
 impl FileRecord {
-    /// True if the file was written in this way. Only blocks have markers.
+    pub(crate) fn claims(&self) -> Claims {
+        Claims { keys: self.keys.clone(), taken: self.taken.clone(), is_changed: false }
+    }
+
+    pub(crate) fn set_claims(&mut self, claims: Claims) {
+        (self.keys, self.taken) = (claims.keys, claims.taken);
+    }
+
+    /// True if the file was written in this way. Only blocks have markers, and all dialects of INI have the same keys.
     pub(crate) fn is_written_as(&self, write: &WriteMode) -> bool {
         match (&self.write, write) {
             (WriteMode::Managed(was), WriteMode::Managed(is)) if was.format != Format::Block => {
-                was.format == is.format
+                was.format == is.format && was.replaces() == is.replaces()
+                    || was.format.is_ini() && is.format.is_ini()
             }
             (was, is) => was == is,
         }
@@ -245,8 +266,9 @@ impl LedgerStore {
         transaction.open_table(FOLDERS)?;
         transaction.open_table(OWED)?;
         transaction.open_table(UNREADABLE)?;
+        transaction.open_table(TAKEN)?;
         transaction.commit()?;
-        let ledger = read(&database)?;
+        let ledger = read(&database, path)?;
         Self::keep_unreadable(&database, &ledger.unreadable)?;
         Ok(Self { path: path.to_owned(), database: Some(database), ledger })
     }
@@ -284,7 +306,7 @@ impl LedgerStore {
             *self = Self::open(&self.path)?;
         }
         if let Some(database) = self.database.take() {
-            Self::commit(&database, &changes)?;
+            self.commit(&database, &changes)?;
             self.database = Some(database);
         }
         for change in changes {
@@ -293,19 +315,26 @@ impl LedgerStore {
         Ok(())
     }
 
-    fn commit(database: &Database, changes: &[LedgerChange]) -> Result<(), LedgerError> {
+    fn commit(&self, database: &Database, changes: &[LedgerChange]) -> Result<(), LedgerError> {
         let transaction = database.begin_write()?;
         {
             let mut files = transaction.open_table(FILES)?;
             let mut folders = transaction.open_table(FOLDERS)?;
             let mut pending = transaction.open_table(OWED)?;
+            let (mut taken, mut key) = (transaction.open_table(TAKEN)?, TakenKey::beside(&self.path));
             for change in changes {
                 match change {
                     LedgerChange::File { path, record: Some(record) } => {
+                        if record.taken == Taken::default() {
+                            taken.remove(path.as_str())?;
+                        } else {
+                            taken.insert(path.as_str(), key.seal(&record.taken)?.as_slice())?;
+                        }
                         files.insert(path.as_str(), json(record)?.as_str())?;
                     }
                     LedgerChange::File { path, record: None } => {
                         files.remove(path.as_str())?;
+                        taken.remove(path.as_str())?;
                     }
                     LedgerChange::Folder { path, is_ours: true } => {
                         folders.insert(path.as_str(), ())?;
@@ -335,7 +364,7 @@ fn json(value: &impl serde::Serialize) -> Result<String, LedgerError> {
     serde_json::to_string(value).map_err(|error| LedgerError::Corrupt { detail: error.to_string() })
 }
 
-fn read(database: &Database) -> Result<EngineLedger, LedgerError> {
+fn read(database: &Database, file: &Path) -> Result<EngineLedger, LedgerError> {
     let mut ledger = EngineLedger::default();
     let transaction = database.begin_read()?;
     let mut enter =
@@ -343,11 +372,15 @@ fn read(database: &Database) -> Result<EngineLedger, LedgerError> {
             Ok(change) => ledger.apply(change),
             Err(why) => ledger.unreadable.push(UnreadableRow { table, key, module, text, why }),
         };
+    let (taken, mut key) = (transaction.open_table(TAKEN)?, TakenKey::beside(file));
     for row in transaction.open_table(FILES)?.iter()? {
         let (path, text) = row?;
         let (path, text) = (path.value(), text.value());
+        let sealed = taken.get(path)?;
         let change = file_path(path).and_then(|path| {
-            let record = serde_json::from_str(text).map_err(|error| error.to_string())?;
+            let mut record: Box<FileRecord> =
+                serde_json::from_str(text).map_err(|error| error.to_string())?;
+            record.taken = sealed.map(|sealed| key.open(sealed.value())).transpose()?.unwrap_or_default();
             Ok(LedgerChange::File { path, record: Some(record) })
         });
         let module = change.is_err().then(|| module_in(text)).flatten();

@@ -11,6 +11,8 @@ pub(crate) mod disk;
 pub mod ledger;
 pub mod program;
 pub mod service;
+mod shared;
+mod units;
 
 #[cfg(test)]
 mod tests;

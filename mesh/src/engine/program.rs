@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use quartermaster_kit::text::escape_bounded;
-use quartermaster_runtime::child::system_tool;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use super::units::UnitManager;
 use crate::wire::plan::OnChange;
 use crate::wire::rollout::ProgramHealth;
 
@@ -35,34 +34,27 @@ impl ActionError {
 /// Runs actions through systemd and the allowed commands.
 pub struct SystemRunner {
     /// The folder of allowed commands. Without one, no command can be run.
-    pub commands: Option<PathBuf>,
-    /// Use the user's systemd instance instead of the system's.
-    pub is_user: bool,
+    commands: Option<PathBuf>,
+    pub(super) units: UnitManager,
 }
 
-/// Timeout for a unit to restart or reload.
-const UNIT_LIMIT: Duration = Duration::from_secs(90);
-/// Maximum length of an error of `systemctl`, in characters.
-const MAX_ERROR: usize = 200;
 /// Timeout of a check command.
 const CHECK_LIMIT: Duration = Duration::from_secs(10);
-/// This folder exists if systemd is the init system.
-const BOOTED: &str = "/run/systemd/system";
 
 impl SystemRunner {
+    /// With `is_user`, it uses the user's instance of systemd instead of the system's.
+    pub fn new(commands: Option<PathBuf>, is_user: bool) -> Self {
+        Self { commands, units: UnitManager::new(is_user) }
+    }
+
     /// Runs an action and waits for its end, with a timeout.
     pub async fn run(&self, action: OnChange) -> Result<(), ActionError> {
-        let (unit, is_restart, start) = match action {
-            OnChange::Command(words) => {
-                return run_allowed(self.commands.as_deref(), &words).await;
-            }
-            OnChange::Restart { unit, start } => (unit, true, start),
-            OnChange::Reload { unit, start } => (unit, false, start),
-        };
-        if !self.is_user && !Path::new(BOOTED).exists() {
-            return Err(ActionError::Skipped("this machine does not run systemd".to_owned()));
+        match &action {
+            _ if action == daemon_reload() => self.units.reload_all().await,
+            OnChange::Command(words) => run_allowed(self.commands.as_deref(), words).await,
+            OnChange::Restart { unit, start } => self.units.notify(unit, true, *start).await,
+            OnChange::Reload { unit, start } => self.units.notify(unit, false, *start).await,
         }
-        self.notify(&unit, is_restart, start).await
     }
 
     /// Returns the state of the units in these actions, and runs the check command if there is one.
@@ -70,7 +62,7 @@ impl SystemRunner {
         let mut health = ProgramHealth::default();
         for action in in_order(actions) {
             if let OnChange::Restart { unit, .. } | OnChange::Reload { unit, .. } = action {
-                let invocation = self.invocation(&unit).await;
+                let invocation = self.units.invocation(&unit).await;
                 health.units.insert(unit, invocation);
             }
         }
@@ -85,52 +77,9 @@ impl SystemRunner {
         };
         health
     }
-
-    /// Restarts or reloads the unit. A stopped one is only started with `start`; it reads its files when it starts anyway.
-    async fn notify(&self, unit: &str, is_restart: bool, start: bool) -> Result<(), ActionError> {
-        let state = self.systemctl(unit, &["show", "--property=LoadState,ActiveState"]).await?;
-        if property(&state, "LoadState") == "not-found" {
-            return Err(ActionError::Failed(format!("the unit {unit} does not exist")));
-        }
-        if !start && matches!(property(&state, "ActiveState"), "inactive" | "failed" | "deactivating") {
-            return Ok(());
-        }
-        let verb = match (is_restart, start) {
-            (true, true) => "restart",
-            (true, false) => "try-restart",
-            (false, true) => "reload-or-restart",
-            (false, false) => "reload",
-        };
-        self.systemctl(unit, &[verb]).await.map(drop)
-    }
-
-    /// An ID that changes with each start of the unit; `None` if it isn't active.
-    async fn invocation(&self, unit: &str) -> Option<String> {
-        let state = self.systemctl(unit, &["show", "--property=ActiveState,InvocationID"]).await.ok()?;
-        matches!(property(&state, "ActiveState"), "active" | "reloading")
-            .then(|| property(&state, "InvocationID").to_owned())
-    }
-
-    /// Runs `systemctl` for this unit and returns its output.
-    async fn systemctl(&self, unit: &str, arguments: &[&str]) -> Result<String, ActionError> {
-        let mut command = Command::from(system_tool("systemctl"));
-        command.args(self.is_user.then_some("--user")).arg("--no-ask-password");
-        command.args(arguments).args(["--", unit]).stdin(Stdio::null()).kill_on_drop(true);
-        Err(ActionError::Failed(match timeout(UNIT_LIMIT, command.output()).await {
-            Ok(Ok(output)) if output.status.success() => {
-                return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-            }
-            Ok(Ok(output)) => match String::from_utf8_lossy(&output.stderr).lines().next() {
-                Some(error) => escape_bounded(error, MAX_ERROR),
-                None => format!("systemctl ended with {}", output.status),
-            },
-            Ok(Err(error)) => format!("could not start systemctl: {error}"),
-            Err(_) => format!("it was not finished after {} s", UNIT_LIMIT.as_secs()),
-        }))
-    }
 }
 
-/// Returns the actions to run, without duplicates: first restarts, then reloads, then commands.
+/// Returns the actions to run, without duplicates: first the reload of systemd, then restarts, then reloads, then commands.
 ///
 /// A restart of a unit replaces its reload. If any action on a unit also starts it, the result does too.
 pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
@@ -140,6 +89,7 @@ pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
         match action {
             OnChange::Restart { unit, start } => *restarts.entry(unit.clone()).or_default() |= *start,
             OnChange::Reload { unit, start } => *reloads.entry(unit.clone()).or_default() |= *start,
+            _ if *action == daemon_reload() => {}
             OnChange::Command(words) => {
                 commands.insert(words.clone());
             }
@@ -150,7 +100,13 @@ pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
     }
     let restarts = restarts.into_iter().map(|(unit, start)| OnChange::Restart { unit, start });
     let reloads = reloads.into_iter().map(|(unit, start)| OnChange::Reload { unit, start });
-    restarts.chain(reloads).chain(commands.into_iter().map(OnChange::Command)).collect()
+    let first = Some(daemon_reload()).filter(|reload| pending.contains(reload));
+    first
+        .into_iter()
+        .chain(restarts)
+        .chain(reloads)
+        .chain(commands.into_iter().map(OnChange::Command))
+        .collect()
 }
 
 /// True if running `done` also completes `pending`: a restart includes a reload of the same unit.
@@ -165,9 +121,18 @@ pub(crate) fn completes(done: &OnChange, pending: &OnChange) -> bool {
     }
 }
 
-/// Finds a property in the output of `systemctl show`.
-fn property<'a>(shown: &'a str, name: &str) -> &'a str {
-    shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+/// The action that makes systemd read its units again. No plan can name it, because commands there have absolute paths.
+fn daemon_reload() -> OnChange {
+    OnChange::Command(["systemctl", "daemon-reload"].map(str::to_owned).to_vec())
+}
+
+/// The action that a change of this file needs, if it is a unit or a drop-in.
+pub(crate) fn reload_for(path: &str) -> Option<OnChange> {
+    ["/systemd/system/", "/systemd/user/"].iter().any(|folder| path.contains(folder)).then(daemon_reload)
+}
+
+pub(super) fn system_command(name: &str) -> Command {
+    quartermaster_runtime::child::system_tool(name).into()
 }
 
 /// Timeout of a command. After that, its whole process group is killed.

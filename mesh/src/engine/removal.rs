@@ -7,9 +7,10 @@ use super::disk::{
     ExistingFile, FilePath, OpenFolder, RemoveEffect, UnsyncedFile, remove_file, remove_folder,
 };
 use super::ledger::{FileRecord, LedgerChange, LedgerError};
+use super::shared::damaged;
 use super::writer::{FileWriter, digest};
 use crate::managed;
-use crate::wire::fill::{FileCode, FileFailure};
+use crate::wire::fill::FileFailure;
 use crate::wire::plan::WriteMode;
 
 /// Result for a file that is no longer declared.
@@ -25,6 +26,8 @@ pub enum RemovalOutcome {
     Removed,
     /// The engine's part was removed from the file.
     Withdrawn,
+    /// The same, but the file has a copy of a value that may be secret, so it keeps its owner and mode.
+    StillPrivate,
     /// The seed file was changed by its program, so it was kept.
     Left,
     /// The file no longer existed.
@@ -80,23 +83,27 @@ impl FileWriter {
         }
         let Some(folder) = OpenFolder::open(path)?.map(Arc::new) else { return Ok(RemovalOutcome::Absent) };
         let Some(file) = ExistingFile::open(&folder, path.name())? else { return Ok(RemovalOutcome::Absent) };
-        let content = file.read(path.name())?;
+        let (had, links, content) = (file.attributes, file.links, file.read(path.name())?);
         let WriteMode::Managed(managed) = &record.write else {
             let is_unchanged_seed = digest(&content) == record.sha256;
             return if is_unchanged_seed { remove_whole(path) } else { Ok(RemovalOutcome::Left) };
         };
-        let rest = managed::withdraw(managed, &record.module, &content, &record.keys)
-            .map_err(|error| FileFailure::new(FileCode::ManagedDamaged, error.to_string()))?;
+        let rest = managed::withdraw(managed, &record.module, &content, &record.claims())
+            .map_err(|error| damaged(&error))?;
         if record.created && !has_new_owner && managed::is_blank(managed.format, &rest) {
             return remove_whole(path);
         }
-        if rest != content {
-            let had = ExistingFile::open(&folder, path.name())?.map(|existing| existing.attributes);
-            let attributes = had.unwrap_or(record.attributes);
+        let restored = record.replaced.restore(had);
+        let stays_private =
+            restored != had && record.is_private && record.claims().has_trace(managed.format, &rest, b"");
+        let attributes = if stays_private { had } else { restored };
+        if rest != content || attributes != had {
+            // As when writing: a user with access to the folder could have put another's file here.
+            let attributes = if had.user == record.attributes.user && links == 1 { attributes } else { had };
             UnsyncedFile::write(&folder, path, &rest, attributes)?.sync()?.replace()?;
             folder.sync()?;
         }
-        Ok(RemovalOutcome::Withdrawn)
+        Ok(if stays_private { RemovalOutcome::StillPrivate } else { RemovalOutcome::Withdrawn })
     }
 
     fn remove_folders(&mut self) -> Result<(), LedgerError> {

@@ -11,7 +11,8 @@ use super::disk::{
     UnsyncedFile, sweep, sync_all,
 };
 use super::ledger::{EngineLedger, FileRecord, LedgerChange, LedgerError, LedgerStore, PendingAction};
-use crate::managed::{self, Keys};
+use super::program::reload_for;
+use super::shared::{SharedFile, tightened};
 use crate::wire::fill::{FileCode, FileFailure, FileReply, FillFile};
 use crate::wire::plan::{Digest, OnChange, WriteMode};
 use crate::wire::report::Action;
@@ -30,6 +31,7 @@ struct Job<'a> {
     record: FileRecord,
     previous: Option<FileRecord>,
     action: Action,
+    note: Option<String>,
     /// SHA-256 of the whole file, in hexadecimal.
     sha256: String,
     /// The folder and the new content, if the file has to be written.
@@ -94,7 +96,11 @@ impl FileWriter {
             let placed = job.place();
             if placed == Ok(true) {
                 // Notify the program even if the folder can't be synced: it already sees the new file.
-                needed.extend(&job.file.on_change);
+                needed.extend(job.actions());
+                if self.ledger().file(&job.file.path) != Some(&job.record) {
+                    let record = Some(Box::new(job.record.clone()));
+                    corrections.push(LedgerChange::File { path: job.file.path.clone(), record });
+                }
             } else if job.action != Action::Unchanged
                 && self.ledger().file(&job.file.path) != job.previous.as_ref()
             {
@@ -146,13 +152,15 @@ impl FileWriter {
             record: FileRecord {
                 module: declaration.module.clone(),
                 write: file.write.clone(),
-                keys: Keys::new(),
                 sha256: requested.sha256.clone(),
                 attributes,
                 created: known.map_or(had.is_none(), |record| record.created),
+                is_private,
+                ..FileRecord::default()
             },
             previous: previous.cloned(),
             action: Action::Unchanged,
+            note: None,
             sha256: requested.sha256.clone(),
             folder: None,
             unsynced: None,
@@ -172,22 +180,27 @@ impl FileWriter {
             }
             (WriteMode::Seed | WriteMode::Owned, None) => &requested.content,
             (WriteMode::Managed(managed), existing) => {
-                let target = existing.map(|existing| read_managed(existing, name, attributes, known));
+                let target = existing.map(|existing| read_managed(existing, name, attributes, previous));
                 let target = target.transpose()?;
                 let target = target.as_ref().map(|target| target.as_slice());
-                let before = known.map(|record| record.keys.clone()).unwrap_or_default();
-                let new = managed::merge(managed, &declaration.module, target, &requested.content, &before)
-                    .map_err(|error| FileFailure::new(FileCode::ManagedDamaged, error.to_string()))?;
-                job.record.keys = new.ours;
-                job.sha256 = digest(&new.content);
-                if had == Some(attributes) && target == Some(new.content.as_slice()) {
+                let shared = SharedFile { file, managed, previous, found: target.zip(had) };
+                merged = shared.merge(&requested.content, &mut job.record)?;
+                job.note = shared.note(&job.record);
+                job.sha256 = digest(&merged);
+                if had == Some(job.record.attributes) && target == Some(merged.as_slice()) {
                     return Ok(job);
                 }
-                merged = new.content;
                 &merged
             }
         };
+        let attributes = job.record.attributes;
+        let declared = DeclaredAttributes { mode: declared.mode.map(|_| attributes.mode), ..declared };
         let is_same = |old: &FileRecord| old.sha256 == requested.sha256 && declared.is_met_by(old.attributes);
+        if let Some(had) =
+            had.filter(|had| is_private && file.attributes.mode.is_none() && had.mode != attributes.mode)
+        {
+            job.note.get_or_insert_with(|| tightened(had.mode, attributes.mode));
+        }
         job.action = match file.write {
             WriteMode::Seed => Action::Seeded,
             _ if known.is_some_and(is_same) => Action::Restored,
@@ -213,23 +226,20 @@ impl FileWriter {
         for job in jobs.iter().flatten() {
             // Don't record a seed file that already existed: it belongs to the program.
             if job.action != Action::Kept && self.ledger().file(&job.file.path) != Some(&job.record) {
-                let record = Some(Box::new(job.record.clone()));
+                let record = Some(Box::new(job.intent()));
                 changes.push(LedgerChange::File { path: job.file.path.clone(), record });
             }
             folders.extend(job.new_folders());
             if job.action.is_change() {
-                actions.extend(&job.file.on_change);
+                actions.extend(job.actions());
             }
         }
         changes.extend(folders.into_iter().map(new_folder));
         let number = self.ledger().next_number();
         let before: BTreeSet<OnChange> =
             self.ledger().pending_of(module).into_iter().map(|pending| pending.action).collect();
-        let pending = actions.into_iter().map(|action| PendingAction {
-            module: module.to_owned(),
-            action: action.clone(),
-            number,
-        });
+        let pending =
+            actions.into_iter().map(|action| PendingAction { module: module.to_owned(), action, number });
         let pending: Vec<PendingAction> = pending.collect();
         changes.extend(pending.iter().cloned().map(LedgerChange::Pending));
         self.store.write(changes)?;
@@ -246,6 +256,25 @@ impl FileWriter {
 }
 
 impl Job<'_> {
+    /// The record until the file is replaced. It also has the keys that are about to go, and the mode that is about to return.
+    fn intent(&self) -> FileRecord {
+        let mut record = self.record.clone();
+        if let Some(previous) =
+            self.previous.as_ref().filter(|old| self.staged.is_some() && old.is_written_as(&record.write))
+        {
+            let mut claims = record.claims();
+            claims.include(&previous.claims());
+            record.set_claims(claims);
+            record.replaced.mode = record.replaced.mode.or(previous.replaced.mode);
+        }
+        record
+    }
+
+    /// What follows a change of the file.
+    fn actions(&self) -> impl Iterator<Item = OnChange> {
+        self.file.on_change.clone().into_iter().chain(reload_for(self.file.path.as_str()))
+    }
+
     /// Folders that were created for this file.
     fn new_folders(&self) -> impl Iterator<Item = FilePath> {
         let made = self.folder.iter().flat_map(|folder| &folder.made);
@@ -330,13 +359,14 @@ fn sync_folders(jobs: &mut [JobResult<'_>]) {
 }
 
 fn reply(path: &str, result: JobResult<'_>) -> FileReply {
+    let note = result.as_ref().ok().and_then(|job| job.note.clone());
     let (action, sha256, err) = match result {
         // The content of a seed file that already existed wasn't checked.
         Ok(Job { action: Action::Kept, .. }) => (Some(Action::Kept), None, None),
         Ok(Job { action, sha256, .. }) => (Some(action), Some(sha256), None),
         Err(failure) => (None, None, Some(failure)),
     };
-    FileReply { path: path.to_owned(), action, sha256, err }
+    FileReply { path: path.to_owned(), action, sha256, err, note }
 }
 
 /// Records a folder as created by the engine.

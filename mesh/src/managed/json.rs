@@ -1,28 +1,19 @@
-//! Manages values in JSON files. Preserves the order of members and the exact text of other values, including numbers.
+//! Reads and edits JSON.
 
 use std::fmt;
 
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
-use zeroize::Zeroizing;
 
-use super::settings::SettingsReader;
-use super::{Buffer, Keys, ManagedError, MergeInput, StaleKeys};
+use super::edit::{Edited, Placed, Syntax};
+use super::node::{NodeBody, TextNode, TextReader};
+use super::text::{SpanEdit, Spans as _, reindent};
+use super::{ManagedError, MergeInput, OldText};
 
-const FORMAT: &str = "a JSON object";
-const MAX_DEPTH: usize = 64;
-/// Default indentation for files that have none.
-const INDENT: &str = "  ";
+pub(super) struct JsonSyntax;
 
-/// Objects are parsed recursively. All other values are stored as text.
-#[derive(Debug, Clone, PartialEq)]
-enum JsonNode {
-    Object(Vec<(String, JsonNode)>),
-    Leaf(Zeroizing<String>),
-}
-
-/// The members of an object in their original order.
-struct JsonMembers<'a>(Vec<(String, &'a RawValue)>);
+/// The keys and values of an object in their order, with repeated keys.
+struct JsonMembers<'a>(Vec<(&'a RawValue, &'a RawValue)>);
 
 impl<'de> serde::Deserialize<'de> for JsonMembers<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -44,214 +35,116 @@ impl<'de> serde::Deserialize<'de> for JsonMembers<'de> {
     }
 }
 
-fn object(text: MergeInput, json: &str, depth: usize) -> Result<Vec<(String, JsonNode)>, ManagedError> {
-    let refuse = |detail, line| ManagedError::unreadable(text, FORMAT, detail, line);
-    if depth > MAX_DEPTH {
-        return Err(refuse("it is nested too deeply", 1));
-    }
-    let members: JsonMembers<'_> =
-        serde_json::from_str(json).map_err(|error| refuse("it is not valid JSON", error.line().max(1)))?;
-    let mut nodes: Vec<(String, JsonNode)> = Vec::new();
-    for (key, value) in members.0 {
-        if nodes.iter().any(|(other, _)| *other == key) {
-            return Err(refuse("a member is listed twice", 1));
+fn node(reader: &mut TextReader<'_>, raw: &RawValue, depth: usize) -> Result<TextNode, ManagedError> {
+    let json = raw.get();
+    // The parser borrows every value from the text.
+    let start = json.as_ptr().addr().saturating_sub(reader.text.as_ptr().addr());
+    reader.count(1, depth, start)?;
+    let mut nodes = Vec::new();
+    let body = if let Some(members) =
+        json.starts_with('{').then(|| serde_json::from_str::<JsonMembers<'_>>(json))
+    {
+        for (key, value) in members.map_err(|_| reader.refuse(INVALID, start))?.0 {
+            let at = key.get().as_ptr().addr().saturating_sub(reader.text.as_ptr().addr());
+            let name: String = serde_json::from_str(key.get()).unwrap_or_else(|_| key.get().to_owned());
+            nodes.push(node(reader, value, depth + 1)?.named(&name, at..at + key.get().len()));
         }
-        let node = if value.get().starts_with('{') {
-            JsonNode::Object(object(text, value.get(), depth + 1)?)
-        } else {
-            JsonNode::Leaf(Zeroizing::new(value.get().to_owned()))
-        };
-        nodes.push((key, node));
-    }
-    Ok(nodes)
-}
-
-/// Collects all values, including those in arrays.
-pub(super) fn keys(bytes: &[u8], found: &mut SettingsReader) -> Result<(), ManagedError> {
-    let json = std::str::from_utf8(bytes).map_err(|_| found.refuse("it is not UTF-8", 1))?;
-    if found.whose == MergeInput::Target && json.trim().is_empty() {
-        return found.value("");
-    }
-    value_keys(json.trim(), found)
-}
-
-fn value_keys(json: &str, found: &mut SettingsReader) -> Result<(), ManagedError> {
-    let broken = |error: serde_json::Error| found.refuse("it is not valid JSON", error.line().max(1));
-    let members = match json.as_bytes().first() {
-        Some(b'{') => serde_json::from_str::<JsonMembers<'_>>(json).map_err(broken)?.0,
-        Some(b'[') => {
-            let items: Vec<&RawValue> = serde_json::from_str(json).map_err(broken)?;
-            items.into_iter().enumerate().map(|(at, item)| (at.to_string(), item)).collect()
+        NodeBody::Map(nodes)
+    } else if json.starts_with('[') {
+        for item in serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| reader.refuse(INVALID, start))? {
+            nodes.push(node(reader, item, depth + 1)?);
         }
-        _ => {
-            serde_json::from_str::<&RawValue>(json).map_err(broken)?;
-            Vec::new()
-        }
+        NodeBody::List(nodes)
+    } else {
+        serde_json::from_str(json).map_or_else(|_| NodeBody::word(json), NodeBody::Text)
     };
-    if members.is_empty() {
-        return found.value(json);
-    }
-    for (key, value) in members {
-        found.within(&key, |found| value_keys(value.get(), found))?;
-    }
-    Ok(())
+    Ok(TextNode::inline(start..start + json.len(), body))
 }
 
-fn parse(text: MergeInput, bytes: &[u8]) -> Result<JsonNode, ManagedError> {
-    let json = std::str::from_utf8(bytes)
-        .map_err(|_| ManagedError::unreadable(text, FORMAT, "it is not UTF-8", 1))?;
-    if text == MergeInput::Target && json.trim().is_empty() {
-        return Ok(JsonNode::Object(Vec::new()));
-    }
-    Ok(JsonNode::Object(object(text, json, 0)?))
+const INVALID: &str = "it is not valid JSON";
+
+/// How the file writes objects.
+struct JsonLayout<'a> {
+    /// One level of indentation; `None` to stay on the line.
+    step: Option<&'a str>,
+    colon: &'a str,
 }
 
-impl JsonNode {
-    fn members(&mut self) -> Option<&mut Vec<(String, Self)>> {
-        match self {
-            Self::Object(members) => Some(members),
-            Self::Leaf(_) => None,
-        }
-    }
-
-    fn get(&mut self, key: &str) -> Option<&mut Self> {
-        self.members()?.iter_mut().find(|(name, _)| name == key).map(|(_, node)| node)
-    }
-
-    fn at(&mut self, path: &[String]) -> Option<&mut Self> {
-        path.iter().try_fold(self, |node, part| node.get(part))
-    }
-
-    /// Removes the value at `path` if `may` returns true for it.
-    fn remove(&mut self, path: &[String], may: impl Fn(&Self) -> bool) {
-        let Some((last, parents)) = path.split_last() else { return };
-        if let Some(members) = self.at(parents).and_then(Self::members) {
-            members.retain(|(name, node)| name != last || !may(node));
-        }
-    }
-
-    fn is_empty_object(&self) -> bool {
-        matches!(self, Self::Object(members) if members.is_empty())
-    }
-
-    fn leaves(&self, at: &[String], out: &mut Vec<(Vec<String>, Self)>) {
-        match self {
-            Self::Object(members) if !members.is_empty() => {
-                for (key, node) in members {
-                    let path: Vec<String> = at.iter().cloned().chain([key.clone()]).collect();
-                    node.leaves(&path, out);
-                }
-            }
-            leaf if !at.is_empty() => out.push((at.to_vec(), leaf.clone())),
-            _ => {}
-        }
-    }
-
-    /// Sets a value, and adds the containers that it creates to `ours`.
-    fn set(&mut self, path: &[String], leaf: &Self, ours: &mut Keys) -> Result<(), ManagedError> {
-        let detail = "a managed key is an object in only one of the two";
-        let other_kind = || ManagedError::unreadable(MergeInput::Target, FORMAT, detail, 1);
-        let mut node = self;
-        let Some((last, parents)) = path.split_last() else { return Ok(()) };
-        for (depth, part) in parents.iter().enumerate() {
-            let members = node.members().ok_or_else(other_kind)?;
-            if !members.iter().any(|(name, _)| name == part) {
-                members.push((part.clone(), Self::Object(Vec::new())));
-                ours.insert(path.iter().take(depth + 1).cloned().collect());
-            }
-            node = node.get(part).ok_or_else(other_kind)?;
-        }
-        let members = node.members().ok_or_else(other_kind)?;
-        match members.iter_mut().find(|(name, _)| name == last).map(|(_, old)| (old, leaf)) {
-            Some((old @ Self::Leaf(_), Self::Leaf(_))) => *old = leaf.clone(),
-            Some((Self::Object(_), Self::Object(_))) => {}
-            Some(_) => return Err(other_kind()),
-            None => members.push((last.clone(), leaf.clone())),
-        }
-        Ok(())
-    }
-
-    fn print(&self, layout: &Layout, depth: usize, out: &mut Buffer) {
-        let members = match self {
-            Self::Leaf(text) => return out.push(text.as_bytes()),
-            Self::Object(members) if members.is_empty() => return out.push(b"{}"),
-            Self::Object(members) => members,
+impl<'a> JsonLayout<'a> {
+    fn of(at: Placed<'a>) -> Self {
+        let mut maps = at.parents.iter().copied().chain([at.node]).rev();
+        let Some((map, last)) = maps.find_map(|map| Some((map, map.members().last()?))) else {
+            return Self { step: Some("  "), colon: ": " };
         };
-        out.push(b"{");
-        for (at, (key, node)) in members.iter().enumerate() {
-            if at > 0 {
-                out.push(b",");
-            }
-            layout.new_line(depth + 1, out);
-            out.push(serde_json::Value::from(key.as_str()).to_string().as_bytes());
-            out.push(if layout.indent.is_some() { b": ".as_slice() } else { b":" });
-            node.print(layout, depth + 1, out);
+        let (outer, inner) = (at.text.indentation(map.value.start), at.text.indentation(last.key.start));
+        let has_lines = at.text.column(last.key.start) == inner.len();
+        let colon = at.text.span(last.key.end..last.value.start);
+        Self {
+            step: has_lines.then(|| inner.strip_prefix(outer).unwrap_or(inner)),
+            colon: if colon.contains('\n') { ": " } else { colon },
         }
-        layout.new_line(depth, out);
-        out.push(b"}");
+    }
+
+    fn value(&self, new: Placed<'_>, indentation: &str) -> String {
+        if new.node.members().is_empty() {
+            return reindent(new.value(), new.text.indentation(new.node.value.start).len(), indentation);
+        }
+        let inner = [indentation, self.step.unwrap_or_default()].concat();
+        let members: Vec<String> =
+            new.node.members().iter().map(|node| self.member(new.at(node), &inner)).collect();
+        match self.step {
+            Some(_) => format!("{{\n{inner}{}\n{indentation}}}", members.join(&format!(",\n{inner}"))),
+            None => format!("{{{}}}", members.join(if self.colon.ends_with(' ') { ", " } else { "," })),
+        }
+    }
+
+    fn member(&self, new: Placed<'_>, indentation: &str) -> String {
+        [new.key(), self.colon, &self.value(new, indentation)].concat()
     }
 }
 
-struct Layout {
-    /// `None` if the file is a single line.
-    indent: Option<String>,
-    ending: &'static str,
-    ends_with_line: bool,
-}
+impl Syntax for JsonSyntax {
+    fn name(&self) -> &'static str {
+        "json"
+    }
 
-impl Layout {
-    fn of(text: &str) -> Self {
-        let ending = if text.contains("\r\n") { "\r\n" } else { "\n" };
-        let trimmed = text.trim();
-        let first = text.lines().skip(1).find(|line| !line.trim().is_empty());
-        let indent = match first {
-            Some(line) => {
-                let indent: String = line.chars().take_while(|c| *c == ' ' || *c == '\t').collect();
-                Some(if indent.is_empty() { INDENT.to_owned() } else { indent })
-            }
-            None if trimmed.len() > 2 => None,
-            None => Some(INDENT.to_owned()),
+    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        if whose == MergeInput::Target && text.trim_ascii().is_empty() {
+            return Ok(TextNode::inline(0..text.len(), NodeBody::null()));
+        }
+        let raw = serde_json::from_str(text).map_err(|error| ManagedError::Unreadable {
+            text: whose,
+            format: self.name(),
+            detail: INVALID,
+            line: error.line().max(1),
+        })?;
+        node(&mut TextReader::new(whose, self.name(), text), raw, 0)
+    }
+
+    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+        let last = map.node.members().last().map_or(0, |last| last.key.start);
+        Ok(map.node.add_inline(map.text, &JsonLayout::of(map).member(new, map.text.indentation(last))))
+    }
+
+    fn replace(&self, old: Placed<'_>, new: Placed<'_>, _: Option<&OldText>) -> Edited {
+        let is_blank = old.value().trim_ascii().is_empty();
+        let value = JsonLayout::of(old)
+            .value(new, if is_blank { "" } else { old.text.indentation(old.node.key.start) });
+        Ok(vec![SpanEdit::replace(old.node.value.clone(), value + if is_blank { "\n" } else { "" })])
+    }
+
+    fn old_text(&self, old: Placed<'_>) -> OldText {
+        vec![(0, old.value().to_owned())]
+    }
+
+    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+        let range = |text: &str| {
+            if text.trim_ascii().is_empty() { 0..ours.text.len() } else { ours.node.value.clone() }
         };
-        Self { indent, ending, ends_with_line: trimmed.is_empty() || text.ends_with('\n') }
+        Ok(old.iter().map(|(_, text)| SpanEdit::restore(range(text), text)).collect())
     }
 
-    fn new_line(&self, depth: usize, out: &mut Buffer) {
-        if let Some(indent) = &self.indent {
-            out.push(self.ending.as_bytes());
-            out.push(indent.repeat(depth).as_bytes());
-        }
+    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+        ours.inline_parent().map(|parent| parent.remove_inline(ours.node)).into_iter().collect()
     }
-
-    fn print(&self, root: &JsonNode) -> Vec<u8> {
-        let mut out = Buffer::default();
-        root.print(self, 0, &mut out);
-        if self.ends_with_line {
-            out.push(self.ending.as_bytes());
-        }
-        out.take()
-    }
-}
-
-pub(super) fn merge(target: &[u8], fragment: &[u8], before: &Keys) -> Result<(Vec<u8>, Keys), ManagedError> {
-    let mut wanted = Vec::new();
-    parse(MergeInput::Fragment, fragment)?.leaves(&[], &mut wanted);
-    let original = parse(MergeInput::Target, target)?;
-    let mut root = original.clone();
-    let leaves = wanted.iter().map(|(path, leaf)| (path.as_slice(), matches!(leaf, JsonNode::Object(_))));
-    let (stale, mut ours) = StaleKeys::of(before, leaves);
-    for path in &stale.leaves {
-        root.remove(path, |node| matches!(node, JsonNode::Leaf(_)));
-    }
-    for path in stale.containers.iter().rev() {
-        root.remove(path, JsonNode::is_empty_object);
-    }
-    for (path, leaf) in &wanted {
-        root.set(path, leaf, &mut ours)?;
-    }
-    let is_written = !target.iter().all(u8::is_ascii_whitespace);
-    if root == original && is_written {
-        return Ok((target.to_vec(), ours));
-    }
-    let layout = Layout::of(std::str::from_utf8(target).unwrap_or_default());
-    Ok((layout.print(&root), ours))
 }

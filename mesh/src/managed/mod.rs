@@ -1,44 +1,109 @@
-//! Manages files that belong to both the mesh and a program. Only the mesh's keys or block are changed; everything else is
-//! preserved.
+//! Manages files that belong to both the mesh and a program. Only the spans of the mesh's keys or block are changed.
 //!
-//! The functions are pure and work on bytes. The caller stores the engine's [`Keys`] and passes them to the next merge, so that
-//! keys that are no longer in the fragment are removed from the file. Invalid input is rejected.
+//! The functions are pure. The caller stores the engine's [`Claims`] and passes them to the next merge, so that keys that are no
+//! longer in the fragment are removed or given back. `edit` is the merge; each format has a module that reads and edits its syntax.
 //!
-//! Each format has its own module. A new format is added to each `match` here.
+//! The program's allocator wipes all memory that is freed, so the copies of a text that are made here need no care.
 
 mod block;
+mod edit;
 mod ini;
 mod json;
+mod node;
 mod settings;
+mod text;
 mod toml;
+mod traces;
 mod yaml;
 
-pub use settings::{Setting, settings};
+pub(crate) use settings::{Setting, guessed_settings, settings};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use self::settings::{SettingsReader, check_merged};
-use crate::wire::plan::{Format, Managed, MarkerPlace};
-
-/// Some editors write it at the start of a file. It is preserved and hidden from the format parsers.
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+use self::text::Spans as _;
+use self::yaml::YamlSyntax;
+use crate::encoding::{Encoding, first_raw_byte};
+use crate::wire::plan::{Format, Managed};
 
 /// Paths of the engine's keys, including containers it created. Always empty for blocks.
 pub type Keys = BTreeSet<Vec<String>>;
 
+/// The text of a key in pieces, each with a number whose meaning depends on the format.
+type OldText = Vec<(usize, String)>;
+
+/// What the engine has changed in a file.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Claims {
+    pub keys: Keys,
+    pub taken: Taken,
+    /// The fragment differs from that of the last merge, so another spelling in it is meant.
+    pub is_changed: bool,
+}
+
+/// What is needed to give a file back as it was. It may contain secrets.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Taken {
+    /// The keys that were there before the engine set them.
+    #[serde(with = "pairs")]
+    texts: BTreeMap<Vec<String>, OldText>,
+    /// The last line, if it had no ending.
+    unended: Option<String>,
+    /// The maps that were written as one value.
+    wholes: Keys,
+    /// Hashes of the words that came into the file with a secret.
+    traces: BTreeSet<u64>,
+    /// The dialects that a file of plain `ini` may have.
+    dialects: Vec<Format>,
+}
+
+impl fmt::Debug for Taken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.texts.keys()).finish()
+    }
+}
+
+/// JSON has no lists as keys.
+mod pairs {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    type Texts = super::BTreeMap<Vec<String>, super::OldText>;
+
+    pub fn serialize<S: Serializer>(texts: &Texts, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(texts)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Texts, D::Error> {
+        Ok(Vec::deserialize(from)?.into_iter().collect())
+    }
+}
+
+impl Claims {
+    /// Adds earlier claims, for the time in which either version may be in the file.
+    pub fn include(&mut self, earlier: &Self) {
+        self.keys.extend(earlier.keys.iter().cloned());
+        self.taken.texts.extend(earlier.taken.texts.clone());
+    }
+
+    /// Forgets the old texts, because they were the engine's own.
+    pub fn own_all(&mut self) {
+        self.taken.texts.retain(|path, _| path.is_empty());
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged {
     pub content: Zeroizing<Vec<u8>>,
-    /// The engine's keys in the file.
-    pub ours: Keys,
+    pub ours: Claims,
 }
 
 /// Merges `fragment` into `target`, or creates the file's content if `target` is `None`.
 ///
-/// `before` are the engine's keys from the last merge. Those that are no longer in the fragment are removed.
+/// `before` are the claims of the last merge. Keys that are no longer in the fragment are removed or get their old text.
 ///
 /// # Errors
 /// [`ManagedError`] if either text is invalid, or the result would be. The file must not be written then.
@@ -47,38 +112,20 @@ pub fn merge(
     module: &str,
     target: Option<&[u8]>,
     fragment: &[u8],
-    before: &Keys,
+    before: &Claims,
 ) -> Result<Merged, ManagedError> {
-    let (mark, target) = split_mark(target.unwrap_or_default());
-    let (content, ours) = match managed.format {
-        Format::Block => {
-            let is_first = managed.place == MarkerPlace::Start;
-            (block::merge(&block::Markers::new(managed, module), target, fragment, is_first)?, Keys::new())
-        }
-        Format::Ini => ini::merge(target, fragment, before)?,
-        Format::Toml => toml::merge(target, fragment, before)?,
-        Format::Json => json::merge(target, fragment, before)?,
-        Format::Yaml => yaml::merge(target, fragment, before)?,
-    };
-    let content = Zeroizing::new(content);
-    if content.as_slice() != target {
-        check_merged(managed.format, (target, fragment, &content), &(before | &ours))?;
+    let fragment = fragment_text(managed.format, fragment)?;
+    let (encoding, target) = Encoding::decode(target.unwrap_or_default());
+    let (text, mut ours) = merge_text(managed, module, &target, Some(&fragment), before)?;
+    if !target.is_empty() && !target.ends_with('\n') && text != target {
+        // Its value may be the engine's by now.
+        let own = withdraw_text(managed, module, &target, before).unwrap_or_default();
+        ours.taken.unended = own.lines().next_back().map(str::to_owned);
     }
-    Ok(Merged { content: marked(mark, content), ours })
+    Ok(Merged { content: encoding.encode(&text).into(), ours })
 }
 
-fn split_mark(target: &[u8]) -> (&[u8], &[u8]) {
-    match target.strip_prefix(BYTE_ORDER_MARK) {
-        Some(rest) => (BYTE_ORDER_MARK, rest),
-        None => (b"", target),
-    }
-}
-
-fn marked(mark: &[u8], content: Zeroizing<Vec<u8>>) -> Zeroizing<Vec<u8>> {
-    if mark.is_empty() { content } else { Zeroizing::new([mark, &content].concat()) }
-}
-
-/// Removes the engine's part from `target`.
+/// Removes the engine's part from `target`, and restores what it replaced.
 ///
 /// # Errors
 /// [`ManagedError`] if the target is invalid.
@@ -86,29 +133,60 @@ pub fn withdraw(
     managed: &Managed,
     module: &str,
     target: &[u8],
-    ours: &Keys,
+    ours: &Claims,
 ) -> Result<Zeroizing<Vec<u8>>, ManagedError> {
-    let (mark, target) = split_mark(target);
-    // Merging an empty fragment removes all of the engine's keys.
-    let content = match managed.format {
-        Format::Block => block::withdraw(&block::Markers::new(managed, module), target)?,
-        _ if target.trim_ascii().is_empty() => target.to_vec(),
-        Format::Ini => ini::merge(target, b"", ours)?.0,
-        Format::Toml => toml::merge(target, b"", ours)?.0,
-        Format::Json => json::merge(target, b"{}", ours)?.0,
-        Format::Yaml => yaml::withdraw(target, ours)?,
-    };
-    Ok(marked(mark, Zeroizing::new(content)))
+    let (encoding, target) = Encoding::decode(target);
+    Ok(encoding.encode(&withdraw_text(managed, module, &target, ours)?).into())
 }
 
-/// Adds all settings of `text` to `found`.
-fn read_settings(format: Format, text: &[u8], found: &mut SettingsReader) -> Result<(), ManagedError> {
-    match format {
-        Format::Block => settings::lines(text, found),
-        Format::Ini => ini::keys(text, found),
-        Format::Toml => toml::keys(text, found),
-        Format::Json => json::keys(text, found),
-        Format::Yaml => yaml::keys(text, found),
+fn withdraw_text(
+    managed: &Managed,
+    module: &str,
+    target: &str,
+    ours: &Claims,
+) -> Result<String, ManagedError> {
+    let (mut text, _) = merge_text(managed, module, target, None, ours)?;
+    if ours.taken.unended.is_some() && text.lines().next_back() == ours.taken.unended.as_deref() {
+        text.truncate(text.line_end(text.line_start(text.len().saturating_sub(1))));
+    }
+    Ok(text)
+}
+
+fn fragment_text(format: Format, fragment: &[u8]) -> Result<String, ManagedError> {
+    let (_, text) = Encoding::decode(fragment);
+    match first_raw_byte(&text).filter(|_| matches!(format, Format::Json | Format::Toml | Format::Yaml)) {
+        Some(at) => {
+            Err(node::TextReader::new(MergeInput::Fragment, format.name(), &text)
+                .refuse("it is not UTF-8", at))
+        }
+        None => Ok(text),
+    }
+}
+
+fn merge_text(
+    managed: &Managed,
+    module: &str,
+    target: &str,
+    fragment: Option<&str>,
+    before: &Claims,
+) -> Result<(String, Claims), ManagedError> {
+    let keys = fragment.unwrap_or_default();
+    match managed.format {
+        Format::Block => Ok((block::merge(managed, module, target, fragment)?, before.clone())),
+        Format::Json => edit::merge(&json::JsonSyntax, target, fragment.unwrap_or("{}"), before),
+        Format::Toml => edit::merge(&toml::TomlSyntax, target, keys, before),
+        Format::Yaml => {
+            let merge = |is_inline| {
+                edit::merge(
+                    &YamlSyntax { replaces: managed.replaces(), is_inline, is_exact: before.is_changed },
+                    target,
+                    keys,
+                    before,
+                )
+            };
+            merge(false).or_else(|error| merge(true).map_err(|_| error))
+        }
+        format => ini::merge(format, target, keys, before),
     }
 }
 
@@ -118,32 +196,10 @@ pub(crate) fn is_blank(format: Format, content: &[u8]) -> bool {
     rest.is_empty() || (format == Format::Json && rest == b"{}")
 }
 
-/// What to remove from a file: first the values, then the engine's containers that are empty without them.
-#[derive(Debug)]
-struct StaleKeys {
-    /// Paths that may hold a value of the engine.
-    leaves: Keys,
-    /// Paths that may hold a container created by the engine.
-    containers: Keys,
-}
-
-impl StaleKeys {
-    /// Compares the engine's previous keys with the wanted leaves, where true marks an empty container.
-    ///
-    /// Returns what to remove and the engine's new keys. These don't include containers that are yet to be created.
-    fn of<'a>(before: &Keys, wanted: impl Iterator<Item = (&'a [String], bool)>) -> (Self, Keys) {
-        let wanted: BTreeMap<&[String], bool> = wanted.collect();
-        let is_parent =
-            |path: &[String]| wanted.keys().any(|leaf| leaf.len() > path.len() && leaf.starts_with(path));
-        let is_wanted_container = |path: &[String]| wanted.get(path) == Some(&true) || is_parent(path);
-        let leaves =
-            before.iter().filter(|path| wanted.get(path.as_slice()) != Some(&false)).cloned().collect();
-        let (kept, containers): (Keys, Keys) =
-            before.iter().cloned().partition(|path| is_wanted_container(path));
-        let values = wanted.iter().filter(|(_, is_container)| !**is_container).map(|(path, _)| path.to_vec());
-        let ours = values.chain(kept).collect();
-        (Self { leaves, containers }, ours)
-    }
+/// True if both texts have the same settings, in any order.
+pub(crate) fn means_the_same(format: Format, a: &[u8], b: &[u8]) -> bool {
+    let sorted = |text| settings(format, text).ok().map(BTreeSet::from_iter);
+    format != Format::Block && sorted(a).is_some_and(|a| Some(a) == sorted(b))
 }
 
 /// One of the two texts of a merge.
@@ -174,6 +230,25 @@ pub enum ManagedError {
     /// A key occurs twice, so it is unclear which one applies. Contains the line of the second occurrence.
     #[error("{text} has a managed key twice (line {line})")]
     Doubled { text: MergeInput, line: usize },
+    #[error(
+        "{text} has a managed section twice, and each may stand for something else (line {line}): use an `owned` file or a `block`"
+    )]
+    DoubledSection { text: MergeInput, line: usize },
+    #[error(
+        "a managed key is in another section (line {line}), but PHP reads php.ini without them: put it in that section of the template"
+    )]
+    OtherSection { line: usize },
+    #[error("a managed key is a table in only one of the file and the new content (line {line})")]
+    OtherKind { line: usize },
+    #[error(
+        "it is unclear where the value of a managed key ends (line {line}): name the file's dialect as its format, or quote the value"
+    )]
+    Unclear { line: usize },
+    #[error(
+        "the dialects of INI disagree about line {line}: instead of `ini`, name one of {} as the format",
+        listed(dialects)
+    )]
+    Dialects { line: usize, dialects: Vec<Format> },
     /// The marker lines of the block are missing, duplicated or in the wrong order.
     #[error("the markers of the managed block are damaged: {detail} (line {line})")]
     Markers { detail: &'static str, line: usize },
@@ -190,81 +265,25 @@ pub enum ManagedError {
     },
 }
 
+fn listed(formats: &[Format]) -> String {
+    formats.iter().map(|format| format!("`{}`", format.name())).collect::<Vec<_>>().join(", ")
+}
+
 impl ManagedError {
-    const fn unreadable(text: MergeInput, format: &'static str, detail: &'static str, line: usize) -> Self {
-        Self::Unreadable { text, format, detail, line }
-    }
-}
-
-/// A byte buffer that is wiped from memory when it grows or is dropped.
-#[derive(Debug, Default)]
-struct Buffer(Zeroizing<Vec<u8>>);
-
-impl Buffer {
-    fn with_capacity(room: usize) -> Self {
-        Self(Zeroizing::new(Vec::with_capacity(room)))
-    }
-
-    fn push(&mut self, bytes: &[u8]) {
-        let needed = self.0.len() + bytes.len();
-        if needed > self.0.capacity() {
-            let mut larger = Zeroizing::new(Vec::with_capacity(needed * 2));
-            larger.extend_from_slice(&self.0);
-            self.0 = larger;
+    const fn line(&self) -> usize {
+        match self {
+            Self::Unreadable { line, .. }
+            | Self::Doubled { line, .. }
+            | Self::DoubledSection { line, .. }
+            | Self::OtherSection { line }
+            | Self::OtherKind { line }
+            | Self::Unclear { line }
+            | Self::Dialects { line, .. }
+            | Self::Markers { line, .. }
+            | Self::Anchor { line } => *line,
+            Self::Broken { .. } => 1,
         }
-        self.0.extend_from_slice(bytes);
     }
-
-    fn push_all<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) {
-        parts.into_iter().for_each(|part| self.push(part));
-    }
-
-    fn as_slice(&self) -> &[u8] {
-        &self.0
-    }
-
-    /// Returns the content. The caller must wipe it.
-    fn take(mut self) -> Vec<u8> {
-        std::mem::take(&mut *self.0)
-    }
-}
-
-/// Splits `text` into lines, including their endings. The last line may have none.
-fn lines(text: &[u8]) -> Vec<&[u8]> {
-    text.split_inclusive(|byte| *byte == b'\n').collect()
-}
-
-/// Removes the line ending.
-fn bare(line: &[u8]) -> &[u8] {
-    let line = line.strip_suffix(b"\n").unwrap_or(line);
-    line.strip_suffix(b"\r").unwrap_or(line)
-}
-
-/// The line ending of the first line; LF if it has none.
-fn ending(text: &[u8]) -> &'static [u8] {
-    match lines(text).first() {
-        Some(line) if line.ends_with(b"\r\n") || line.ends_with(b"\r") => b"\r\n",
-        _ => b"\n",
-    }
-}
-
-/// Appends the lines of `text` to `out`, each with this line ending.
-fn push_lines(out: &mut Buffer, text: &[u8], ending: &[u8]) {
-    for line in lines(text) {
-        out.push(bare(line));
-        out.push(ending);
-    }
-}
-
-/// Adds a line ending if the last line has none.
-fn close_last_line(out: &mut Buffer, ending: &[u8]) {
-    if !out.as_slice().is_empty() && !out.as_slice().ends_with(b"\n") {
-        out.push(ending);
-    }
-}
-
-fn is_blank_line(line: &[u8]) -> bool {
-    bare(line).iter().all(u8::is_ascii_whitespace)
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-use proptest::prelude::*;
+mod ini;
+mod random;
+mod readers;
 
 use super::*;
-use crate::wire::plan::{Format, Managed, MarkerPlace};
+use crate::wire::plan::{Format, Managed, MarkerPlace, MergeMode};
 
 fn block() -> Managed {
     Managed { comment: Some("#".to_owned()), ..Format::Block.into() }
@@ -19,7 +21,7 @@ fn text(content: &[u8]) -> String {
 fn check(format: impl Into<Managed>, target: &str, fragment: &str, expected: &str) {
     let format: &Managed = &format.into();
     let target = (!target.is_empty()).then_some(target.as_bytes());
-    let merged = merge(format, "forge", target, fragment.as_bytes(), &Keys::new()).unwrap();
+    let merged = merge(format, "forge", target, fragment.as_bytes(), &Claims::default()).unwrap();
     assert_eq!(text(&merged.content), expected);
     let again = merge(format, "forge", Some(&merged.content), fragment.as_bytes(), &merged.ours).unwrap();
     assert_eq!(text(&again.content), expected, "the second round changes nothing");
@@ -29,7 +31,7 @@ fn check(format: impl Into<Managed>, target: &str, fragment: &str, expected: &st
 #[track_caller]
 fn check_steps(format: impl Into<Managed>, target: &str, fragments: &[&str], expected: &str) {
     let format: &Managed = &format.into();
-    let mut ours = Keys::new();
+    let mut ours = Claims::default();
     let mut content = target.as_bytes().to_vec();
     for fragment in fragments {
         let merged = merge(format, "forge", Some(&content), fragment.as_bytes(), &ours).unwrap();
@@ -38,18 +40,19 @@ fn check_steps(format: impl Into<Managed>, target: &str, fragments: &[&str], exp
     }
     assert_eq!(text(&content), expected);
     let left = withdraw(format, "forge", &content, &ours).unwrap();
-    assert_eq!(text(&left).trim_end(), target.trim_end(), "what is withdrawn leaves what was there");
+    assert_eq!(text(&left), target, "what is withdrawn leaves what was there");
 }
 
 #[track_caller]
 fn check_damaged(format: impl Into<Managed>, target: &str, fragment: &str, says: &str) {
-    let error = merge(&format.into(), "forge", Some(target.as_bytes()), fragment.as_bytes(), &Keys::new())
-        .unwrap_err();
+    let error =
+        merge(&format.into(), "forge", Some(target.as_bytes()), fragment.as_bytes(), &Claims::default())
+            .unwrap_err();
     assert!(error.to_string().contains(says), "{error}");
 }
 
-/// A program's file, two versions of our part, and the file after each of them and after the removal.
-type MergeSteps = (&'static str, [&'static str; 2], [&'static str; 3]);
+/// A program's file, two versions of our part, and the file after each of them.
+type MergeSteps = (&'static str, [&'static str; 2], [&'static str; 2]);
 
 /// Two for each format, and one for a block at the start of the file.
 const MERGES: [MergeSteps; 11] = [
@@ -59,7 +62,6 @@ const MERGES: [MergeSteps; 11] = [
         [
             "# theirs\nx = 1\n# quartermaster begin forge\na\nb\n# quartermaster end forge\n",
             "# theirs\nx = 1\n# quartermaster begin forge\nc\n# quartermaster end forge\n",
-            "# theirs\nx = 1\n",
         ],
     ),
     (
@@ -68,7 +70,6 @@ const MERGES: [MergeSteps; 11] = [
         [
             "x\r\ny\r\n# quartermaster begin forge\r\na\r\n# quartermaster end forge\r\n",
             "x\r\ny\r\n# quartermaster begin forge\r\n# quartermaster end forge\r\n",
-            "x\r\ny\r\n",
         ],
     ),
     (
@@ -77,50 +78,42 @@ const MERGES: [MergeSteps; 11] = [
         [
             "<!-- quartermaster begin forge -->\n<a>\n<!-- quartermaster end forge -->\n<p>\n",
             "<!-- quartermaster begin forge -->\n<b>\n<!-- quartermaster end forge -->\n<p>\n",
-            "<p>\n",
         ],
     ),
     (
-        "; theirs\n[Db]\nHost=old ; why\nother = 1\n\n[z]\nk = v\n",
+        "; theirs\n[Db]\nHost=old;why\nother = 1\n\n[z]\nk = v\n",
         ["[Db]\nHost = new\n[mine]\nx = 1\n", "[Db]\nHost = newer\n"],
         [
             "; theirs\n[Db]\nHost=new\nother = 1\n\n[z]\nk = v\n\n[mine]\nx = 1\n",
             "; theirs\n[Db]\nHost=newer\nother = 1\n\n[z]\nk = v\n",
-            "; theirs\n[Db]\nother = 1\n\n[z]\nk = v\n",
         ],
     ),
     (
         "[a]\r\nx = 1",
         ["[a]\ny = 2\n", "[a]\ny = 3\n"],
-        ["[a]\r\nx = 1\r\ny = 2\r\n", "[a]\r\nx = 1\r\ny = 3\r\n", "[a]\r\nx = 1\r\n"],
+        ["[a]\r\nx = 1\r\ny = 2\r\n", "[a]\r\nx = 1\r\ny = 3\r\n"],
     ),
     (
         "# theirs\nx = 0x10 # sixteen\n\n[t]\nlist = [1,\n  2]\n",
         ["[t]\nport = 3000\nlist = [3]\n", "[t]\nport = 3001\n"],
         [
             "# theirs\nx = 0x10 # sixteen\n\n[t]\nlist = [3]\nport = 3000\n",
-            "# theirs\nx = 0x10 # sixteen\n\n[t]\nport = 3001\n",
-            "# theirs\nx = 0x10 # sixteen\n\n[t]\n",
+            "# theirs\nx = 0x10 # sixteen\n\n[t]\nlist = [1,\n  2]\nport = 3001\n",
         ],
     ),
-    ("x = 1\r\n", ["y = 2\n", "y = 3\n"], ["x = 1\r\ny = 2\r\n", "x = 1\r\ny = 3\r\n", "x = 1\r\n"]),
+    ("x = 1\r\n", ["y = 2\n", "y = 3\n"], ["x = 1\r\ny = 2\r\n", "x = 1\r\ny = 3\r\n"]),
     (
         "{\n    \"z\": 9007199254740993,\n    \"a\": {\"keep\": 1e400}\n}",
         [r#"{"a":{"port":3000},"list":[1,2]}"#, r#"{"a":{"port":3001}}"#],
         [
-            "{\n    \"z\": 9007199254740993,\n    \"a\": {\n        \"keep\": 1e400,\n        \"port\": 3000\n    },\n    \"list\": [1,2]\n}",
-            "{\n    \"z\": 9007199254740993,\n    \"a\": {\n        \"keep\": 1e400,\n        \"port\": 3001\n    }\n}",
-            "{\n    \"z\": 9007199254740993,\n    \"a\": {\n        \"keep\": 1e400\n    }\n}",
+            "{\n    \"z\": 9007199254740993,\n    \"a\": {\"keep\": 1e400, \"port\": 3000},\n    \"list\": [1,2]\n}",
+            "{\n    \"z\": 9007199254740993,\n    \"a\": {\"keep\": 1e400, \"port\": 3001}\n}",
         ],
     ),
     (
         "{\r\n  \"a\": 1\r\n}\r\n",
         [r#"{"b":"x"}"#, r#"{"b":"y"}"#],
-        [
-            "{\r\n  \"a\": 1,\r\n  \"b\": \"x\"\r\n}\r\n",
-            "{\r\n  \"a\": 1,\r\n  \"b\": \"y\"\r\n}\r\n",
-            "{\r\n  \"a\": 1\r\n}\r\n",
-        ],
+        ["{\r\n  \"a\": 1,\r\n  \"b\": \"x\"\r\n}\r\n", "{\r\n  \"a\": 1,\r\n  \"b\": \"y\"\r\n}\r\n"],
     ),
     (
         "# theirs\nz: &anchor 1 # one\nport: 80\nlist:\n  - *anchor\n",
@@ -128,14 +121,9 @@ const MERGES: [MergeSteps; 11] = [
         [
             "# theirs\nz: &anchor 1 # one\nport: 3000\nlist:\n  - *anchor\nmine:\n  x: 1\n",
             "# theirs\nz: &anchor 1 # one\nport: 3001\nlist:\n  - *anchor\n",
-            "# theirs\nz: &anchor 1 # one\nlist:\n  - *anchor\n",
         ],
     ),
-    (
-        "a: 1\r\nb: 2",
-        ["c: 3\n", "c: 4\n"],
-        ["a: 1\r\nb: 2\r\nc: 3\r\n", "a: 1\r\nb: 2\r\nc: 4\r\n", "a: 1\r\nb: 2\r\n"],
-    ),
+    ("a: 1\r\nb: 2", ["c: 3\n", "c: 4\n"], ["a: 1\r\nb: 2\r\nc: 3\r\n", "a: 1\r\nb: 2\r\nc: 4\r\n"]),
 ];
 
 #[test]
@@ -146,8 +134,8 @@ fn t43_our_part_is_put_in_kept_and_taken_out_and_the_rest_stays_byte_for_byte() 
     for format in [Format::Ini, Format::Toml, Format::Json, Format::Yaml] {
         formats.extend([Managed::from(format), Managed::from(format)]);
     }
-    for (format, (theirs, ours, [first, second, left])) in formats.iter().zip(MERGES) {
-        let (mut content, mut keys) = (theirs.as_bytes().to_vec(), Keys::new());
+    for (format, (theirs, ours, [first, second])) in formats.iter().zip(MERGES) {
+        let (mut content, mut keys) = (theirs.as_bytes().to_vec(), Claims::default());
         for (fragment, expected) in ours.into_iter().zip([first, second]) {
             // The second time, nothing changes.
             for _ in 0..2 {
@@ -156,7 +144,7 @@ fn t43_our_part_is_put_in_kept_and_taken_out_and_the_rest_stays_byte_for_byte() 
                 (content, keys) = (merged.content.to_vec(), merged.ours);
             }
         }
-        assert_eq!(text(&withdraw(format, "forge", &content, &keys).unwrap()), left);
+        assert_eq!(text(&withdraw(format, "forge", &content, &keys).unwrap()), theirs);
     }
 }
 
@@ -176,7 +164,10 @@ fn a_block_that_an_editor_has_indented_is_found() {
     check(block(), indented, "x=1\n", &format!("own\n{BLOCK}more\n"));
     check_damaged(block(), "  # quartermaster begin forge\n", "x\n", "end marker is missing");
     check_damaged(block(), "", "  # quartermaster end hub\n", "contains a marker line");
-    assert_eq!(text(&withdraw(&block(), "forge", indented.as_bytes(), &Keys::new()).unwrap()), "own\nmore\n");
+    assert_eq!(
+        text(&withdraw(&block(), "forge", indented.as_bytes(), &Claims::default()).unwrap()),
+        "own\nmore\n"
+    );
 }
 
 #[test]
@@ -211,11 +202,13 @@ fn a_byte_order_mark_stays_first_in_every_format() {
 
 #[test]
 fn a_merge_that_would_break_the_file_is_refused() {
-    // The new content, and then the file, only look like valid YAML.
     check_damaged(Format::Yaml, "a: 1\n", "title: ours: the forge\n", "the new content is not yaml");
-    check_damaged(Format::Yaml, "a: [1,\nb: 2]\n", "b: 3\n", "the file is not yaml");
-    check_damaged(Format::Yaml, "a: 1\n...\n", "b: 3\n", "contains document markers");
-    check_damaged(Format::Ini, "[a]\nx = 1\ry = 2\n", "[a]\nx = 3\n", "its other keys would change");
+    check_damaged(Format::Yaml, "a: [1,\nb: 2\n", "b: 3\n", "the file is not yaml");
+    // A further line would add a line break to the value.
+    check_damaged(Format::Yaml, "a: |\n  x", "b: 3\n", "its other keys would change");
+    check_damaged(Format::Ini, "[a]\nx = 1\ry = 2\n", "[a]\nx = 3\n", "carriage return alone (line 2)");
+    check_damaged(Format::Systemd, "[a]\nx = 1 \\", "[a]\ny = 3\n", "its other keys would change");
+    check_damaged(Format::Ini, "[a]\n[b\nx = 1\n", "[a]\nx = 3\n", "not the header of a section (line 2)");
 }
 
 #[test]
@@ -235,34 +228,95 @@ fn damaged_markers_are_refused() {
 }
 
 #[test]
-fn ini_keys_are_set_where_they_stand() {
-    check(
-        Format::Ini,
-        "; theirs\n[a]\n  Port=1 \nflag\n\n[b]\nx = 1\n",
-        "[a]\nPort = 2\nnew=3\n[c]\ny = 4\n",
-        "; theirs\n[a]\n  Port=2\nflag\nnew=3\n\n[b]\nx = 1\n\n[c]\ny = 4\n",
+fn other_encodings_stay() {
+    let utf16 = |text: &str| -> Vec<u8> {
+        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
+    };
+    for (target, expected) in [
+        (
+            b"; caf\xe9 \xf4\x8f\xbf\x80\n[a]\nx = \xff\n".to_vec(),
+            b"; caf\xe9 \xf4\x8f\xbf\x80\n[a]\nx = 2\n".to_vec(),
+        ),
+        (utf16("[a]\r\né = 1\r\nx = 1\r\n"), utf16("[a]\r\né = 1\r\nx = 2\r\n")),
+    ] {
+        let merged =
+            merge(&Format::Ini.into(), "m", Some(&target), b"[a]\nx = 2", &Claims::default()).unwrap();
+        assert_eq!(*merged.content, expected);
+        assert_eq!(*withdraw(&Format::Ini.into(), "m", &merged.content, &merged.ours).unwrap(), target);
+    }
+}
+
+#[test]
+fn values_are_compared_by_meaning() {
+    for (format, target, fragment) in [
+        (
+            Format::Json,
+            "{\"a\": [\n  \"\\u0061\",\n  {\"y\": 1.0, \"x\": 2}\n]}",
+            r#"{"a":["a",{"x":2,"y":1}]}"#,
+        ),
+        (Format::Toml, "s = [{ x = 0x10 }]\n[t]\nb = 'b'\n", "t = { b = \"b\" }\n[[s]]\nx = 16\n"),
+        (Format::Yaml, "a: a\nb:\n- true\n- 10.0.0.1\n", "a: \"a\"\nb: [yes, '10.0.0.1']\n"),
+        (Format::Mysql, "[A]\nmax_x = \"1\"\n", "[a]\nmax-x=1\n"),
+        (Format::Env, "export A='a b'\n", "A=\"a b\"\n"),
+    ] {
+        check(format, target, fragment, target);
+    }
+    check(Format::Yaml, "a: 1\n", "a: '1'\n", "a: '1'\n");
+}
+
+fn by_path() -> Managed {
+    Managed { merge: Some(MergeMode::Path), ..Format::Yaml.into() }
+}
+
+#[test]
+fn yaml_merges_by_path_unless_it_replaces() {
+    let (target, fragment) =
+        ("net:\n    version: 2\n    links: {}\n", "net:\n  links:\n    a: 1\n  mode: x\n");
+    check_steps(
+        by_path(),
+        target,
+        &[fragment],
+        "net:\n    version: 2\n    links:\n      a: 1\n    mode: x\n",
     );
-    check(Format::Ini, "x=1", "y = 2", "x=1\ny = 2\n");
-    check(Format::Ini, "[a]\r\nx=1\r\n", "[a]\nx=2", "[a]\r\nx=2\r\n");
-    check(Format::Ini, "", "[a]\nx=2", "[a]\nx=2\n");
+    check_steps(Format::Yaml, target, &[fragment], fragment);
+    check_damaged(by_path(), target, "net: off\n", "a table in only one");
+    check_damaged(by_path(), "a: &x\n  k: 1\nb: *x\n", "a:\n  k: 2\n", "anchor");
+    check_damaged(by_path(), "a: &x\n  k: 1\nb: *x\n", "b:\n  k: 2\n", "anchor");
+    check_damaged(by_path(), "a: &x\n  d: {k: 1}\nb:\n  <<: *x\n", "b:\n  d:\n    j: 2\n", "anchor");
 }
 
 #[test]
-fn ini_keys_that_left_go_and_so_does_an_empty_section_of_ours() {
-    check_steps(Format::Ini, "[a]\nx=1\n", &["[a]\ny=1\nz=2\n[b]\nk=1\n", "[a]\nz=2\n"], "[a]\nx=1\nz=2\n");
-    check_steps(Format::Ini, "[b]\n# keep\n", &["[b]\nk=1\n"], "[b]\n# keep\nk=1\n");
-}
-
-#[test]
-fn ini_values_over_several_lines_are_replaced_whole() {
-    check(Format::Ini, "[a]\nx = 1\n  and 2\n  and 3\ny=1\n", "[a]\nx = 9", "[a]\nx = 9\ny=1\n");
-}
-
-#[test]
-fn ini_doubts_are_refused() {
-    check_damaged(Format::Ini, "[a]\nx=1\nx=2\n", "[a]\nx=3", "twice");
-    check_damaged(Format::Ini, "", "[a]\nx=3\nx=4", "twice");
-    check_damaged(Format::Ini, "", "just text", "neither");
+fn old_values_return_after_the_program_has_saved_the_file() {
+    for (format, target, fragment, saved, expected) in [
+        (
+            by_path(),
+            "a:\n  b:\n  - 1\n",
+            "a:\n  b: 2\n  c: 3\n",
+            "{a: {b: 2, c: 3, d: 4}}\n",
+            "{a: {b: [1], d: 4}}\n",
+        ),
+        (by_path(), "a:\n  b:\n  - 1\n", "a:\n  b: 2\n", "a:\n    b: 2\n", "a:\n    b:\n    - 1\n"),
+        (
+            Format::Json.into(),
+            "{\"a\": 1}",
+            r#"{"a":2,"b":{"c":3}}"#,
+            r#"{"b":{"c":3,"d":4},"a":2}"#,
+            r#"{"b":{"d":4},"a":1}"#,
+        ),
+        (
+            Format::Toml.into(),
+            "s = [{ x = 1 }]\n",
+            "s = [{ x = 2 }]\n",
+            "z = 1\n\n[[s]]\nx = 2\n",
+            "z = 1\ns = [{ x = 1 }]\n",
+        ),
+        (Format::Toml.into(), "z = 1\n", "db = { pw = 2 }\n", "z = 1\n\n[db]\npw = 2\n", "z = 1\n"),
+        (Format::Python.into(), "[a]\nX = 1\n", "[a]\nX = 2\n", "[a]\ny = 5\nx = 2\n", "[a]\ny = 5\nX = 1\n"),
+    ] {
+        let merged =
+            merge(&format, "m", Some(target.as_bytes()), fragment.as_bytes(), &Claims::default()).unwrap();
+        assert_eq!(text(&withdraw(&format, "m", saved.as_bytes(), &merged.ours).unwrap()), expected);
+    }
 }
 
 #[test]
@@ -276,7 +330,13 @@ fn toml_keeps_comments_and_layout() {
     check(Format::Toml, "", "a.b = 1\n", "[a]\nb = 1\n");
     check(Format::Toml, "a = 1", "a = 1", "a = 1");
     check(Format::Toml, "a = 1\r\n", "b = 2", "a = 1\r\nb = 2\r\n");
-    check(Format::Toml, "x = 1\n", "[[s]]\na = 1\n[[s]]\na = 2\n", "x = 1\n[[s]]\na = 1\n[[s]]\na = 2\n");
+    check(Format::Toml, "x = 1\n", "[[s]]\na = 1\n[[s]]\na = 2\n", "x = 1\n\n[[s]]\na = 1\n[[s]]\na = 2\n");
+    check(
+        Format::Toml,
+        "a.x = 1\nb.x = 1\r\na.y = 1\n",
+        "a.z = 1\n",
+        "a.x = 1\nb.x = 1\r\na.y = 1\na.z = 1\n",
+    );
 }
 
 #[test]
@@ -293,8 +353,8 @@ fn toml_keys_that_left_go() {
 #[test]
 fn toml_that_does_not_parse_is_refused_without_its_text() {
     check_damaged(Format::Toml, "a = 1\nsecret = = 2\n", "b = 1", "it is not valid TOML (line 2)");
-    check_damaged(Format::Toml, "", "b = ", "the new content is not TOML");
-    check_damaged(Format::Toml, "b = 1\n", "[b]\nc = 1", "a table in only one of the two");
+    check_damaged(Format::Toml, "", "b = ", "the new content is not toml");
+    check_damaged(Format::Toml, "b = 1\n", "[b]\nc = 1", "a table in only one");
 }
 
 #[test]
@@ -303,7 +363,7 @@ fn json_keeps_digits_order_and_indentation() {
         Format::Json,
         "{\n    \"z\": 9007199254740993,\n    \"a\": {\"x\": [1,  2], \"big\": 1e400}\n}\n",
         "{\"a\":{\"y\":1.50}}",
-        "{\n    \"z\": 9007199254740993,\n    \"a\": {\n        \"x\": [1,  2],\n        \"big\": 1e400,\n        \"y\": 1.50\n    }\n}\n",
+        "{\n    \"z\": 9007199254740993,\n    \"a\": {\"x\": [1,  2], \"big\": 1e400, \"y\": 1.50}\n}\n",
     );
     check(Format::Json, "{\"a\":1}", "{\"b\":2}", "{\"a\":1,\"b\":2}");
     check(Format::Json, "{ \"a\" : 1 }", "{\"a\":1}", "{ \"a\" : 1 }");
@@ -322,10 +382,10 @@ fn json_members_that_left_go() {
 
 #[test]
 fn json_doubts_are_refused() {
-    check_damaged(Format::Json, "{\"a\":1,\"a\":2}", "{}", "twice");
-    check_damaged(Format::Json, "[1]", "{}", "the file is not a JSON object");
-    check_damaged(Format::Json, "{}", "{", "the new content is not a JSON object");
-    check_damaged(Format::Json, "{\"a\":1}", "{\"a\":{\"b\":1}}", "in only one of the two");
+    check_damaged(Format::Json, "{\"a\":1,\"a\":2}", "{\"a\":3}", "twice");
+    check_damaged(Format::Json, "[1]", "{}", "the file is not json: its root");
+    check_damaged(Format::Json, "{}", "{", "the new content is not json");
+    check_damaged(Format::Json, "{\"a\":1}", "{\"a\":{\"b\":1}}", "a table in only one");
 }
 
 #[test]
@@ -334,30 +394,34 @@ fn yaml_keys_are_replaced_as_whole_lines() {
         Format::Yaml,
         "# top\na: 1\n\n# about b\nb:\n  - 1\n  # in\n\n# tail\nc: |\n  text: x\n",
         "b:\n- 2\nd: 4",
-        "# top\na: 1\n\n# about b\nb:\n- 2\n\n# tail\nc: |\n  text: x\nd: 4\n",
+        "# top\na: 1\n\n# about b\nb:\n- 2\n  # in\n\n# tail\nc: |\n  text: x\nd: 4\n",
     );
     check(Format::Yaml, "a: 1", "a: 1", "a: 1");
     check(Format::Yaml, "a: 1", "b: 1", "a: 1\nb: 1\n");
-    check(Format::Yaml, "---\na: 1\r\n", "a: 2", "---\na: 2\n");
-    check(Format::Yaml, "\"a b\": 1\n", "a b: 2", "a b: 2\n");
+    check(Format::Yaml, "---\na: 1\r\n", "a: 2", "---\na: 2\r\n");
+    check(Format::Yaml, "\"a b\": 1\n", "a b: 2", "\"a b\": 2\n");
 }
 
 #[test]
 fn yaml_doubts_are_refused() {
     for (target, says) in [
         ("a: 1\n---\nb: 2\n", "several documents"),
-        ("{a: 1}\n", "not a simple key"),
         ("- a\n", "root is not a mapping"),
-        ("  a: 1\n", "root is not a mapping"),
-        ("a: 1\n...\n", "contains document markers"),
         ("ours: &x 1\na: *x\n", "anchor"),
-        ("a: &x 1\nours: *x\n", "anchor"),
         ("ours: 1\nours: 2\n", "twice"),
-        ("? a\n: b\n", "not a simple key"),
     ] {
         check_damaged(Format::Yaml, target, "ours: 2\n", says);
     }
     check(Format::Yaml, "a: &x 1\nb: *x\n", "ours: 2\n", "a: &x 1\nb: *x\nours: 2\n");
+    for (target, expected) in [
+        ("{a: 1}\n", "{a: 1, ours: 2}\n"),
+        ("  a: 1\n", "  a: 1\n  ours: 2\n"),
+        ("a: 1\n...\n", "a: 1\nours: 2\n...\n"),
+        ("a: &x 1\nours: *x\n", "a: &x 1\nours: 2\n"),
+        ("# none\n---\n", "# none\n---\nours: 2\n"),
+    ] {
+        check_steps(Format::Yaml, target, &["ours: 2\n"], expected);
+    }
 }
 
 #[test]
@@ -369,85 +433,8 @@ fn nothing_but_blanks_is_left_over_of_a_file_that_held_our_part_alone() {
         (Format::Json.into(), "{\"a\":{\"b\":1}}"),
         (Format::Yaml.into(), "a:\n  b: 1\n"),
     ] {
-        let merged = merge(&format, "forge", None, fragment.as_bytes(), &Keys::new()).unwrap();
+        let merged = merge(&format, "forge", None, fragment.as_bytes(), &Claims::default()).unwrap();
         let left = withdraw(&format, "forge", &merged.content, &merged.ours).unwrap();
         assert!(is_blank(format.format, &left), "{format:?} {:?}", text(&left));
-    }
-}
-
-fn formats() -> impl Strategy<Value = Managed> {
-    prop::sample::select(Format::ALL.to_vec()).prop_map(|format| Managed { format, ..block() })
-}
-
-/// A text with the keys `prefix0`, `prefix1` … and these values.
-fn sample(format: &Managed, prefix: &str, values: &[u32]) -> String {
-    let lines = |line: &dyn Fn(usize, &u32) -> String| -> Vec<String> {
-        values.iter().enumerate().map(|(at, value)| line(at, value)).collect()
-    };
-    match format.format {
-        Format::Block => lines(&|at, value| format!("{prefix}{at} {value}\n")).concat(),
-        Format::Ini => lines(&|at, value| format!("[s{}]\n{prefix}{at}={value}\n", at % 2)).concat(),
-        Format::Toml => {
-            let all = lines(&|at, value| format!("{prefix}{at} = {value}\n"));
-            let (even, odd): (Vec<_>, Vec<_>) = all.into_iter().enumerate().partition(|(at, _)| at % 2 == 0);
-            let text =
-                |lines: Vec<(usize, String)>| lines.into_iter().map(|(_, line)| line).collect::<String>();
-            format!("{}[t]\n{}", text(even), text(odd))
-        }
-        Format::Json => {
-            let members = lines(&|at, value| format!("\"{prefix}{at}\": {{\"in\": {value}}}"));
-            format!("{{{}}}", members.join(", "))
-        }
-        Format::Yaml => lines(&|at, value| format!("{prefix}{at}:\n  - {value}\n\n")).concat(),
-    }
-}
-
-proptest! {
-    #[test]
-    fn any_bytes_are_merged_or_refused(
-        format in formats(),
-        target in prop::collection::vec(any::<u8>(), 0..200),
-        fragment in "[ -~\n]{0,120}",
-    ) {
-        if let Ok(merged) = merge(&format, "m", Some(&target), fragment.as_bytes(), &Keys::new()) {
-            let again = merge(&format, "m", Some(&merged.content), fragment.as_bytes(), &merged.ours).unwrap();
-            prop_assert_eq!(&again.content, &merged.content);
-            let _ = withdraw(&format, "m", &merged.content, &merged.ours).unwrap();
-        }
-    }
-
-    #[test]
-    fn texts_of_the_formats_signs_are_merged_or_refused(
-        format in formats(),
-        target in "[a-c:=\\[\\]{}\"'#,. \n&*-]{0,60}",
-        fragment in "[a-c:=\\[\\]{}\"'#,. \n&*-]{0,40}",
-    ) {
-        if let Ok(merged) = merge(&format, "m", Some(target.as_bytes()), fragment.as_bytes(), &Keys::new()) {
-            let again = merge(&format, "m", Some(&merged.content), fragment.as_bytes(), &merged.ours);
-            prop_assert_eq!(&again.unwrap().content, &merged.content);
-        }
-    }
-
-    #[test]
-    fn what_is_put_in_and_taken_out_leaves_the_rest(
-        format in formats(),
-        theirs in prop::collection::vec(any::<u32>(), 1..6),
-        first in prop::collection::vec(any::<u32>(), 1..6),
-        second in prop::collection::vec(any::<u32>(), 1..6),
-    ) {
-        let target = sample(&format, "their", &theirs);
-        let one = merge(&format, "m", Some(target.as_bytes()), sample(&format, "our", &first).as_bytes(), &Keys::new()).unwrap();
-        let fragment = sample(&format, "our", &second);
-        let two = merge(&format, "m", Some(&one.content), fragment.as_bytes(), &one.ours).unwrap();
-        for at in second.len()..first.len() {
-            let needle = format!("our{at}");
-            prop_assert!(!text(&two.content).contains(&needle));
-        }
-        let left = withdraw(&format, "m", &two.content, &two.ours).unwrap();
-        let parsed = |bytes: &[u8]| match format.format {
-            Format::Json => serde_json::from_slice::<serde_json::Value>(bytes).unwrap().to_string(),
-            _ => text(bytes).trim_end().to_owned(),
-        };
-        prop_assert_eq!(parsed(&left), parsed(target.as_bytes()));
     }
 }

@@ -1,219 +1,292 @@
-//! Manages keys in TOML files and preserves comments and layout. The TOML library frees its parsed data without wiping it (see
-//! docs/node.md); copies made here are wiped.
+//! Reads and edits TOML.
 
-use toml_edit::{DocumentMut, Item, Table, TableLike, Value};
-use zeroize::Zeroizing;
+use std::ops::Range;
 
-use super::settings::SettingsReader;
-use super::{Buffer, Keys, ManagedError, MergeInput, StaleKeys, bare, ending, lines, push_lines};
+use toml_edit::{Document, Item, Key, Table, TableLike, Value};
 
-const FORMAT: &str = "TOML";
+use super::edit::{Edited, Placed, Syntax};
+use super::node::{NodeBody, NodeForm, TextNode, TextReader};
+use super::text::{SpanEdit, Spans as _};
+use super::{ManagedError, MergeInput, OldText};
 
-fn parse(text: MergeInput, bytes: &[u8]) -> Result<DocumentMut, ManagedError> {
-    let line_of = |at: usize| bytes.iter().take(at).filter(|byte| **byte == b'\n').count() + 1;
-    let string = std::str::from_utf8(bytes).map_err(|error| {
-        ManagedError::unreadable(text, FORMAT, "it is not UTF-8", line_of(error.valid_up_to()))
-    })?;
-    string.parse::<DocumentMut>().map_err(|error| {
-        let line = line_of(error.span().map_or(0, |span| span.start));
-        ManagedError::unreadable(text, FORMAT, "it is not valid TOML", line)
+pub(super) struct TomlSyntax;
+
+/// The two kinds of [`OldText`].
+const VALUE: usize = 0;
+const TABLES: usize = 1;
+
+fn members(
+    reader: &mut TextReader<'_>,
+    table: &dyn TableLike,
+    depth: usize,
+) -> Result<NodeBody, ManagedError> {
+    let mut nodes = Vec::new();
+    for (name, item) in table.iter() {
+        let key = table.key(name).and_then(Key::span).unwrap_or_default();
+        let node = match item {
+            Item::None => continue,
+            Item::Value(value) => value_node(reader, value, depth + 1)?,
+            Item::Table(table) => table_node(reader, table, depth + 1)?,
+            Item::ArrayOfTables(tables) => {
+                let tables = tables.iter().map(|table| table_node(reader, table, depth + 2));
+                let mut list = TextNode {
+                    body: NodeBody::List(tables.collect::<Result<_, _>>()?),
+                    ..TextNode::default()
+                };
+                list.pieces = blocks(reader.text, &list);
+                list
+            }
+        };
+        nodes.push(node.named(name, key));
+    }
+    Ok(NodeBody::Map(nodes))
+}
+
+/// A table with a header has the span from there to its last value.
+fn table_node(reader: &mut TextReader<'_>, table: &Table, depth: usize) -> Result<TextNode, ManagedError> {
+    let start = table.span().unwrap_or_default().start;
+    reader.count(1, depth, start)?;
+    let form = match table {
+        _ if depth == 0 => NodeForm::Lines,
+        _ if table.is_dotted() => NodeForm::Dotted,
+        _ if table.is_implicit() => NodeForm::Implicit,
+        _ => NodeForm::Lines,
+    };
+    let mut node = TextNode { form, body: members(reader, table, depth)?, ..TextNode::default() };
+    node.value = start..own_values(&node).map(|value| value.value.end).max().unwrap_or(start);
+    Ok(node)
+}
+
+/// The members that are in the lines of this table.
+fn own_values(table: &TextNode) -> impl Iterator<Item = &TextNode> {
+    table.members().iter().filter(|member| matches!(member.form, NodeForm::Inline | NodeForm::Dotted))
+}
+
+/// The headers with their values in and below a node, in order. Those with only comments between them are joined.
+fn blocks(text: &str, node: &TextNode) -> Vec<Range<usize>> {
+    fn collect(text: &str, node: &TextNode, found: &mut Vec<Range<usize>>) {
+        if node.is_map() && node.form == NodeForm::Lines {
+            found.push(text.line_start(node.value.start)..text.line_end(node.value.end));
+        }
+        node.children()
+            .iter()
+            .filter(|child| child.form != NodeForm::Inline)
+            .for_each(|child| collect(text, child, found));
+    }
+    let mut found = Vec::new();
+    collect(text, node, &mut found);
+    found.sort_by_key(|block| block.start);
+    found.dedup_by(|next, block| {
+        let is_joined = text
+            .span(block.end..next.start)
+            .lines()
+            .all(|line| line.trim_start().chars().next().is_none_or(|c| c == '#'));
+        block.end = if is_joined { next.end } else { block.end };
+        is_joined
+    });
+    found
+}
+
+fn value_node(reader: &mut TextReader<'_>, value: &Value, depth: usize) -> Result<TextNode, ManagedError> {
+    let span = value.span().unwrap_or_default();
+    reader.count(1, depth, span.start)?;
+    let body = match value {
+        Value::InlineTable(table) => members(reader, table, depth)?,
+        Value::Array(items) => NodeBody::List(
+            items.iter().map(|item| value_node(reader, item, depth + 1)).collect::<Result<_, _>>()?,
+        ),
+        // Whether a string has the line endings of its file is left to each program.
+        Value::String(text) if reader.text.span(span.clone()).contains("\r\n") => {
+            NodeBody::Text(text.value().replace("\r\n", "\n"))
+        }
+        Value::String(text) => NodeBody::Text(text.value().clone()),
+        Value::Integer(number) => NodeBody::Word(number.value().to_string()),
+        Value::Float(number) => NodeBody::Word(format!("{:?}", number.value())),
+        Value::Boolean(flag) => NodeBody::Word(flag.value().to_string()),
+        Value::Datetime(time) => NodeBody::Word(time.value().to_string()),
+    };
+    let mut node = TextNode::inline(span, body);
+    if value.as_inline_table().is_some_and(toml_edit::InlineTable::is_dotted) {
+        node.value.end = node.members().iter().map(|member| member.value.end).max().unwrap_or_default();
+        node.form = NodeForm::Dotted;
+    }
+    Ok(node)
+}
+
+/// True if a string has the escape `\e` or `\x` of TOML 1.1, for which many programs reject the whole file.
+pub(super) fn has_new_escapes(text: &str, root: &TextNode) -> bool {
+    root.any(&|node| {
+        let written = text.span(node.value.clone());
+        matches!(node.body, NodeBody::Text(_))
+            && written.starts_with('"')
+            && ["\\e", "\\x"].iter().any(|escape| written.replace("\\\\", "").contains(escape))
     })
 }
 
-/// Serializes the document with this line ending.
-fn render(document: &DocumentMut, ending: &[u8]) -> Vec<u8> {
-    let mut text = Zeroizing::new(document.to_string());
-    if ending == b"\n" {
-        return std::mem::take(&mut *text).into_bytes();
-    }
-    let mut out = Buffer::with_capacity(text.len() * 2);
-    push_lines(&mut out, text.as_bytes(), ending);
-    out.take()
+fn dotted<'n>(nodes: impl IntoIterator<Item = &'n TextNode>) -> String {
+    let keys: Vec<String> = nodes.into_iter().map(|node| Key::new(&node.name).to_string()).collect();
+    keys.join(".")
 }
 
-/// Parses the target. Rejects it if serializing it would change its layout.
-fn target(bytes: &[u8]) -> Result<DocumentMut, ManagedError> {
-    let document = parse(MergeInput::Target, bytes)?;
-    let again = Zeroizing::new(render(&document, ending(bytes)));
-    let same = lines(bytes).iter().zip(lines(&again)).position(|(a, b)| a != &b && bare(a) != bare(b));
-    let mixed = lines(bytes).iter().rev().skip(1).any(|line| !line.ends_with(ending(bytes)));
-    if let Some(at) = same {
-        let detail = "its layout could not be preserved";
-        return Err(ManagedError::unreadable(MergeInput::Target, FORMAT, detail, at + 1));
-    }
-    if mixed {
-        let detail = "it has mixed line endings";
-        return Err(ManagedError::unreadable(MergeInput::Target, FORMAT, detail, 1));
-    }
-    Ok(document)
-}
-
-/// Collects all leaves with their paths. Empty tables count as leaves.
-fn leaves(table: &dyn TableLike, at: &[String], out: &mut Vec<(Vec<String>, Item)>) {
-    for (key, item) in table.iter() {
-        let path: Vec<String> = at.iter().cloned().chain([key.to_owned()]).collect();
-        match item {
-            Item::Table(inner) if !inner.is_empty() => leaves(inner, &path, out),
-            Item::Value(Value::InlineTable(inner)) if inner.is_dotted() => leaves(inner, &path, out),
-            Item::None => {}
-            leaf => out.push((path, leaf.clone())),
-        }
+/// Any value, written as it may stand after `=`.
+fn inline(new: Placed<'_>) -> String {
+    let item = |node: &TextNode| inline(new.at(node));
+    let nodes = new.node.children().iter();
+    match new.node.body {
+        _ if new.node.form == NodeForm::Inline => new.value().to_owned(),
+        NodeBody::List(_) => format!("[{}]", nodes.map(item).collect::<Vec<_>>().join(", ")),
+        _ => format!(
+            "{{ {} }}",
+            nodes.map(|node| format!("{} = {}", dotted([node]), item(node))).collect::<Vec<_>>().join(", ")
+        ),
     }
 }
 
-/// Collects all values, including those in arrays and inline tables.
-pub(super) fn keys(bytes: &[u8], found: &mut SettingsReader) -> Result<(), ManagedError> {
-    table_keys(parse(found.whose, bytes)?.as_table(), found)
+fn joined_pieces(new: Placed<'_>) -> String {
+    new.node.pieces.iter().map(|piece| new.text.span(piece.clone())).collect::<Vec<_>>().join("\n")
 }
 
-fn table_keys(table: &dyn TableLike, found: &mut SettingsReader) -> Result<(), ManagedError> {
-    if table.is_empty() {
-        return found.value("");
+/// Appends a table, or an array of them, with all below it.
+fn append(end: usize, new: Placed<'_>, path: &str, edits: &mut Vec<SpanEdit>) {
+    if !new.node.is_map() {
+        return edits.push(SpanEdit::paragraph(end, joined_pieces(new)));
     }
-    for (key, item) in table.iter() {
-        found.enter(key)?;
-        match item {
-            Item::Table(inner) => table_keys(inner, found)?,
-            Item::ArrayOfTables(tables) => {
-                for (at, inner) in tables.iter().enumerate() {
-                    found.within(&at.to_string(), |found| table_keys(inner, found))?;
-                }
+    let (values, tables): (Vec<_>, Vec<_>) =
+        new.node.members().iter().partition(|node| node.form == NodeForm::Inline);
+    if !values.is_empty() || tables.is_empty() {
+        let lines = values.iter().map(|node| format!("\n{} = {}", dotted([*node]), new.at(node).value()));
+        edits.push(SpanEdit::paragraph(end, format!("[{path}]{}", lines.collect::<Vec<_>>().concat())));
+    }
+    for table in tables {
+        append(end, new.at(table), &format!("{path}.{}", dotted([table])), edits);
+    }
+}
+
+/// Adds a line to the last of these tables, which must not be implicit.
+fn add_line(text: &str, tables: &[&TextNode], name: &TextNode, value: &str) -> SpanEdit {
+    let header = tables.iter().rposition(|table| table.form != NodeForm::Dotted).unwrap_or_default();
+    let key = dotted(tables.iter().skip(header + 1).copied().chain([name]));
+    let last = tables.last().and_then(|table| own_values(table).max_by_key(|value| value.value.end));
+    let at = match (last, tables) {
+        (Some(last), _) => text.next_line(last.value.end),
+        (None, [_, .., table]) => text.next_line(table.value.start),
+        // Before the first header and the comments directly above it.
+        (None, _) => {
+            let mut at = tables
+                .iter()
+                .flat_map(|root| root.members())
+                .flat_map(|table| blocks(text, table))
+                .map(|block| block.start)
+                .min()
+                .unwrap_or(text.len());
+            while at > 0 && at < text.len() && text.after(text.line_start(at - 1)).starts_with('#') {
+                at = text.line_start(at - 1);
             }
-            Item::Value(value) => value_keys(value, found)?,
-            Item::None => {}
+            at
         }
-        found.leave();
-    }
-    Ok(())
+    };
+    let indentation = last.map_or("", |last| text.indentation(last.key.start));
+    SpanEdit::lines(at, tables.len(), format!("{indentation}{key} = {value}"))
 }
 
-fn value_keys(value: &Value, found: &mut SettingsReader) -> Result<(), ManagedError> {
-    match value {
-        Value::InlineTable(inner) => table_keys(inner, found),
-        Value::Array(items) if !items.is_empty() => items
-            .iter()
-            .enumerate()
-            .try_for_each(|(at, item)| found.within(&at.to_string(), |found| value_keys(item, found))),
-        _ => {
-            let mut value = value.clone();
-            value.decor_mut().clear();
-            let text = Zeroizing::new(value.to_string());
-            // The escapes `\e` and `\x` need TOML 1.1. Many programs would reject the whole file.
-            let bare = text.replace("\\\\", "");
-            if text.starts_with('"') && (bare.contains("\\e") || bare.contains("\\x")) {
-                found.value("")?;
+impl Syntax for TomlSyntax {
+    fn name(&self) -> &'static str {
+        "toml"
+    }
+
+    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        let mut reader = TextReader::new(whose, self.name(), text);
+        let document = Document::parse(text)
+            .map_err(|error| reader.refuse("it is not valid TOML", error.span().unwrap_or_default().start))?;
+        table_node(&mut reader, document.as_table(), 0)
+    }
+
+    fn is_whole(&self, map: Placed<'_>) -> bool {
+        map.node.form == NodeForm::Inline
+    }
+
+    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+        let tables = [map.parents, &[map.node]].concat();
+        let path = dotted(tables.iter().skip(1).copied());
+        if let Some(at) = tables.iter().rposition(|table| table.form == NodeForm::Inline) {
+            let key = dotted(tables.iter().skip(at + 1).copied().chain([new.node]));
+            let member = format!("{key} = {}", inline(new));
+            return Ok(tables.get(at).map(|table| table.add_inline(map.text, &member)).unwrap_or_default());
+        }
+        let mut edits = Vec::new();
+        if new.node.form != NodeForm::Inline {
+            append(
+                map.text.len(),
+                new,
+                &dotted(tables.iter().skip(1).copied().chain([new.node])),
+                &mut edits,
+            );
+        } else if map.node.form == NodeForm::Implicit {
+            edits.push(SpanEdit::paragraph(map.text.len(), format!("[{path}]")));
+        } else {
+            edits.push(add_line(map.text, &tables, new.node, new.value()));
+        }
+        Ok(edits)
+    }
+
+    fn replace(&self, old: Placed<'_>, new: Placed<'_>, _: Option<&OldText>) -> Edited {
+        if old.node.form == NodeForm::Inline {
+            return Ok(vec![SpanEdit::replace(old.node.value.clone(), inline(new))]);
+        }
+        if !old.node.pieces.is_empty() && !matches!(new.node.body, NodeBody::List(_)) {
+            return Err(ManagedError::OtherKind { line: old.line() });
+        }
+        let mut pieces = old.node.pieces.iter().cloned();
+        let Some(first) = pieces.next().filter(|_| !new.node.pieces.is_empty()) else {
+            // The next round adds the value.
+            return Ok(self.remove(old));
+        };
+        let others = pieces.map(|piece| SpanEdit::remove(old.text.lines_of(piece)));
+        Ok(others.chain([SpanEdit::replace(first, joined_pieces(new))]).collect())
+    }
+
+    fn old_text(&self, old: Placed<'_>) -> OldText {
+        if old.node.form == NodeForm::Inline {
+            return vec![(VALUE, old.value().to_owned())];
+        }
+        blocks(old.text, old.node)
+            .into_iter()
+            .map(|block| (TABLES, old.text.span(block).to_owned()))
+            .collect()
+    }
+
+    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+        let mut pieces = ours.node.pieces.iter().cloned();
+        let texts = || old.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>().join(ours.text.ending());
+        let new = match (old.first(), pieces.next()) {
+            (Some((VALUE, text)), _) if ours.node.form == NodeForm::Inline => {
+                return Ok(vec![SpanEdit::restore(ours.node.value.clone(), text)]);
             }
-            found.value(&text)
-        }
+            (Some((VALUE, text)), _) => add_line(ours.text, ours.parents, ours.node, text),
+            (_, Some(first)) => {
+                let others = pieces.map(|piece| SpanEdit::remove(ours.text.lines_of(piece)));
+                return Ok(others.chain([SpanEdit::restore(first, texts())]).collect());
+            }
+            (_, None) => SpanEdit::paragraph(ours.text.len(), texts()),
+        };
+        Ok(self.remove(ours).into_iter().chain([new]).collect())
     }
-}
 
-/// The table that contains the last part of `path`, and that part.
-fn holder<'a, 'p>(
-    document: &'a mut DocumentMut,
-    path: &'p [String],
-) -> Option<(&'a mut dyn TableLike, &'p str)> {
-    let (last, parents) = path.split_last()?;
-    let mut table: &mut dyn TableLike = document.as_table_mut();
-    for part in parents {
-        table = table.get_mut(part)?.as_table_like_mut()?;
-    }
-    Some((table, last))
-}
-
-fn plain(item: &Item) -> String {
-    let mut item = item.clone();
-    if let Some(value) = item.as_value_mut() {
-        value.decor_mut().clear();
-    }
-    item.to_string()
-}
-
-/// Sets a value, and adds the containers that it creates to `ours`.
-fn set(
-    document: &mut DocumentMut,
-    path: &[String],
-    leaf: &Item,
-    ours: &mut Keys,
-) -> Result<(), ManagedError> {
-    let detail = "a managed key is a table in only one of the two";
-    let other_kind = || ManagedError::unreadable(MergeInput::Target, FORMAT, detail, 1);
-    let mut table: &mut dyn TableLike = document.as_table_mut();
-    let Some((last, parents)) = path.split_last() else { return Ok(()) };
-    for (depth, part) in parents.iter().enumerate() {
-        if table.get(part).is_none_or(Item::is_none) {
-            let mut inner = Table::new();
-            inner.set_implicit(true);
-            table.insert(part, Item::Table(inner));
-            ours.insert(path.iter().take(depth + 1).cloned().collect());
-        }
-        table = table.get_mut(part).and_then(Item::as_table_like_mut).ok_or_else(other_kind)?;
-    }
-    let mut leaf = leaf.clone();
-    if let Some(tables) = leaf.as_array_of_tables_mut() {
-        tables.iter_mut().for_each(|table| table.set_position(None));
-    }
-    if let Some(inner) = leaf.as_table_mut() {
-        inner.set_position(None);
-    }
-    match table.get_mut(last) {
-        Some(old) if old.is_table_like() && old.as_inline_table().is_none() => {
-            if !leaf.is_table() {
-                return Err(other_kind());
+    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+        let Placed { text, node, .. } = ours;
+        match (ours.inline_parent(), node.form) {
+            (Some(parent), _) => vec![parent.remove_inline(node)],
+            (None, NodeForm::Inline) => vec![SpanEdit::remove(text.lines_of(node.entry()))],
+            (None, NodeForm::Lines) if node.is_map() => {
+                vec![SpanEdit::remove(text.paragraph_of(node.value.clone()))]
+            }
+            (None, _) => {
+                node.pieces.iter().map(|piece| SpanEdit::remove(text.paragraph_of(piece.clone()))).collect()
             }
         }
-        Some(old) if *Zeroizing::new(plain(old)) == *Zeroizing::new(plain(&leaf)) => {}
-        Some(old) => {
-            if let (Some(old), Some(new)) = (old.as_value(), leaf.as_value_mut()) {
-                *new.decor_mut() = old.decor().clone();
-            }
-            *old = leaf;
-        }
-        None => {
-            if let Some(value) = leaf.as_value_mut() {
-                value.decor_mut().clear();
-            }
-            if leaf.is_table() {
-                ours.insert(path.to_vec());
-            }
-            table.insert(last, leaf);
-        }
     }
-    Ok(())
-}
 
-/// Removes the engine's old values, then its empty tables, deepest first.
-fn remove(document: &mut DocumentMut, stale: &StaleKeys) {
-    for path in &stale.leaves {
-        if let Some((table, key)) = holder(document, path)
-            && table.get(key).is_some_and(|item| !item.is_table())
-        {
-            table.remove(key);
-        }
+    fn is_unused(&self, map: Placed<'_>) -> bool {
+        map.node.is_map() && own_values(map.node).next().is_none()
     }
-    for path in stale.containers.iter().rev() {
-        if let Some((table, key)) = holder(document, path)
-            && table.get(key).and_then(Item::as_table).is_some_and(Table::is_empty)
-        {
-            table.remove(key);
-        }
-    }
-}
-
-pub(super) fn merge(bytes: &[u8], fragment: &[u8], before: &Keys) -> Result<(Vec<u8>, Keys), ManagedError> {
-    let fragment = parse(MergeInput::Fragment, fragment)?;
-    let mut document = target(bytes)?;
-    let mut wanted = Vec::new();
-    leaves(fragment.as_table(), &[], &mut wanted);
-    let (stale, mut ours) =
-        StaleKeys::of(before, wanted.iter().map(|(path, leaf)| (path.as_slice(), leaf.is_table())));
-    let original = Zeroizing::new(document.to_string());
-    remove(&mut document, &stale);
-    for (path, leaf) in &wanted {
-        set(&mut document, path, leaf, &mut ours)?;
-    }
-    if *Zeroizing::new(document.to_string()) == *original {
-        return Ok((bytes.to_vec(), ours));
-    }
-    Ok((render(&document, ending(bytes)), ours))
 }

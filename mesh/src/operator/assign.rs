@@ -7,7 +7,7 @@ use super::state::{Selection, reports};
 use crate::archive;
 use crate::bus::Bus;
 use crate::bus::entries::{delete, put, read_entries, serial_after};
-use crate::check::plans::{plan_faults, plan_for};
+use crate::check::plans::{plan_faults, plan_for, plan_warnings};
 use crate::error::MeshError;
 use crate::fetch::Fetcher;
 use crate::signer::SigningNkey;
@@ -40,6 +40,8 @@ pub struct AssignResult {
     pub shared: Vec<(String, String)>,
     /// A message for each provider that is not assigned yet.
     pub unserved: Vec<String>,
+    /// Probable mistakes in the templates.
+    pub warnings: Vec<String>,
 }
 
 /// Checks a module with its templates and, if it is valid, writes its assignment. For a provider, also creates its bucket.
@@ -69,9 +71,9 @@ pub(crate) async fn check_assignment(
     check_names(node, module)?;
     let own = key::module_key(node, module)?;
     let mut shared = Vec::new();
-    let plan = match &order.file {
-        Some(file) => Some(checked_plan(bus, order, file).await?),
-        None => None,
+    let (plan, warnings) = match &order.file {
+        Some(file) => checked_plan(bus, order, file).await.map(|(plan, warnings)| (Some(plan), warnings))?,
+        None => (None, Vec::new()),
     };
     let (mut before, mut last) = (0, 0);
     // Providers may be on any node.
@@ -105,7 +107,7 @@ pub(crate) async fn check_assignment(
     if is_provider {
         prepare_bound(bus, module).await?;
     }
-    Ok((value, AssignResult { revision: before, serial, digest, shared, unserved }))
+    Ok((value, AssignResult { revision: before, serial, digest, shared, unserved, warnings }))
 }
 
 /// Signs any bytes and writes them as an assignment, without checking them. For tests of how readers handle invalid assignments.
@@ -140,7 +142,11 @@ pub async fn unassign(
     delete(bus, key::ASSIGNMENTS, &own, Some((signer, serial_after(last)))).await.map(Some)
 }
 
-async fn checked_plan(bus: &Bus, order: &NewAssignment, file: &ModuleFile) -> Result<Plan, MeshError> {
+async fn checked_plan(
+    bus: &Bus,
+    order: &NewAssignment,
+    file: &ModuleFile,
+) -> Result<(Plan, Vec<String>), MeshError> {
     let Some(reference) = order.reference.clone().or_else(|| file.reference.clone()) else {
         return Err(MeshError::refused(
             "templates.reference: is missing: add it to the file, or use --templates",
@@ -160,7 +166,8 @@ async fn checked_plan(bus: &Bus, order: &NewAssignment, file: &ModuleFile) -> Re
     let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     let plan = plan_for(file, &order.placement, reference, digest);
     let faults = plan_faults(&order.node, &order.module, &plan, &templates);
-    if faults.is_empty() { Ok(plan) } else { Err(MeshError::Refused(faults)) }
+    let warnings = plan_warnings(&plan, &templates);
+    if faults.is_empty() { Ok((plan, warnings)) } else { Err(MeshError::Refused(faults)) }
 }
 
 /// Checks the names of a node and a module.

@@ -2,6 +2,18 @@ use proptest::prelude::*;
 use zeroize::Zeroizing;
 
 use super::*;
+
+impl Template {
+    fn fill(
+        &self,
+        mut value: impl FnMut(&Placeholder) -> Value,
+    ) -> Result<Zeroizing<Vec<u8>>, (&Placeholder, FilterError)> {
+        let inserted = self
+            .placeholders()
+            .map(|found| Inserted::new(value(found), &found.filters).map_err(|error| (found, error)));
+        Ok(self.join(inserted.collect::<Result<Vec<_>, _>>()?.iter().map(|one| one.written.as_bytes())))
+    }
+}
 use crate::template::Value;
 use crate::wire::value::Json;
 

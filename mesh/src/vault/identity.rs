@@ -53,6 +53,8 @@ pub enum RequesterError {
          machine, with the key that `quartermaster-mesh node key` prints on the other machine"
     )]
     NoKey(String),
+    #[error("the vault has no key for {account}, and cannot store one: {cause}")]
+    KeyNotStored { account: String, cause: String },
     /// The request is not signed with the registered key.
     #[error(
         "the vault has another key for {account}, or the request was modified ({why}): if the machine was \
@@ -112,7 +114,12 @@ impl Vault {
         now: WallClock,
     ) -> Result<Result<Requester, RequesterError>, StorageError> {
         let name = account.name();
-        let Some(key) = self.key_of(&name)? else { return Ok(Err(RequesterError::NoKey(name))) };
+        let Some(key) = self.key_of(&name)? else {
+            return Ok(Err(match self.store.fault() {
+                Some(cause) => RequesterError::KeyNotStored { account: name, cause: cause.to_owned() },
+                None => RequesterError::NoKey(name),
+            }));
+        };
         let serial = match verify(request.header, &[key], request.subject, request.body) {
             Ok(serial) => serial,
             Err(why) => return Ok(Err(RequesterError::Signature { account: name, why })),

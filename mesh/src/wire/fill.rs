@@ -186,6 +186,9 @@ pub struct FileReply {
     /// Set if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub err: Option<FileFailure>,
+    /// What the operator should know, such as that a secret made the mode tighter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

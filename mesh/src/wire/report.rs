@@ -109,6 +109,9 @@ pub struct FileReport {
     pub action: Action,
     /// Hash of the filled content: `sha256:…`, or for sensitive files `hmac-sha256:…` with the machine's own key.
     pub digest: String,
+    /// What the operator should know, such as that a secret made the mode tighter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 /// A program that was notified of changes.
@@ -217,6 +220,7 @@ mod tests {
     #[test]
     fn reports_are_written_as_the_page_shows() {
         let file = |path: &str, action, digest: &str| FileReport {
+            note: None,
             path: path.to_owned(),
             action,
             digest: digest.to_owned(),

@@ -239,3 +239,17 @@ async fn c43_what_the_broker_refuses_is_told_with_its_subject() {
     site.broker.reload();
     site.web1().holds("a", "1").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jinja_waits_only_for_values_without_a_default() {
+    let mut site = Site::running(&["web1"], 1).await;
+    let text = "{% for host in config.hosts %}{{ host }}:{{ config.port | default(80) }}/{{ dir.a | d('') }} {% endfor %}{{ secret.pw | json }}";
+    site.assign(&site.web1().module("forge").file_with("a", text, json!({"engine": "jinja"})).secret("pw"))
+        .await;
+    site.says("web1", "forge", "waiting config hosts no-entry, secret pw absent").await;
+    site.config("web1", "forge", "hosts", r#"["a","b"]"#).await;
+    site.store("own/forge/pw", b"canary of jinja");
+    site.web1().holds("a", r#"a:80/ b:80/ "canary of jinja""#).await;
+    site.config("web1", "forge", "port", "81").await;
+    site.web1().holds("a", r#"a:81/ b:81/ "canary of jinja""#).await;
+}

@@ -36,7 +36,7 @@ fn removed_modules_leave_nothing() {
         assert_eq!(left, before.map(|(path, text)| (path, text.trim_end())), "{release}");
         assert!(!sample.at("web1/root/var").exists(), "{release}");
         drop(engine);
-        assert_eq!(sample.format_of("web1/engine/ledger"), Some(2));
+        assert_eq!(sample.format_of("web1/engine/ledger"), Some(3));
     }
 }
 
@@ -167,7 +167,10 @@ fn newer_stores_are_refused_unchanged() {
     let is_refused = |line: &str, file: &str, code| {
         let output = sample.run(line);
         let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains(&format!("{file} has format 3")), "{line}: {said}");
+        assert!(
+            said.contains(&format!("{file} has format {}", if file.contains(".json") { 3 } else { 4 })),
+            "{line}: {said}"
+        );
         assert_eq!(output.status.code(), Some(code), "{line}");
     };
     for (file, member, line, code) in [
@@ -186,10 +189,10 @@ fn newer_stores_are_refused_unchanged() {
     }
     for (database, line) in [("web1/engine/ledger", sample.engine()), ("vault/store", sample.vault())] {
         sample.edit(database, |transaction| {
-            transaction.open_table(META).unwrap().insert("format", 3).unwrap();
+            transaction.open_table(META).unwrap().insert("format", 4).unwrap();
         });
         is_refused(&line, database, 78);
-        assert_eq!(sample.format_of(database), Some(3));
+        assert_eq!(sample.format_of(database), Some(4));
     }
     assert_eq!(sample.files("web1/root"), sample.files("seen/root-web1"));
 }
@@ -213,4 +216,25 @@ fn ledger_error_reaches_report() {
     limit_files(getrlimit(Resource::Fsize).current);
     sample.operate("config set web1 motd greeting again");
     eventually_blocking("the engine recovers", || sample.read("web1/root/etc/motd.d/motd") == "again\n");
+}
+
+#[test]
+fn vault_recovers_from_a_full_disk() {
+    let sample = Sample::upgraded(SECOND);
+    let vault = sample.start(&sample.vault());
+    let set = || sample.run("vault set own/new/value --socket vault.sock");
+    eventually_blocking("the vault listens", || set().status.success());
+    let limit_files = |bytes| {
+        let limit = Rlimit { current: bytes, ..getrlimit(Resource::Fsize) };
+        prlimit(Some(Pid::from_child(&vault.0)), Resource::Fsize, limit).unwrap();
+    };
+    // The audit log is shorter, and can still be written.
+    limit_files(Some(fs::metadata(sample.at("vault/audit.jsonl")).unwrap().len() + 3_000));
+    for _ in 0..3 {
+        let said = String::from_utf8(set().stderr).unwrap();
+        assert!(said.contains("store") && said.contains("File too large"), "{said}");
+    }
+    limit_files(getrlimit(Resource::Fsize).current);
+    eventually_blocking("the vault recovers", || set().status.success());
+    assert!(sample.output("vault list --socket vault.sock").contains("own/new/value"));
 }

@@ -137,7 +137,7 @@ fn what_is_no_key_is_refused() {
         assert!(
             matches!(VerifyKey::from_text(text), Err(TokenError::Key { .. } | TokenError::KeyFile(_))),
             "{text}"
-        )
+        );
     };
     check("");
     check("/etc/choria/missing.pem");

@@ -15,7 +15,7 @@ printf 'SERVERS=127.0.0.1:%s\nPIN=%s\nVAULT_OPTIONS=--ca /etc/choria/ssl/ca.pem\
 systemctl start quartermaster-mesh quartermaster-vault
 
 cd /tmp/app
-printf '[Service]\nExecStart=/bin/sh -c "sleep 1; grep -q good /etc/app.conf && exec sleep 1000"\n' > /etc/systemd/system/app.service
+printf '[Service]\nExecStart=/bin/sh -c "sleep 3; grep -q good /etc/app.conf && exec sleep 1000"\n' > /etc/systemd/system/app.service
 echo '${secret:password}' > templates/app.conf
 cat > module.json <<'END'
 {"files": [{"path": "/etc/app.conf", "template": "app.conf", "owner-at-runtime": "owned", "on-change": {"restart": "app.service", "start": true}}],

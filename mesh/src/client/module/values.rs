@@ -56,7 +56,13 @@ impl Values<'_> {
     pub fn complete(&self, prepared: &Prepared) -> Result<(), Blocked> {
         let mut gap = Gap::default();
         for want in &prepared.wants {
-            self.check(want, &mut gap);
+            let is_absent = matches!(
+                self.found.get(want),
+                Some(ValueState::Missing(MissingReason::Absent | MissingReason::NoEntry))
+            );
+            if prepared.required.contains(want) || !is_absent {
+                self.check(want, &mut gap);
+            }
         }
         for file in &prepared.files {
             self.check_keys(&file.filled, &mut gap);
@@ -93,7 +99,7 @@ impl Values<'_> {
                 },
                 Meaning::Want(_) => false,
             };
-            if is_missing {
+            if is_missing && !placeholder.is_optional {
                 gap.miss(&placeholder.kind, &placeholder.name, MissingReason::Absent);
             }
         }
@@ -199,7 +205,7 @@ impl Values<'_> {
             Meaning::Want(want) => (want, ""),
             Meaning::Bound(want, key) => (want, key.as_str()),
         };
-        // Callers make sure that nothing is missing.
+        // Callers make sure that only values with a default are missing.
         let Some(ValueState::Here(value)) = self.found.get(want) else { return Ok(Value::default()) };
         match value {
             StoredValue::Json(value) => Value::stored(value),

@@ -28,6 +28,8 @@ pub(super) struct Filled {
 pub(super) struct Writing {
     /// SHA-256 of each content that the engine has accepted, by path.
     accepted: BTreeMap<String, String>,
+    /// What the engine last said about each file, by path.
+    notes: BTreeMap<String, String>,
     /// The next request must contain every file.
     pub all: bool,
     /// Time of the first request, from which the periodic writes are calculated.
@@ -121,6 +123,8 @@ impl Writing {
         let mut failure = None;
         for file in &written.files {
             let path = shown(&file.path);
+            self.notes.remove(&file.path);
+            self.notes.extend(file.note.as_deref().map(|note| (file.path.clone(), shown(note))));
             match (&file.err, file.action) {
                 (None, Some(action)) => drop(actions.insert(&file.path, action)),
                 (Some(err), _) => {
@@ -151,6 +155,7 @@ impl Writing {
         self.all = false;
         let files = sent.digests.into_iter().map(|(path, digest)| FileReport {
             action: actions.get(path.as_str()).copied().unwrap_or(Action::Unchanged),
+            note: self.notes.get(&path).cloned(),
             path,
             digest,
         });

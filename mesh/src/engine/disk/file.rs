@@ -9,12 +9,12 @@ use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use super::folder::system_error;
-use super::{FilePath, OpenFolder};
+use super::{FilePath, OpenFolder, extended};
 use crate::wire::fill::{FileCode, FileFailure};
 
 pub(crate) const MAX_FILE_BYTES: usize = 8 * 1024 * 1024;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct FileAttributes {
     pub user: u32,
     pub group: u32,
@@ -186,7 +186,8 @@ const NAME_KEPT: usize = 200;
 pub struct UnsyncedFile(StagedFile);
 
 impl UnsyncedFile {
-    /// Writes a temporary file with these attributes to `folder`, the folder of `path`.
+    /// Writes a temporary file with these attributes to `folder`, the folder of `path`. It gets the ACL, the labels and the other
+    /// extended attributes of the file that it will replace.
     ///
     /// # Errors
     /// [`FileCode::NoSpace`], or another code if the file can't be written.
@@ -212,6 +213,18 @@ impl UnsyncedFile {
         };
         let mut staged = StagedFile { folder: Arc::clone(folder), fd, target, temporary };
         staged.fill(content, attributes).map_err(fault)?;
+        if let Some(old) = ExistingFile::open(folder, path.name())? {
+            let kept = extended::copy(
+                &old.fd,
+                &staged.fd,
+                (old.attributes.user, old.attributes.group) == (attributes.user, attributes.group),
+            );
+            kept.map_err(|(name, error)| {
+                system_error(&format!("keeping the extended attribute {name} of {path}"), error)
+            })?;
+        }
+        // After the owner and the ACL, which change the mode.
+        fs::fchmod(&staged.fd, Mode::from_raw_mode(attributes.mode)).map_err(fault)?;
         Ok(Self(staged))
     }
 
@@ -281,9 +294,7 @@ impl StagedFile {
             rest = rest.get(written..).unwrap_or_default();
         }
         let (user, group) = (Uid::from_raw(attributes.user), Gid::from_raw(attributes.group));
-        fs::fchown(&self.fd, Some(user), Some(group))?;
-        // Set the mode after the owner, because `fchown` clears the set-ID bits.
-        fs::fchmod(&self.fd, Mode::from_raw_mode(attributes.mode))
+        fs::fchown(&self.fd, Some(user), Some(group))
     }
 
     /// Replaces the target, or creates it.

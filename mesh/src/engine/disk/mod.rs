@@ -3,6 +3,7 @@
 //! Folders are opened without following symbolic links, and all operations are relative to the open folder. New content goes
 //! into a temporary file, which then atomically replaces the target.
 
+mod extended;
 mod file;
 mod folder;
 

@@ -2,6 +2,7 @@
 //!
 //! Rows of format 1 have the member `kept` instead of `write` and `keys`. Folders and pending actions are the same in both
 //! formats. The second release wrote no version and couldn't read the rows of the first, so a ledger may have rows of both.
+//! Format 3 only adds to format 2: a row without the additions has nothing to give back.
 
 use std::path::Path;
 
@@ -50,6 +51,7 @@ impl From<OldFormat> for Managed {
                 comment: Some(comment),
                 comment_end: end,
                 place: if at_start { MarkerPlace::Start } else { MarkerPlace::End },
+                merge: None,
             },
             OldFormat::Ini => Format::Ini.into(),
             OldFormat::Toml => Format::Toml.into(),
@@ -67,16 +69,16 @@ fn read_old(text: &str) -> Option<FileRecord> {
         OldMode::Seed => (WriteMode::Seed, Keys::new()),
         OldMode::Managed { format, ours } => (WriteMode::Managed(format.into()), ours),
     };
-    Some(FileRecord { module, write, keys, sha256, attributes, created })
+    Some(FileRecord { module, write, keys, sha256, attributes, created, ..FileRecord::default() })
 }
 
 /// Converts the database at `path` in one transaction, or refuses it if it is newer. Rows of unknown shape stay as they are.
 pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerError> {
     let transaction = database.begin_write()?;
     let found = transaction.open_table(META)?.get(format::MEMBER)?.map(|version| version.value());
-    format::check(path.display(), found)?;
+    format::check_up_to(format::LEDGER, path.display(), found)?;
     let copy = MigrationCopy::of(path);
-    if found != Some(format::CURRENT) {
+    if found != Some(format::LEDGER) {
         let records = convert(&transaction)?;
         if !records.is_empty() {
             let failed = |source| LedgerError::File { path: copy.path().display().to_string(), source };
@@ -85,7 +87,7 @@ pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerErro
         for (file, record) in &records {
             transaction.open_table(FILES)?.insert(file.as_str(), json(record)?.as_str())?;
         }
-        transaction.open_table(META)?.insert(format::MEMBER, format::CURRENT)?;
+        transaction.open_table(META)?.insert(format::MEMBER, format::LEDGER)?;
         transaction.commit()?;
         if !records.is_empty() {
             tracing::info!(files = records.len(), "converted the engine's state from an earlier release");
@@ -160,7 +162,8 @@ mod tests {
         let row =
             format!(r#"{{{REST},"created":false,"kept":{{"managed":{{"format":{block},"ours":[]}}}}}}"#);
         let (comment, comment_end) = (Some("<!--".to_owned()), Some("-->".to_owned()));
-        let expected = Managed { format: Format::Block, comment, comment_end, place: MarkerPlace::Start };
+        let expected =
+            Managed { format: Format::Block, comment, comment_end, place: MarkerPlace::Start, merge: None };
         assert_eq!(upgraded(&row, None).write, WriteMode::Managed(expected));
     }
 
@@ -188,15 +191,28 @@ mod tests {
     }
 
     #[test]
+    fn sample_of_format_3_gives_its_file_back() {
+        let folder = quartermaster_testkit::samples::unpack("0.2.0", "ledger");
+        let store = LedgerStore::open(&folder.path().join("ledger")).unwrap();
+        let (_, record) = store.ledger().files().next().unwrap();
+        let written = std::fs::read(folder.path().join("app.cnf")).unwrap();
+        let old = crate::managed::withdraw(&Format::Mysql.into(), "app", &written, &record.claims()).unwrap();
+        assert_eq!(
+            (old.as_slice(), record.replaced.mode),
+            (&b"[client]\npassword = old # theirs"[..], Some(0o644))
+        );
+    }
+
+    #[test]
     fn newer_ledger_is_refused_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ledger");
-        ledger_with(&path, 3, &old_ini(), None);
+        ledger_with(&path, 4, &old_ini(), None);
         let error = LedgerStore::open(&path).err().unwrap().to_string();
-        assert!(error.contains("ledger has format 3"), "{error}");
+        assert!(error.contains("ledger has format 4"), "{error}");
         let database = Database::open(&path).unwrap();
         let transaction = database.begin_read().unwrap();
         assert_eq!(transaction.list_tables().unwrap().count(), 2);
-        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 3);
+        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 4);
     }
 }

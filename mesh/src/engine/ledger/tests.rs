@@ -11,6 +11,9 @@ fn path(text: &str) -> FilePath {
 
 fn record(sha256: &str) -> FileRecord {
     FileRecord {
+        taken: crate::managed::Taken::default(),
+        replaced: DeclaredAttributes::default(),
+        is_private: false,
         module: "forge".to_owned(),
         write: WriteMode::Managed(Format::Toml.into()),
         keys: Keys::from([vec!["a".to_owned(), "b".to_owned()]]),

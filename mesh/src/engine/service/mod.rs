@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::engine::declaration::{Declaration, Declarations};
 use crate::engine::ledger::{LedgerError, PendingAction};
-use crate::engine::program::{ActionError, SystemRunner, completes, in_order};
+use crate::engine::program::{ActionError, SystemRunner, completes, in_order, reload_for};
 use crate::engine::writer::FileWriter;
 use crate::lock;
 use crate::wire::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
@@ -40,6 +40,7 @@ const BEHIND_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Minimum interval between writes of the status file.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_RETRY: Duration = Duration::from_secs(10);
 
 /// The current declarations; `None` until they are first loaded.
 type DeclarationsReceiver = watch::Receiver<Option<Arc<Declarations>>>;
@@ -122,6 +123,8 @@ impl Engine {
     async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {
         let (declarations, declaration) = self.find_declaration(&request).await?;
         let Write { module, files, .. } = request;
+        let actions: Vec<_> =
+            declaration.files.iter().flatten().filter_map(|file| file.on_change.clone()).collect();
         let started = Instant::now();
         let written = self.on_disk(move |me, writer| {
             // The declaration may have changed since it was found, and the files may already have been removed.
@@ -142,7 +145,15 @@ impl Engine {
         for file in &files {
             log(&module, file);
         }
-        let programs = self.run_pending(&module).await;
+        let mut programs = self.run_pending(&module).await;
+        if programs.is_empty() {
+            for action in in_order(&actions) {
+                let Some(unit) = action.unit() else { continue };
+                if let Some(failure) = self.runner.units.late_failure(unit).await {
+                    programs.push(report(action, Err(failure)));
+                }
+            }
+        }
         if !programs.is_empty() || files.iter().any(|file| file.action.is_some_and(Action::is_change)) {
             self.status_changed.notify_one();
         }
@@ -217,25 +228,32 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes files that are no longer declared, whenever the declarations change.
+    /// Removes files that are no longer declared, whenever the declarations change, and again after a failure.
     async fn follow_declarations(self: &Arc<Self>) {
         let mut receiver = self.declarations.clone();
         receiver.mark_changed();
-        while receiver.changed().await.is_ok() {
+        let mut is_done = true;
+        loop {
+            tokio::select! {
+                changed = receiver.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(RETRY_INTERVAL), if !is_done => {}
+            }
             let current = receiver.borrow_and_update().clone();
             if let Some(declarations) = current.filter(|declarations| !declarations.is_old) {
-                self.remove_undeclared(declarations).await;
+                is_done = self.remove_undeclared(declarations).await;
             }
         }
     }
 
-    async fn remove_undeclared(self: &Arc<Self>, declarations: Arc<Declarations>) {
+    /// Returns false if something is left to do.
+    async fn remove_undeclared(self: &Arc<Self>, declarations: Arc<Declarations>) -> bool {
         let removed = self.on_disk(move |me, writer| {
             // A module may have been assigned again, and its files written, in the meantime.
             let latest = me.declarations.borrow().clone().filter(|latest| !latest.is_old);
             writer.remove_undeclared(&latest.unwrap_or(declarations))
         });
         let removed = removed.await;
+        let is_done = removed.as_ref().is_ok_and(|files| files.iter().all(|file| file.result.is_ok()));
         let removed = removed.unwrap_or_else(|error| {
             tracing::error!(error, "failed to remove files that are no longer declared");
             Vec::new()
@@ -251,11 +269,25 @@ impl Engine {
             lock(&self.status).add_removed(file);
         }
         self.status_changed.notify_one();
+        if let Some(reload) =
+            removed.iter().filter(|file| file.result.is_ok()).find_map(|file| reload_for(&file.path))
+            && let Err(ActionError::Failed(reason)) = self.runner.run(reload).await
+        {
+            tracing::warn!(reason, "could not reload systemd after a unit or drop-in was removed");
+        }
+        is_done
     }
 
     /// Retries the pending actions of all modules, at once and then periodically.
     async fn retry_pending(self: &Arc<Self>) {
         let mut modules = self.pending_at_start.clone();
+        for module in &modules {
+            let pending = self.pending_of(module).await;
+            pending
+                .iter()
+                .filter_map(|pending| pending.action.unit())
+                .for_each(|unit| self.runner.units.suspect(unit));
+        }
         loop {
             for module in &modules {
                 self.run_pending(module).await;
@@ -286,6 +318,8 @@ impl Engine {
                 let written = tokio::task::spawn_blocking(move || status.write(&state)).await;
                 if let Ok(Err(error)) = written {
                     tracing::warn!(%error, "could not write the engine's status");
+                    tokio::time::sleep(STATUS_RETRY).await;
+                    self.status_changed.notify_one();
                 }
             }
             tokio::time::sleep(STATUS_INTERVAL).await;

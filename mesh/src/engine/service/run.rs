@@ -199,7 +199,7 @@ async fn prepare(
         state: state.clone(),
         status_changed: Notify::new(),
         declarations: declarations.clone(),
-        runner: SystemRunner { commands, is_user: user_units },
+        runner: SystemRunner::new(commands, user_units),
         metrics,
         writes: Semaphore::new(MAX_WRITES),
         module_locks: Mutex::default(),

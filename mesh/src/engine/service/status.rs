@@ -85,13 +85,21 @@ impl EngineStatus {
         let how = match &file.result {
             Ok(RemovalOutcome::Removed) => "removed".to_owned(),
             Ok(RemovalOutcome::Withdrawn) => "withdrawn".to_owned(),
+            Ok(RemovalOutcome::StillPrivate) => {
+                "withdrawn; its mode stays, because it has a copy of a value that may be secret".to_owned()
+            }
             Ok(RemovalOutcome::Left) => "left to its program".to_owned(),
             Ok(RemovalOutcome::Absent) => return,
             Err(error) => format!("not removed: {error}"),
         };
         let entry = (file.path.clone(), file.module.clone(), how);
-        // A failed removal is retried on every change of the declarations. Don't repeat the last entry.
-        if self.removed.last() != Some(&entry) {
+        // A failed removal is retried every minute. Don't repeat its entry.
+        if self
+            .removed
+            .iter()
+            .rfind(|(path, ..)| *path == entry.0)
+            .is_none_or(|last| *last != entry || file.result.is_ok())
+        {
             self.removed.push(entry);
         }
         let surplus = self.removed.len().saturating_sub(MAX_REMOVALS);

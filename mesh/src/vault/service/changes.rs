@@ -130,6 +130,7 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
             let removed = service.on_vault(move |vault| Ok(vault.store.sent(&subject, change)?));
             if removed.await.is_err() {
                 tracing::warn!("a change will be published again");
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

@@ -96,7 +96,12 @@ impl VaultService {
         act: impl FnOnce(&mut Vault) -> Result<T, SecretError> + Send + 'static,
     ) -> Result<T, SecretError> {
         let me = Arc::clone(self);
-        let done = tokio::task::spawn_blocking(move || act(&mut me.vault())).await;
+        let done = tokio::task::spawn_blocking(move || {
+            let mut vault = me.vault();
+            vault.store.recover();
+            act(&mut vault)
+        })
+        .await;
         done.unwrap_or_else(|error| Err(SecretError::Lost(error.to_string())))
     }
 
@@ -171,7 +176,7 @@ impl VaultService {
         self.changed.notify_one();
         done.unwrap_or_else(|error| {
             tracing::warn!(error = causes(&error), "could not carry out an operator's request");
-            AdminReply::Error(error.to_string())
+            AdminReply::Error(quartermaster_runtime::text::causes(&error))
         })
     }
 

@@ -3,6 +3,7 @@
 //! Each change is one transaction, which also updates the head row. If it fails, nothing is changed.
 
 mod migrate;
+mod recovery;
 #[cfg(test)]
 mod tests;
 
@@ -10,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use base64::Engine as _;
 use base64::display::Base64Display;
@@ -85,7 +87,11 @@ fn in_row(name: &str) -> impl FnOnce(SealError) -> StorageError {
 
 /// The open store. Values are only decrypted when they are read.
 pub struct SecretStore {
-    database: Database,
+    path: PathBuf,
+    /// `None` while it can't be opened again.
+    database: Option<Database>,
+    /// Why the last write failed, and when. The database refuses all further ones until it is opened again.
+    fault: Option<(String, Instant)>,
     key: StoreKey,
     changes: u64,
     rows: Rows,
@@ -123,9 +129,17 @@ impl SecretStore {
         transaction.open_table(VALUES)?;
         transaction.open_table(OUTBOX)?;
         transaction.commit()?;
-        let mut store = Self { database, key, changes: 0, rows: Rows::new(), unreadable: BTreeSet::new() };
+        let mut store = Self {
+            path: path.to_owned(),
+            database: Some(database),
+            fault: None,
+            key,
+            changes: 0,
+            rows: Rows::new(),
+            unreadable: BTreeSet::new(),
+        };
         store.load()?;
-        migrate::upgrade(&store.database, path, found.unwrap_or(format::CURRENT))?;
+        migrate::upgrade(store.database()?, path, found.unwrap_or(format::CURRENT))?;
         if let Some(first) = store.unreadable.first() {
             tracing::error!(
                 values = store.unreadable.len(),
@@ -139,7 +153,7 @@ impl SecretStore {
 
     /// Decrypts all rows and compares them with the head row.
     fn load(&mut self) -> Result<(), StorageError> {
-        let transaction = self.database.begin_read()?;
+        let transaction = self.database()?.begin_read()?;
         let head = transaction.open_table(HEAD)?;
         let row = head.get(())?.ok_or_else(|| StorageError::tampered("the head row is missing"))?;
         let (changes, sealed) = row.value();
@@ -168,7 +182,7 @@ impl SecretStore {
     /// [`StorageError::Tampered`] if the row was modified since the store was opened.
     pub fn get(&self, name: &str) -> Result<Option<SecretValue>, StorageError> {
         let Some(state) = self.rows.get(name).filter(|state| state.exists) else { return Ok(None) };
-        let transaction = self.database.begin_read()?;
+        let transaction = self.database()?.begin_read()?;
         let table = transaction.open_table(VALUES)?;
         let row = table.get(name)?;
         let sealed = row.as_ref().and_then(|row| row.value().1);
@@ -253,6 +267,7 @@ impl SecretStore {
         if name == HEAD_NAME {
             return Err(StorageError::tampered("a value without a name"));
         }
+        self.recover();
         let version = self.next_change(now);
         let sealed = value
             .map(|value| key::seal(&self.key, name, version, value.expose()))
@@ -260,21 +275,22 @@ impl SecretStore {
             .map_err(|error| StorageError::sealing(name, error))?;
         let mut rows = self.rows.clone();
         rows.insert(name.to_owned(), RowState { version, exists: sealed.is_some() });
-        let transaction = self.database.begin_write()?;
-        if let Some(row) = transaction.open_table(VALUES)?.insert(name, (version, sealed.as_deref()))?
-            && let (before, Some(old)) = row.value()
-            && self.unreadable.contains(name)
-        {
-            transaction.open_table(UNREADABLE)?.insert((name, before), old)?;
-        }
-        {
-            let mut outbox = transaction.open_table(OUTBOX)?;
-            for announcement in announcements {
-                outbox.insert(announcement.subject.as_str(), (version, announcement.payload.as_slice()))?;
+        self.write(|store, transaction| {
+            if let Some(row) = transaction.open_table(VALUES)?.insert(name, (version, sealed.as_deref()))?
+                && let (before, Some(old)) = row.value()
+                && store.unreadable.contains(name)
+            {
+                transaction.open_table(UNREADABLE)?.insert((name, before), old)?;
             }
-        }
-        write_head(&transaction, &self.key, version, &rows)?;
-        transaction.commit()?;
+            {
+                let mut outbox = transaction.open_table(OUTBOX)?;
+                for announcement in announcements {
+                    outbox
+                        .insert(announcement.subject.as_str(), (version, announcement.payload.as_slice()))?;
+                }
+            }
+            write_head(transaction, &store.key, version, &rows)
+        })?;
         (self.changes, self.rows) = (version, rows);
         self.unreadable.remove(name);
         Ok(version)
@@ -282,7 +298,7 @@ impl SecretStore {
 
     /// Pending announcements for subjects with this prefix, with their change numbers; at most `most`.
     pub fn unsent(&self, prefix: &str, most: usize) -> Result<Vec<(u64, Announcement)>, StorageError> {
-        let transaction = self.database.begin_read()?;
+        let transaction = self.database()?.begin_read()?;
         let table = transaction.open_table(OUTBOX)?;
         let mut unsent = Vec::new();
         for row in table.range(prefix..)?.take(most) {
@@ -299,7 +315,7 @@ impl SecretStore {
 
     /// The number of pending announcements.
     pub(crate) fn count_unsent(&self) -> Result<u64, StorageError> {
-        Ok(self.database.begin_read()?.open_table(OUTBOX)?.len()?)
+        Ok(self.database()?.begin_read()?.open_table(OUTBOX)?.len()?)
     }
 
     /// Replaces the pending entry `subject` of a change with these announcements, in one transaction.
@@ -311,32 +327,32 @@ impl SecretStore {
         change: u64,
         announcements: &[Announcement],
     ) -> Result<(), StorageError> {
-        let transaction = self.database.begin_write()?;
-        let mut outbox = transaction.open_table(OUTBOX)?;
-        for Announcement { subject, payload } in announcements {
-            if outbox.get(subject.as_str())?.is_none_or(|row| row.value().0 <= change) {
-                outbox.insert(subject.as_str(), (change, payload.as_slice()))?;
+        self.write(|_, transaction| {
+            let mut outbox = transaction.open_table(OUTBOX)?;
+            for Announcement { subject, payload } in announcements {
+                if outbox.get(subject.as_str())?.is_none_or(|row| row.value().0 <= change) {
+                    outbox.insert(subject.as_str(), (change, payload.as_slice()))?;
+                }
             }
-        }
-        outbox.remove(subject)?;
-        drop(outbox);
-        Ok(transaction.commit()?)
+            outbox.remove(subject)?;
+            Ok(())
+        })
     }
 
     /// Removes an announcement that was sent, unless a newer one is pending for the same subject.
     pub fn sent(&mut self, subject: &str, change: u64) -> Result<(), StorageError> {
-        let transaction = self.database.begin_write()?;
-        let mut outbox = transaction.open_table(OUTBOX)?;
-        if outbox.get(subject)?.is_some_and(|row| row.value().0 <= change) {
-            outbox.remove(subject)?;
-        }
-        drop(outbox);
-        Ok(transaction.commit()?)
+        self.write(|_, transaction| {
+            let mut outbox = transaction.open_table(OUTBOX)?;
+            if outbox.get(subject)?.is_some_and(|row| row.value().0 <= change) {
+                outbox.remove(subject)?;
+            }
+            Ok(())
+        })
     }
 
     /// Encrypts all rows with another key, in one transaction. Versions don't change.
     pub(crate) fn rekey(&mut self, key: StoreKey) -> Result<(), StorageError> {
-        let transaction = self.database.begin_write()?;
+        let transaction = self.database()?.begin_write()?;
         let mut table = transaction.open_table(VALUES)?;
         for (name, state) in &self.rows {
             let Some(value) = self.get(name)? else { continue };
@@ -401,6 +417,9 @@ pub struct Announcement {
 pub enum StorageError {
     #[error("the vault's store cannot be used")]
     Store(#[source] Box<redb::Error>),
+    /// The cause of the last failed write, which may still hold.
+    #[error("the vault's store cannot be written: {0}")]
+    Unwritable(String),
     #[error("could not create the vault's store at {path}")]
     File { path: String, source: std::io::Error },
     #[error("the vault's store is encrypted with another key")]

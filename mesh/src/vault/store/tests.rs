@@ -115,13 +115,13 @@ fn meddle(
     store: &SecretStore,
     act: impl Fn(&mut redb::Table<'_, &'static str, (u64, Option<&'static [u8]>)>),
 ) {
-    let transaction = store.database.begin_write().unwrap();
+    let transaction = store.database().unwrap().begin_write().unwrap();
     act(&mut transaction.open_table(VALUES).unwrap());
     transaction.commit().unwrap();
 }
 
 fn row(store: &SecretStore, name: &str) -> (u64, Vec<u8>) {
-    let transaction = store.database.begin_read().unwrap();
+    let transaction = store.database().unwrap().begin_read().unwrap();
     let table = transaction.open_table(VALUES).unwrap();
     let row = table.get(name).unwrap().unwrap();
     (row.value().0, row.value().1.unwrap().to_vec())
@@ -167,7 +167,7 @@ fn a_value_of_a_newer_version_is_kept_and_not_handed_out_and_the_rest_is_served(
     assert_eq!(row(&store, "new"), (version, sealed.clone()));
     store.put("new", &value("3"), NOW, &[]).unwrap();
     assert_eq!((text(&store, "new"), store.count_unreadable()), (Some(("3".to_owned(), 3)), 0));
-    let transaction = store.database.begin_read().unwrap();
+    let transaction = store.database().unwrap().begin_read().unwrap();
     let kept = transaction.open_table(UNREADABLE).unwrap().get(("new", version)).unwrap().unwrap();
     assert_eq!(kept.value(), sealed, "what took its place did not destroy it");
 }

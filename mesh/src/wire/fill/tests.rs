@@ -69,14 +69,20 @@ fn replies_are_written_as_the_page_shows() {
     let hello = Hello { protocol: 1, node: "web1".to_owned() };
     check_reply(&Reply { id: 1, body: Body::Hello(hello) }, r#"{"id":1,"ok":{"protocol":1,"node":"web1"}}"#);
     let restored = FileReply {
+        note: None,
         path: "/etc/forge/app.ini".to_owned(),
         action: Some(Action::Restored),
         sha256: Some("ab".to_owned()),
         err: None,
     };
     let failure = Failure { code: FileCode::PathRefused, reason: "etc/forge is a symbolic link".to_owned() };
-    let refused =
-        FileReply { path: "/etc/forge/x".to_owned(), action: None, sha256: None, err: Some(failure) };
+    let refused = FileReply {
+        note: None,
+        path: "/etc/forge/x".to_owned(),
+        action: None,
+        sha256: None,
+        err: Some(failure),
+    };
     let told = ProgramReport {
         program: Program::Restart("forge.service".to_owned()),
         result: ProgramResult::Done,

@@ -7,8 +7,8 @@ mod write;
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};
 pub use shape::{
-    Assignment, Attributes, Contents, Credential, FilePlan, Format, ItemPlan, Managed, Mode, OnChange,
-    Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
+    Assignment, Attributes, Contents, Credential, FilePlan, Format, ItemPlan, Managed, MergeMode, Mode,
+    OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, TemplateEngine, Templates, WriteMode,
 };
 pub(crate) use shape::{CollectionPlan, MarkerPlace};
 

@@ -6,7 +6,8 @@ use quartermaster_kit::json::Limits;
 
 use super::shape::{
     Assignment, Attributes, CollectionPlan, Contents, Credential, FilePlan, Format, ItemPlan, Managed,
-    MarkerPlace, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan, Templates, WriteMode,
+    MarkerPlace, MergeMode, Mode, OnChange, Placement, Plan, Planned, ProvisionPlan, SecretPlan,
+    TemplateEngine, Templates, WriteMode,
 };
 use super::{Digest, Reference};
 use crate::wire::key::{is_bucket_name, is_name};
@@ -186,7 +187,15 @@ fn file(
 ) -> Result<FilePlan, FieldError> {
     let path = fields.needed_checked("path", check_path)?;
     seen.path(fields, &path)?;
-    let template = fields.needed_checked("template", check_line)?;
+    let engine = fields.parsed("engine", |word| {
+        TemplateEngine::from_name(word).ok_or("must be `jinja` or `placeholders`")
+    })?;
+    let (template, engine) = match fields.checked("jinja", check_line)? {
+        Some(template) => (template, TemplateEngine::Jinja),
+        None => {
+            (fields.needed_checked("template", check_line)?, engine.unwrap_or(TemplateEngine::Placeholders))
+        }
+    };
     let mode = fields.needed("owner-at-runtime")?;
     let managed = fields.object("managed")?;
     let format = text_format(fields)?;
@@ -204,6 +213,7 @@ fn file(
     Ok(FilePlan {
         path,
         template,
+        engine,
         write,
         attributes: attributes(fields)?,
         on_change: on_change(fields, unknown)?,
@@ -239,8 +249,15 @@ fn managed_part(mut fields: Fields<'_>, unknown: &mut Unknown) -> Result<Managed
         Some(_) => return Err(fields.fault("at", "must be `start` or `end`")),
     };
     let comment_end = fields.checked("comment-end", check_comment)?.filter(|end| !end.is_empty());
+    let merge =
+        fields.parsed("merge", |word| MergeMode::from_name(word).ok_or("must be `path` or `replace`"))?;
+    fields.ensure(
+        format == Format::Yaml || merge != Some(MergeMode::Replace),
+        "merge",
+        "can be `replace` only for yaml",
+    )?;
     fields.note_unknown(unknown);
-    Ok(Managed { format, comment, comment_end, place })
+    Ok(Managed { format, comment, comment_end, place, merge: merge.filter(|_| format == Format::Yaml) })
 }
 
 fn attributes(fields: &mut Fields<'_>) -> Result<Attributes, FieldError> {

@@ -80,26 +80,21 @@ pub struct Contents {
     pub rollout: Option<RolloutPolicy>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FilePlan {
     /// Absolute path.
     pub path: String,
     /// Name of the template in the archive.
     pub template: String,
+    pub engine: TemplateEngine,
     /// Who may change the content after it was written.
-    #[serde(flatten, serialize_with = "write::write_mode")]
     pub write: WriteMode,
     /// What to do after a change; `None` if the program notices changes itself.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::on_change")]
     pub on_change: Option<OnChange>,
-    #[serde(flatten)]
     pub attributes: Attributes,
     /// Whether placeholders can have filters.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub filters: bool,
     /// The format of a file that isn't managed, if declared.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "write::text_format")]
     pub format: Option<Format>,
 }
 
@@ -111,10 +106,11 @@ impl FilePlan {
 }
 
 /// How a file is written.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WriteMode {
     /// The whole file. Changes by others are reverted.
+    #[default]
     Owned,
     /// Only if the file doesn't exist.
     Seed,
@@ -144,12 +140,21 @@ pub struct Managed {
     pub comment_end: Option<String>,
     /// Where to insert a new block.
     pub place: MarkerPlace,
+    /// Only for YAML. An assignment without it replaces; `assign` always sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub merge: Option<MergeMode>,
+}
+
+impl Managed {
+    pub(crate) fn replaces(&self) -> bool {
+        self.format == Format::Yaml && self.merge != Some(MergeMode::Path)
+    }
 }
 
 impl From<Format> for Managed {
     /// Manages individual keys of a file, without markers.
     fn from(format: Format) -> Self {
-        Self { format, comment: None, comment_end: None, place: MarkerPlace::End }
+        Self { format, comment: None, comment_end: None, place: MarkerPlace::End, merge: None }
     }
 }
 
@@ -168,18 +173,51 @@ named_enum! {
     pub enum Format {
         /// Independent lines. In managed files, between two marker lines.
         Block = "block",
-        /// Keys in sections.
+        /// Keys in sections, in a dialect that isn't named.
         Ini = "ini",
         /// Keys with values that are not tables.
         Toml = "toml",
         /// Values by path.
         Json = "json",
-        /// Top-level keys.
+        /// Values by path, or top-level keys: see [`MergeMode`].
         Yaml = "yaml",
+        /// The dialects of INI.
+        Systemd = "systemd",
+        Mysql = "mysql",
+        Php = "php",
+        Git = "git",
+        Python = "python",
+        Env = "env",
+        Properties = "properties",
+    }
+}
+
+named_enum! {
+    /// How much of a YAML file a key of the template stands for.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    pub enum MergeMode {
+        /// Only the values that the template has.
+        Path = "path",
+        /// All that is below a top-level key.
+        Replace = "replace",
+    }
+}
+
+named_enum! {
+    /// The language of a template.
+    pub enum TemplateEngine {
+        Placeholders = "placeholders",
+        Jinja = "jinja",
     }
 }
 
 impl Format {
+    /// True for plain INI and its dialects.
+    pub(crate) const fn is_ini(self) -> bool {
+        !matches!(self, Self::Block | Self::Toml | Self::Json | Self::Yaml)
+    }
+
     /// The name used in plans for files and items that aren't managed.
     pub(crate) const fn as_text_str(self) -> &'static str {
         if let Self::Block = self { "lines" } else { self.name() }
@@ -245,6 +283,12 @@ pub enum OnChange {
     Reload { unit: String, start: bool },
     /// Run a program with arguments.
     Command(Vec<String>),
+}
+
+impl OnChange {
+    pub(crate) fn unit(&self) -> Option<&str> {
+        if let Self::Restart { unit, .. } | Self::Reload { unit, .. } = self { Some(unit) } else { None }
+    }
 }
 
 /// A secret of the module.

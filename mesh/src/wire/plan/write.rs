@@ -6,7 +6,8 @@ use quartermaster_kit::json::to_secret_bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 
 use super::shape::{
-    Assignment, Contents, FilePlan, Format, MarkerPlace, OnChange, Plan, Templates, WriteMode,
+    Assignment, Attributes, Contents, FilePlan, Format, MarkerPlace, MergeMode, OnChange, Plan,
+    TemplateEngine, Templates, WriteMode,
 };
 use crate::wire::value::Json;
 
@@ -40,10 +41,24 @@ struct PlanOut<'a> {
 
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
-struct WriteModeOut<'a> {
+struct FileOut<'a> {
+    path: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    template: Option<&'a str>,
+    /// In place of `template`, so that a client without Jinja refuses the plan and doesn't write the template as it is.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jinja: Option<&'a str>,
     owner_at_runtime: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     managed: Option<ManagedOut<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "on_change")]
+    on_change: Option<OnChange>,
+    #[serde(flatten)]
+    attributes: &'a Attributes,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    filters: bool,
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "text_format")]
+    format: Option<Format>,
 }
 
 #[derive(Serialize)]
@@ -56,23 +71,40 @@ struct ManagedOut<'a> {
     comment_end: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merge: Option<MergeMode>,
 }
 
-/// For `serialize_with`, like the functions below. Plans and the engine's ledger have different forms of the same types.
-pub(super) fn write_mode<S: Serializer>(mode: &WriteMode, out: S) -> Result<S::Ok, S::Error> {
-    let managed = if let WriteMode::Managed(managed) = mode {
-        Some(ManagedOut {
-            format: managed.format,
-            comment: managed.comment.as_deref(),
-            comment_end: managed.comment_end.as_deref(),
-            at: (managed.place == MarkerPlace::Start).then_some("start"),
-        })
-    } else {
-        None
-    };
-    WriteModeOut { owner_at_runtime: mode.as_str(), managed }.serialize(out)
+impl Serialize for FilePlan {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let managed = if let WriteMode::Managed(managed) = &self.write {
+            Some(ManagedOut {
+                format: managed.format,
+                comment: managed.comment.as_deref(),
+                comment_end: managed.comment_end.as_deref(),
+                at: (managed.place == MarkerPlace::Start).then_some("start"),
+                merge: managed.merge,
+            })
+        } else {
+            None
+        };
+        let template = |engine| Some(self.template.as_str()).filter(|_| self.engine == engine);
+        let file = FileOut {
+            path: &self.path,
+            template: template(TemplateEngine::Placeholders),
+            jinja: template(TemplateEngine::Jinja),
+            owner_at_runtime: self.write.as_str(),
+            managed,
+            on_change: self.on_change.clone(),
+            attributes: &self.attributes,
+            filters: self.filters,
+            format: self.format,
+        };
+        file.serialize(out)
+    }
 }
 
+/// For `serialize_with`, like the function below. Plans and the engine's ledger have different forms of the same types.
 #[expect(clippy::ref_option, reason = "the form that serde's `serialize_with` asks for")]
 pub(super) fn on_change<S: Serializer>(on_change: &Option<OnChange>, out: S) -> Result<S::Ok, S::Error> {
     let mut members = out.serialize_map(None)?;

@@ -331,6 +331,7 @@ impl ModuleDriver {
     pub(crate) async fn engine_does_and_tells(&mut self, action: Action, programs: Vec<ProgramReport>) {
         let write = self.writes.last().expect("something was sent");
         let files = write.files.iter().map(|file| FileReply {
+            note: None,
             path: file.path.clone(),
             action: Some(action),
             sha256: Some(file.sha256.clone()),
@@ -343,7 +344,7 @@ impl ModuleDriver {
     pub(crate) async fn engine_refuses_file(&mut self, code: FileCode, reason: &str) {
         let path = self.writes.last().expect("something was sent").files[0].path.clone();
         let failure = Failure { code, reason: reason.to_owned() };
-        let file = FileReply { path, action: None, sha256: None, err: Some(failure) };
+        let file = FileReply { note: None, path, action: None, sha256: None, err: Some(failure) };
         self.answer(EngineReply::Written(Written { files: vec![file], programs: vec![] })).await;
     }
 

@@ -149,7 +149,13 @@ async fn a_provider_cannot_change_other_settings_of_a_file() {
     drive.bound(&serve(r"db1\n[security]\ncheck = off")).await;
     drive.settle().await;
     let what = "its value would change other settings or make the text invalid";
-    assert_eq!(drive.said(), format!("failed template `a`, line 2: bound postgres:host: {what}"));
+    let said = drive.said();
+    assert!(
+        said.starts_with(&format!(
+            "failed template `a`, line 2: bound postgres:host: {what}: name the dialect"
+        )),
+        "{said}"
+    );
     assert!(drive.writes.is_empty());
     drive.bound(&serve("db1")).await;
     drive.settle().await;

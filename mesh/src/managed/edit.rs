@@ -1,0 +1,372 @@
+//! The merge by path, for every format with keys. A [`Syntax`] reads a text and makes single edits; this file decides which.
+//!
+//! Edits are made in rounds, and the text is read again after each. So the result is only accepted if the format's reader finds
+//! the wanted values in it, and all others unchanged.
+
+use std::collections::BTreeSet;
+
+use super::node::{NodeForm, TextNode};
+use super::settings::{Setting, flatten};
+use super::text::{SpanEdit, SpanEdits, Spans as _};
+use super::{Claims, Keys, ManagedError, MergeInput, OldText};
+
+/// The maximum number of rounds for adding and replacing.
+const ROUNDS: usize = 4;
+
+/// A node with the text that it is in.
+#[derive(Clone, Copy)]
+pub(super) struct Placed<'a> {
+    pub text: &'a str,
+    pub node: &'a TextNode,
+    /// From the root to the node's own parent.
+    pub parents: &'a [&'a TextNode],
+}
+
+impl<'a> Placed<'a> {
+    pub fn value(&self) -> &'a str {
+        self.text.span(self.node.value.clone())
+    }
+
+    pub fn key(&self) -> &'a str {
+        self.text.span(self.node.key.clone())
+    }
+
+    /// The parent, if it is in brackets.
+    pub fn inline_parent(&self) -> Option<&'a TextNode> {
+        self.parents.last().copied().filter(|parent| parent.form == NodeForm::Inline)
+    }
+
+    pub fn line(&self) -> usize {
+        self.text.line_number(self.node.key.start)
+    }
+
+    /// A node below this one, for reading its text.
+    pub const fn at(&self, node: &'a TextNode) -> Self {
+        Self { node, ..*self }
+    }
+}
+
+pub(super) type Edited = Result<Vec<SpanEdit>, ManagedError>;
+
+pub(super) trait Syntax {
+    /// The name for messages.
+    fn name(&self) -> &'static str;
+
+    /// Returns the root.
+    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError>;
+
+    /// The [`TextNode::id`] of a name at this depth, from 0.
+    fn id(&self, _depth: usize, name: &str) -> String {
+        name.to_owned()
+    }
+
+    /// True for a map that counts as one value.
+    fn is_whole(&self, _map: Placed<'_>) -> bool {
+        false
+    }
+
+    fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+        old.node.means(new.node)
+    }
+
+    /// Adds `new`, with all below it, to a map.
+    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited;
+
+    /// `taken` is the key's text before the engine first changed it.
+    fn replace(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> Edited;
+
+    fn old_text(&self, old: Placed<'_>) -> OldText;
+
+    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited;
+
+    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit>;
+
+    /// True if a map that the engine created has nothing of others in it.
+    fn is_unused(&self, map: Placed<'_>) -> bool {
+        map.node.is_vacant()
+    }
+}
+
+/// The nodes from the root to the end of a path, as far as they exist.
+fn follow<'n>(syntax: &dyn Syntax, root: &'n TextNode, path: &[String]) -> Vec<&'n TextNode> {
+    let mut nodes = vec![root];
+    for (depth, name) in path.iter().enumerate() {
+        let parent = nodes.last().filter(|node| node.form != NodeForm::Alias);
+        let Some(node) = parent.and_then(|node| node.member(&syntax.id(depth, name))) else { break };
+        nodes.push(node);
+    }
+    nodes
+}
+
+fn placed<'a>(text: &'a str, nodes: &'a [&'a TextNode], path: &[String]) -> Option<Placed<'a>> {
+    let (node, parents) = nodes.split_last().filter(|(_, parents)| parents.len() == path.len())?;
+    Some(Placed { text, node, parents })
+}
+
+fn has_below(keys: &Keys, path: &[String]) -> bool {
+    keys.range(path.to_vec()..).take(2).any(|key| key.len() > path.len() && key.starts_with(path))
+}
+
+struct Merging<'a> {
+    syntax: &'a dyn Syntax,
+    /// The keys of the last merge.
+    before: Keys,
+    claims: Claims,
+    /// The IDs of the paths that were edited.
+    edited: Keys,
+    edits: SpanEdits,
+}
+
+/// Returns the new text and the engine's claims on it.
+pub(super) fn merge(
+    syntax: &dyn Syntax,
+    target: &str,
+    fragment: &str,
+    before: &Claims,
+) -> Result<(String, Claims), ManagedError> {
+    let wanted = syntax.read(MergeInput::Fragment, fragment)?;
+    let wanted = Placed { text: fragment, node: &wanted, parents: &[] };
+    let first = syntax.read(MergeInput::Target, target)?;
+    if !wanted.node.is_map() || !(first.is_map() || first.is_vacant()) {
+        let text = if wanted.node.is_map() { MergeInput::Target } else { MergeInput::Fragment };
+        return Err(ManagedError::Unreadable {
+            text,
+            format: syntax.name(),
+            detail: "its root is not a mapping",
+            line: 1,
+        });
+    }
+    let mut merging = Merging::new(syntax, wanted.node, before);
+    let broken = || ManagedError::Broken { format: syntax.name() };
+    let (mut text, mut root) = (target.to_owned(), None);
+    let mut stale = merging.stale(wanted);
+    let mut rounds = 0;
+    loop {
+        let node = root.as_ref().unwrap_or(&first);
+        if stale.is_empty() {
+            merging.merge_map(Placed { text: &text, node, parents: &[] }, wanted, &mut Vec::new())?;
+            if merging.edits.is_empty() {
+                break;
+            }
+            rounds += 1;
+            if rounds > ROUNDS {
+                return Err(broken());
+            }
+        } else {
+            merging.give_back(&text, node, &mut stale)?;
+        }
+        text = std::mem::take(&mut merging.edits).apply(&text);
+        root = Some(
+            syntax.read(MergeInput::Target, &text).map_err(|_| merging.blame(target, &first, broken()))?,
+        );
+    }
+    if root.is_some_and(|root| merging.others(&first) != merging.others(&root)) {
+        return Err(merging.blame(target, &first, broken()));
+    }
+    Ok((text, merging.claims))
+}
+
+impl<'a> Merging<'a> {
+    fn new(syntax: &'a dyn Syntax, wanted: &TextNode, before: &Claims) -> Self {
+        // A key that the template now spells differently is still the same.
+        let respelled = |path: &Vec<String>| {
+            let known = follow(syntax, wanted, path).into_iter().skip(1).map(|node| &node.name);
+            let mut new: Vec<String> = known.cloned().collect();
+            new.extend(path.iter().skip(new.len()).cloned());
+            new
+        };
+        let mut claims = before.clone();
+        claims.keys = before.keys.iter().map(respelled).collect();
+        claims.taken.texts =
+            before.taken.texts.iter().map(|(path, old)| (respelled(path), old.clone())).collect();
+        Self { syntax, before: claims.keys.clone(), claims, edited: Keys::new(), edits: SpanEdits::default() }
+    }
+
+    fn is_branch(&self, node: Placed<'_>) -> bool {
+        node.node.is_map() && (node.parents.is_empty() || !self.syntax.is_whole(node))
+    }
+
+    /// The engine's keys that the fragment no longer has, or has as another kind.
+    fn stale(&self, wanted: Placed<'_>) -> Keys {
+        let is_stale = |path: &&Vec<String>| {
+            let nodes = follow(self.syntax, wanted.node, path);
+            placed(wanted.text, &nodes, path).is_none_or(|new| {
+                let was_map = path.is_empty() || has_below(&self.before, path);
+                if new.node.is_map() { was_map && path.is_empty() && new.node.is_vacant() } else { was_map }
+            })
+        };
+        self.before.iter().filter(is_stale).cloned().collect()
+    }
+
+    fn edit(&mut self, path: &[String], edits: Vec<SpanEdit>) -> bool {
+        if !edits.is_empty() {
+            self.edited
+                .insert(path.iter().enumerate().map(|(depth, name)| self.syntax.id(depth, name)).collect());
+        }
+        self.edits.add(edits)
+    }
+
+    /// Restores or removes the deepest of the stale keys.
+    fn give_back(&mut self, text: &str, root: &TextNode, stale: &mut Keys) -> Result<(), ManagedError> {
+        let deepest: Vec<Vec<String>> =
+            stale.iter().filter(|path| !has_below(stale, path)).cloned().collect();
+        for path in deepest {
+            let nodes = follow(self.syntax, root, &path);
+            let edits = match placed(text, &nodes, &path) {
+                Some(ours) if self.is_only_ours(ours, &path) => match self.claims.taken.texts.get(&path) {
+                    Some(old) => self.syntax.restore(ours, old)?,
+                    None => self.syntax.remove(ours),
+                },
+                _ => Vec::new(),
+            };
+            if self.edit(&path, edits) {
+                self.claims.keys.remove(&path);
+                self.claims.taken.texts.remove(&path);
+                self.claims.taken.wholes.remove(&path);
+                stale.remove(&path);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_only_ours(&self, ours: Placed<'_>, path: &[String]) -> bool {
+        if has_below(&self.before, path) || self.is_branch(ours) && !self.claims.taken.wholes.contains(path) {
+            self.syntax.is_unused(ours)
+        } else {
+            true
+        }
+    }
+
+    /// Claims a key of the file, and keeps its text unless it is the engine's own.
+    fn take(&mut self, old: Placed<'_>, path: &[String]) {
+        // A program may have saved a map that counts as one value in another form.
+        let is_in_whole = (1..path.len()).filter_map(|end| path.get(..end)).any(|above| {
+            self.before.contains(above) && !has_below(&self.before, above) && old.inline_parent().is_none()
+        });
+        if self.claims.keys.insert(path.to_vec()) && !is_in_whole {
+            self.claims.taken.texts.insert(path.to_vec(), self.syntax.old_text(old));
+        }
+    }
+
+    fn note_whole(&mut self, new: Placed<'_>, path: &[String]) {
+        if new.node.is_map() && !self.is_branch(new) && self.claims.keys.contains(path) {
+            self.claims.taken.wholes.insert(path.to_vec());
+        }
+    }
+
+    /// Claims a key that is added, with all below it.
+    fn claim(&mut self, new: Placed<'_>, path: &mut Vec<String>) {
+        self.claims.keys.insert(path.clone());
+        self.note_whole(new, path);
+        if self.is_branch(new) {
+            let parents = [new.parents, &[new.node]].concat();
+            for node in new.node.members() {
+                path.push(node.name.clone());
+                self.claim(Placed { node, parents: &parents, ..new }, path);
+                path.pop();
+            }
+        }
+    }
+
+    fn merge_map(
+        &mut self,
+        old: Placed<'_>,
+        new: Placed<'_>,
+        path: &mut Vec<String>,
+    ) -> Result<(), ManagedError> {
+        let is_empty = old.node.is_vacant() && old.node.form == NodeForm::Inline;
+        if is_empty && !(new.node.is_vacant() && (old.node.is_map() || path.is_empty())) {
+            self.take(old, path);
+            self.claim(new, path);
+            let edits = self.syntax.replace(old, new, None)?;
+            self.edit(path, edits);
+            return Ok(());
+        }
+        let (olds, news) = ([old.parents, &[old.node]].concat(), [new.parents, &[new.node]].concat());
+        let mut seen = BTreeSet::new();
+        for node in new.node.members() {
+            let new = Placed { node, parents: &news, ..new };
+            if !seen.insert(&node.id) {
+                return Err(ManagedError::Doubled { text: MergeInput::Fragment, line: new.line() });
+            }
+            let mut found = old.node.members().iter().filter(|member| member.id == node.id);
+            path.push(node.name.clone());
+            match (found.next(), found.next()) {
+                (_, Some(second)) => {
+                    return Err(ManagedError::Doubled {
+                        text: MergeInput::Target,
+                        line: old.at(second).line(),
+                    });
+                }
+                (Some(node), None) => self.merge_key(Placed { node, parents: &olds, ..old }, new, path)?,
+                (None, None) => {
+                    self.claim(new, path);
+                    // The table gets a header.
+                    if old.node.form == NodeForm::Implicit && new.node.form == NodeForm::Inline {
+                        self.claims.keys.extend(path.split_last().map(|(_, table)| table.to_vec()));
+                    }
+                    let edits = self.syntax.add(old, new)?;
+                    self.edit(path, edits);
+                }
+            }
+            self.note_whole(new, path);
+            path.pop();
+        }
+        Ok(())
+    }
+
+    fn merge_key(
+        &mut self,
+        old: Placed<'_>,
+        new: Placed<'_>,
+        path: &mut Vec<String>,
+    ) -> Result<(), ManagedError> {
+        let other_kind = || ManagedError::OtherKind { line: old.line() };
+        if new.node.is_map() && (self.is_branch(new) || self.is_branch(old)) {
+            if old.node.form == NodeForm::Alias {
+                let mut wanted = new.node.members().iter();
+                let has_all = wanted.all(|new| old.node.member(&new.id).is_some_and(|old| old.means(new)));
+                return if has_all { Ok(()) } else { Err(ManagedError::Anchor { line: old.line() }) };
+            }
+            if old.node.is_map() || old.node.is_vacant() {
+                return self.merge_map(old, new, path);
+            }
+            // The engine's own value becomes a map. One that it took over could not be given back.
+            if !self.claims.keys.contains(path) || self.claims.taken.texts.contains_key(path) {
+                return Err(other_kind());
+            }
+            self.claim(new, path);
+        } else if self.is_branch(old) && !old.node.is_vacant() {
+            return Err(other_kind());
+        }
+        self.take(old, path);
+        if !self.syntax.is_same(old, new) {
+            let edits = self.syntax.replace(old, new, self.claims.taken.texts.get(path))?;
+            self.edit(path, edits);
+        }
+        Ok(())
+    }
+
+    /// The settings that no edit was meant to change.
+    fn others(&self, root: &TextNode) -> Vec<Setting> {
+        let mut settings = flatten(root);
+        settings.retain(|Setting { path, .. }| {
+            !has_below(&self.edited, path)
+                && !(0..=path.len())
+                    .any(|end| path.get(..end).is_some_and(|above| self.edited.contains(above)))
+        });
+        settings.sort();
+        settings
+    }
+
+    /// In a file with aliases, they are the likely reason why an edit reaches other keys.
+    fn blame(&self, text: &str, root: &TextNode, otherwise: ManagedError) -> ManagedError {
+        fn alias(node: &TextNode) -> Option<usize> {
+            (node.form == NodeForm::Alias)
+                .then_some(node.value.start)
+                .or_else(|| node.children().iter().find_map(alias))
+        }
+        let found = alias(root).filter(|_| !self.edited.is_empty());
+        found.map_or(otherwise, |at| ManagedError::Anchor { line: text.line_number(at) })
+    }
+}

@@ -1,0 +1,426 @@
+//! Edits the dialects of INI, and files whose dialect isn't named.
+
+mod dialect;
+mod read;
+mod values;
+
+pub(super) use self::dialect::DIALECTS;
+pub(super) use self::values::EXPANSION;
+
+use std::ops::Range;
+
+use self::dialect::{COMMON, Dialect, Repeats};
+use self::read::{NO_KEY, OTHER, counted};
+use self::values::UNIT_SECTIONS;
+use super::edit::{self, Edited, Placed, Syntax};
+use super::node::{NodeBody, NodeForm, TextNode, TextReader};
+use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
+use super::{Claims, ManagedError, MergeInput, OldText};
+use crate::wire::plan::Format;
+
+#[derive(Clone, Copy)]
+pub(super) struct IniSyntax {
+    dialect: Dialect,
+    /// The plan says only `ini`. Values are then compared and copied as they are written, with their comments.
+    is_plain: bool,
+    /// See [`Claims::is_changed`].
+    is_changed: bool,
+}
+
+impl IniSyntax {
+    /// For plain `ini`, what the dialects have in common.
+    pub fn of(format: Format) -> Self {
+        let dialect = DIALECTS.into_iter().find(|dialect| dialect.format == format);
+        Self { dialect: dialect.unwrap_or(COMMON), is_plain: dialect.is_none(), is_changed: false }
+    }
+
+    /// A dialect that a file of plain `ini` may have.
+    pub fn guess(format: Format) -> Self {
+        Self { is_plain: true, ..Self::of(format) }
+    }
+
+    /// Checks that a fragment has only keys, and each as often as the dialect allows.
+    fn check(&self, fragment: &str) -> Result<(), ManagedError> {
+        let root = self.read(MergeInput::Fragment, fragment)?;
+        let line = |node: &TextNode| fragment.line_number(node.key.start);
+        for key in root.members().iter().flat_map(TextNode::members) {
+            let is_sentence = self.dialect.format == Format::Ini
+                && key.name.contains(BLANKS)
+                && key.any(&|node| matches!(node.body, NodeBody::Word(_)));
+            if key.id == OTHER || is_sentence {
+                return Err(TextReader::new(MergeInput::Fragment, self.name(), fragment)
+                    .refuse(NO_KEY, key.key.start));
+            }
+            if let Some(unclear) = key.children().iter().find(|node| node.form == NodeForm::Unclear) {
+                return Err(ManagedError::Unclear { line: line(unclear) });
+            }
+            if let Some(second) = key.children().get(1).filter(|_| self.dialect.repeats != Repeats::List) {
+                return Err(ManagedError::Doubled { text: MergeInput::Fragment, line: line(second) });
+            }
+        }
+        Ok(())
+    }
+
+    /// The value of an occurrence as it is copied.
+    fn copied<'t>(&self, text: &'t str, node: &TextNode) -> &'t str {
+        text.span(node.value.start..if self.is_plain { full_end(node) } else { node.value.end })
+    }
+
+    /// Only Python's continuation lines depend on the indentation of their key.
+    fn moved(&self, new: Placed<'_>, text: &str, indentation: &str) -> String {
+        match self.dialect.format {
+            Format::Python | Format::Ini => reindent(text, new.text.column(new.node.key.start), indentation),
+            _ => text.to_owned(),
+        }
+    }
+
+    fn lines(&self, new: Placed<'_>, occurrences: &[TextNode], indentation: &str) -> String {
+        let line = |node: &TextNode| {
+            [
+                indentation,
+                &self.moved(new.at(node), new.text.span(node.key.start..full_end(node)), indentation),
+            ]
+            .concat()
+        };
+        occurrences.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    fn is_same_value(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+        let words = |text: &str| text.lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>();
+        let wanted = words(self.copied(new.text, new.node));
+        old.node.form != NodeForm::Implicit
+            && !lacks_export(old, new)
+            && old.node.means(new.node)
+            && (!self.is_plain
+                || wanted == words(old.value())
+                || wanted == words(self.copied(old.text, old.node)))
+    }
+
+    fn replace_value(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> SpanEdit {
+        let comment = old.text.span(old.node.value.end..full_end(old.node));
+        // In plain `ini`, only a mark after a blank and outside of quotes counts as a comment.
+        let is_theirs = comment.starts_with([' ', '\t', ';'])
+            && (comment.starts_with(BLANKS) || self.dialect.format == Format::Env)
+            && old.value().matches('\'').count().is_multiple_of(2)
+            && full_end(new.node) == new.node.value.end
+            && taken.is_some_and(|old| old.iter().any(|(_, text)| text.contains(comment)));
+        let is_flag = |node: &TextNode| matches!(node.body, NodeBody::Word(_));
+        // Git allows no comment after a key without a value.
+        let end = if self.is_plain && !is_theirs || self.dialect.format == Format::Git && is_flag(new.node) {
+            full_end(old.node)
+        } else {
+            old.node.value.end
+        };
+        // In a file of properties, blanks after the value would become a part of it.
+        let is_last =
+            self.is_plain && !is_theirs && old.parents.last().is_some_and(|section| section.id.is_empty());
+        let end = if is_last { old.text.line_end(end) } else { end };
+        let separator = old.text.span(old.node.key.end..old.node.value.start);
+        let mut value =
+            self.moved(new, self.copied(new.text, new.node), old.text.indentation(old.node.key.start));
+        if old.node.value.is_empty()
+            && end < full_end(old.node)
+            && !comment.starts_with(BLANKS)
+            && !separator.is_empty()
+        {
+            value.push(' ');
+        }
+        if is_flag(old.node)
+            || is_flag(new.node)
+            || lacks_export(old, new)
+            || !separator.contains(['=', ':']) && value.starts_with(['=', ':'])
+        {
+            let start = new.text.span(new.node.key.start..new.node.value.start);
+            return SpanEdit::replace(old.node.key.start..end, [start, &value].concat());
+        }
+        let needs_space = separator.starts_with(BLANKS)
+            && !separator.ends_with(BLANKS)
+            && old.node.value.is_empty()
+            && value.line_end(0) > 0;
+        SpanEdit::replace(old.node.value.start..end, [if needs_space { " " } else { "" }, &value].concat())
+    }
+}
+
+/// The end of an occurrence, with its comment.
+fn full_end(node: &TextNode) -> usize {
+    node.pieces.first().map_or(node.value.end, |rest| rest.end)
+}
+
+fn whole_lines(text: &str, node: &TextNode) -> Range<usize> {
+    text.line_start(node.key.start)..text.line_end(node.value.end)
+}
+
+fn lacks_export(old: Placed<'_>, new: Placed<'_>) -> bool {
+    new.key().starts_with("export ") && !old.key().starts_with("export ")
+}
+
+/// Where a new key of a section goes, and its indentation. Both are the same in every dialect.
+fn end_of(section: Placed<'_>) -> (usize, &str) {
+    let (text, piece) = (section.text, section.node.pieces.last().cloned().unwrap_or_default());
+    let lines = text.span(piece.clone()).split_inclusive('\n');
+    let is_comment = |line: &&str| line.trim_start().starts_with(['#', ';']);
+    let keys = lines
+        .clone()
+        .skip(usize::from(!section.node.id.is_empty()))
+        .filter(|line| !is_comment(line) && !line.trim().is_empty());
+    let indentation =
+        keys.map(|line| line.indentation(0)).min_by_key(|blanks| blanks.len()).unwrap_or_default();
+    // Comments directly above the next header belong to that.
+    let kept = lines
+        .rev()
+        .skip_while(|line| piece.end < text.len() && is_comment(line))
+        .skip_while(|line| line.trim().is_empty());
+    (piece.start + kept.map(str::len).sum::<usize>(), indentation)
+}
+
+/// In php.ini, the last value of a key counts, whatever its section. Other files that PHP reads have no section `PHP`.
+fn check_php_sections(map: Placed<'_>, new: Placed<'_>) -> Result<(), ManagedError> {
+    let root = map.parents.first().copied().unwrap_or(map.node);
+    let (section, keys) = if map.parents.is_empty() {
+        (new.node, new.node.members())
+    } else {
+        (map.node, std::slice::from_ref(new.node))
+    };
+    let is_global =
+        |section: &&TextNode| !section.id.starts_with("PATH=") && !section.id.starts_with("HOST=");
+    let others = root
+        .members()
+        .iter()
+        .filter(|other| root.member("PHP").is_some() && is_global(other) && is_global(&section));
+    let found = others.flat_map(TextNode::members).find(|other| keys.iter().any(|key| key.id == other.id));
+    found.map_or(Ok(()), |other| Err(ManagedError::OtherSection { line: map.at(other).line() }))
+}
+
+/// In the files of networkd and `WireGuard`, each `[Route]` or `[Peer]` is another one.
+fn check_repeated_sections(format: Format, target: &str, fragment: &str) -> Result<(), ManagedError> {
+    let read = |whose, text| IniSyntax::of(format).read(whose, text).unwrap_or_default();
+    let wanted = read(MergeInput::Fragment, fragment);
+    let is_checked = |name: &str| {
+        name.starts_with(char::is_uppercase)
+            && name.contains(char::is_lowercase)
+            && !UNIT_SECTIONS.contains(&name)
+    };
+    let names: Vec<&str> =
+        wanted.members().iter().map(|section| section.id.as_str()).filter(|name| is_checked(name)).collect();
+    for (whose, text) in [(MergeInput::Fragment, fragment), (MergeInput::Target, target)]
+        .into_iter()
+        .filter(|_| !names.is_empty())
+    {
+        let root = read(whose, text);
+        if let Some(second) = names.iter().find_map(|name| root.member(name)?.pieces.get(1)) {
+            return Err(ManagedError::DoubledSection { text: whose, line: text.line_number(second.start) });
+        }
+    }
+    Ok(())
+}
+
+impl Syntax for IniSyntax {
+    fn name(&self) -> &'static str {
+        if self.is_plain { Format::Ini.name() } else { self.dialect.format.name() }
+    }
+
+    fn read(&self, whose: MergeInput, text: &str) -> Result<TextNode, ManagedError> {
+        let is_guess = self.is_plain && self.dialect.format != Format::Ini;
+        read::read(TextReader::new(whose, self.name(), text), &self.dialect, is_guess)
+    }
+
+    fn id(&self, depth: usize, name: &str) -> String {
+        (if depth == 0 { self.dialect.section_id } else { self.dialect.key_id })(name)
+    }
+
+    fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
+        let (olds, news) = (counted(&self.dialect, old.node), new.node.children());
+        olds.len() == news.len()
+            && olds.iter().zip(news).all(|(a, b)| self.is_same_value(old.at(a), new.at(b)))
+    }
+
+    fn add(&self, map: Placed<'_>, new: Placed<'_>) -> Edited {
+        if self.dialect.format == Format::Php {
+            check_php_sections(map, new)?;
+        }
+        if map.parents.is_empty() {
+            let keys = new
+                .node
+                .members()
+                .iter()
+                .map(|key| self.lines(new, key.children(), new.text.indentation(key.key.start)));
+            let keys: Vec<String> = keys.collect();
+            let section =
+                SpanEdit::paragraph(map.text.len(), format!("[{}]\n{}", new.node.name, keys.join("\n")));
+            return Ok(if keys.is_empty() { Vec::new() } else { vec![section] });
+        }
+        let (mut at, indentation) = end_of(map);
+        if self.dialect.format == Format::Env {
+            // A name is set before a line that uses it.
+            let later = new
+                .parents
+                .last()
+                .into_iter()
+                .flat_map(|section| section.members())
+                .filter(|key| key.key.start > new.node.key.start);
+            let needs_it = |key: &&TextNode| {
+                key.any(&|node| matches!(&node.body, NodeBody::Text(text) if text.contains(EXPANSION) && text.contains(&new.node.id)))
+            };
+            let users = later.filter(needs_it).filter_map(|key| map.node.member(&key.id)?.children().last());
+            at = users
+                .filter(|user| user.form != NodeForm::Implicit)
+                .map(|user| map.text.line_start(user.key.start))
+                .fold(at, usize::min);
+        }
+        Ok(vec![SpanEdit::lines(at, 0, self.lines(new, new.node.children(), indentation))])
+    }
+
+    fn replace(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> Edited {
+        let (olds, news) = (counted(&self.dialect, old.node), new.node.children());
+        if let Some(second) = olds.get(1).filter(|_| self.dialect.repeats == Repeats::Refused) {
+            return Err(ManagedError::Doubled { text: MergeInput::Target, line: old.at(second).line() });
+        }
+        if let Some(unclear) = olds.iter().find(|node| node.form == NodeForm::Unclear) {
+            return Err(ManagedError::Unclear { line: old.at(unclear).line() });
+        }
+        let Some(last) = olds.last().filter(|last| last.form != NodeForm::Implicit) else {
+            return Ok(vec![SpanEdit::lines(old.text.len(), 0, self.lines(new, news, ""))]);
+        };
+        let pairs = olds.iter().zip(news).map(|(a, b)| (old.at(a), new.at(b)));
+        let changed = pairs.filter(|(old, new)| !self.is_same_value(*old, *new));
+        let mut edits: Vec<SpanEdit> =
+            changed.map(|(old, new)| self.replace_value(old, new, taken)).collect();
+        // If a line was added below the engine's, that one has no effect any more, and would never be given back.
+        let is_added = !self.is_changed
+            && taken.is_none_or(|taken| {
+                taken.iter().all(|(_, text)| text != old.text.span(whole_lines(old.text, last)))
+            });
+        let hidden = old.node.children().iter().take(old.node.children().len() - olds.len());
+        let hidden = hidden.filter(|node| {
+            is_added && node.form == NodeForm::Inline && news.iter().any(|new| new.means(node))
+        });
+        edits.extend(
+            olds.iter()
+                .skip(news.len())
+                .chain(hidden)
+                .map(|node| SpanEdit::remove(old.text.lines_of(node.entry()))),
+        );
+        if let Some(more) = news.get(olds.len()..).filter(|more| !more.is_empty()) {
+            let lines = self.lines(new, more, old.text.indentation(last.key.start));
+            edits.push(SpanEdit::lines(old.text.next_line(last.value.end), 1, lines));
+        }
+        Ok(edits)
+    }
+
+    /// Each occurrence, with the number of lines since the one before.
+    fn old_text(&self, old: Placed<'_>) -> OldText {
+        let mut end = None;
+        let own = counted(&self.dialect, old.node).iter().filter(|node| node.form != NodeForm::Implicit);
+        own.map(|node| {
+            let lines = whole_lines(old.text, node);
+            let gap = end
+                .replace(lines.end)
+                .map_or(0, |end| old.text.span(end..lines.start).matches('\n').count().saturating_sub(1));
+            (gap, old.text.span(lines).to_owned())
+        })
+        .collect()
+    }
+
+    fn restore(&self, ours: Placed<'_>, old: &OldText) -> Edited {
+        let (text, nodes) = (ours.text, counted(&self.dialect, ours.node));
+        let Some(last) = nodes.last().filter(|last| last.form != NodeForm::Implicit) else {
+            return Ok(Vec::new());
+        };
+        let pairs = nodes.iter().zip(old);
+        let mut edits: Vec<SpanEdit> =
+            pairs.map(|(node, (_, old))| SpanEdit::restore(whole_lines(text, node), old)).collect();
+        edits.extend(nodes.iter().skip(old.len()).map(|node| SpanEdit::remove(text.lines_of(node.entry()))));
+        let is_free = |at: usize| {
+            ours.parents.last().is_some_and(|section| {
+                let mut occurrences = section.members().iter().flat_map(TextNode::children);
+                section.pieces.iter().any(|piece| piece.start < at && at <= piece.end)
+                    && !occurrences.any(|node| node.key.start < at && at <= node.value.end)
+            })
+        };
+        let mut at = text.next_line(last.value.end);
+        for (gap, lines) in old.iter().skip(nodes.len()) {
+            at = Some((0..*gap).fold(at, |at, _| text.next_line(at))).filter(|at| is_free(*at)).unwrap_or(at);
+            edits.push(SpanEdit::lines(at, 0, lines.clone()));
+        }
+        Ok(edits)
+    }
+
+    fn remove(&self, ours: Placed<'_>) -> Vec<SpanEdit> {
+        if ours.node.is_map() {
+            return vec![SpanEdit::remove(ours.text.paragraph_of(ours.node.key.clone()))];
+        }
+        let own = counted(&self.dialect, ours.node).iter().filter(|node| node.form != NodeForm::Implicit);
+        own.map(|node| SpanEdit::remove(ours.text.lines_of(node.entry()))).collect()
+    }
+
+    fn is_unused(&self, map: Placed<'_>) -> bool {
+        let is_empty = |piece: &Range<usize>| {
+            map.text.span(map.text.next_line(piece.start)..piece.end).trim().is_empty()
+        };
+        !map.node.id.is_empty() && matches!(map.node.pieces.as_slice(), [piece] if is_empty(piece))
+    }
+}
+
+pub(super) fn merge(
+    format: Format,
+    target: &str,
+    fragment: &str,
+    before: &Claims,
+) -> Result<(String, Claims), ManagedError> {
+    if matches!(format, Format::Ini | Format::Systemd) {
+        check_repeated_sections(format, target, fragment)?;
+    }
+    let run = |syntax| {
+        edit::merge(&IniSyntax { is_changed: before.is_changed, ..syntax }, target, fragment, before)
+    };
+    let can_read = |format: &Format| {
+        let syntax = IniSyntax::guess(*format);
+        syntax.check(fragment).is_ok() && syntax.read(MergeInput::Target, target).is_ok()
+    };
+    let mut formats: Vec<Format> = DIALECTS
+        .iter()
+        .filter(|_| format == Format::Ini)
+        .map(|dialect| dialect.format)
+        .filter(can_read)
+        .collect();
+    // What ruled a dialect out may have been in a key that goes now.
+    if before.taken.dialects == [Format::Ini]
+        || formats.iter().any(|format| before.taken.dialects.contains(format))
+    {
+        formats.retain(|format| before.taken.dialects.contains(format));
+    }
+    let mut results = formats.iter().map(|format| run(IniSyntax::guess(*format)));
+    // A removal must not be stuck, so it takes out as little as any dialect would.
+    if fragment.is_empty()
+        && let Some(least) = results.clone().flatten().max_by_key(|(text, _)| text.len())
+    {
+        return Ok(least);
+    }
+    let Some(first) = results.next() else {
+        let syntax = IniSyntax::of(format);
+        let (text, mut claims) = syntax.check(fragment).and_then(|()| run(syntax))?;
+        claims.taken.dialects = Some(format).filter(|format| *format == Format::Ini).into_iter().collect();
+        return Ok((text, claims));
+    };
+    for other in results {
+        match (&first, other) {
+            (Ok(a), Ok(b)) if *a == b => {}
+            (Err(_), Err(_)) => {}
+            (Ok((a, _)), Ok((b, _))) => {
+                let same = a.bytes().zip(b.bytes()).take_while(|(a, b)| a == b).count();
+                // With the same text, they disagree on which keys it has.
+                let line = a.line_number(if *a == b {
+                    a.find("\\\n").or_else(|| a.find("\n ")).unwrap_or_default()
+                } else {
+                    same
+                });
+                return Err(ManagedError::Dialects { line, dialects: formats });
+            }
+            (Err(error), _) => return Err(ManagedError::Dialects { line: error.line(), dialects: formats }),
+            (_, Err(error)) => return Err(ManagedError::Dialects { line: error.line(), dialects: formats }),
+        }
+    }
+    let (text, mut claims) = first?;
+    claims.taken.dialects = formats;
+    Ok((text, claims))
+}

@@ -1,0 +1,362 @@
+//! Reads a text in a dialect of INI: a map of sections, each a map of keys, each the list of its occurrences.
+//!
+//! Keys before the first header are in the section with the empty name.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::dialect::{Dialect, Repeats, Sections, Separators};
+use super::values::{ReadValue, ValueStart, shell};
+use crate::managed::ManagedError;
+use crate::managed::node::{NodeBody, NodeForm, TextNode, TextReader};
+use crate::managed::text::{BLANKS, Spans as _};
+use crate::wire::plan::Format;
+
+/// The key for lines that are neither a header nor a key, such as commands and `!include`. No real key has this name.
+pub(super) const OTHER: &str = "\n";
+pub(super) const NO_KEY: &str = "a line is neither a section, a key nor a comment";
+
+/// A node with an index of its members.
+#[derive(Default)]
+struct Indexed<T> {
+    members: Vec<T>,
+    by_id: BTreeMap<String, usize>,
+}
+
+impl<T> Indexed<T> {
+    fn find(&mut self, id: &str, new: impl FnOnce() -> T) -> usize {
+        *self.by_id.entry(id.to_owned()).or_insert_with(|| {
+            self.members.push(new());
+            self.members.len() - 1
+        })
+    }
+}
+
+struct IniReader<'a> {
+    source: TextReader<'a>,
+    dialect: &'a Dialect,
+    /// The file's dialect isn't named, so what is unusual in this one rules it out.
+    is_guess: bool,
+    sections: Indexed<(TextNode, Indexed<TextNode>)>,
+    current: usize,
+    /// The indentation of the last key in this section.
+    column: Option<usize>,
+    /// How many conditions, loops and functions of a shell are open.
+    nesting: usize,
+}
+
+pub(super) fn read(
+    source: TextReader<'_>,
+    dialect: &Dialect,
+    is_guess: bool,
+) -> Result<TextNode, ManagedError> {
+    let text = source.text;
+    if let Some((at, _)) = text
+        .match_indices('\r')
+        .find(|(at, _)| !text.after(at + 1).trim_start_matches('\r').starts_with('\n'))
+        && !matches!(dialect.format, Format::Env | Format::Php)
+    {
+        return Err(source.refuse("a line ends with a carriage return alone", at));
+    }
+    let mut reader = IniReader {
+        source,
+        dialect,
+        is_guess,
+        sections: Indexed::default(),
+        current: 0,
+        column: None,
+        nesting: 0,
+    };
+    reader.begin_section("", 0..0);
+    let mut at = 0;
+    while at < text.len() {
+        at = text.next_line(reader.statement(at + text.indentation(at).len())?);
+    }
+    reader.end_section(text.len());
+    let sections = reader.sections.members.into_iter();
+    let sections = sections.map(|(section, keys)| TextNode { body: NodeBody::Map(keys.members), ..section });
+    Ok(TextNode { body: NodeBody::Map(sections.collect()), ..TextNode::default() })
+}
+
+impl IniReader<'_> {
+    /// The `pieces` of a section are its parts from a header to the next one.
+    fn begin_section(&mut self, name: &str, header: Range<usize>) {
+        let id = (self.dialect.section_id)(name);
+        let new = || {
+            (
+                TextNode { id: id.clone(), ..TextNode::default().named(name, header.clone()) },
+                Indexed::default(),
+            )
+        };
+        (self.current, self.column) = (self.sections.find(&id, new), None);
+        if let Some((section, _)) = self.sections.members.get_mut(self.current) {
+            section.pieces.push(header);
+        }
+    }
+
+    fn end_section(&mut self, end: usize) {
+        if let Some(piece) =
+            self.sections.members.get_mut(self.current).and_then(|(section, _)| section.pieces.last_mut())
+        {
+            piece.end = end;
+        }
+    }
+
+    fn section(&self) -> &str {
+        self.sections.members.get(self.current).map_or("", |(section, _)| &section.id)
+    }
+
+    fn push(&mut self, name: &str, occurrence: TextNode) -> Result<(), ManagedError> {
+        self.source.count(1, 0, occurrence.key.start)?;
+        let id = if name == OTHER { name.to_owned() } else { (self.dialect.key_id)(name) };
+        let Some((_, keys)) = self.sections.members.get_mut(self.current) else { return Ok(()) };
+        let new = || TextNode {
+            id: id.clone(),
+            body: NodeBody::List(Vec::new()),
+            ..TextNode::default().named(name, occurrence.key.clone())
+        };
+        let at = keys.find(&id, new);
+        if let Some(TextNode { body: NodeBody::List(all), .. }) = keys.members.get_mut(at) {
+            all.push(occurrence);
+        }
+        Ok(())
+    }
+
+    fn push_other(&mut self, range: Range<usize>) -> Result<usize, ManagedError> {
+        self.push(
+            OTHER,
+            TextNode::inline(range.clone(), NodeBody::Text(self.source.text.span(range.clone()).to_owned())),
+        )?;
+        Ok(range.end)
+    }
+
+    /// Reads what begins here, and returns an offset in its last line.
+    fn statement(&mut self, at: usize) -> Result<usize, ManagedError> {
+        let (text, format) = (self.source.text, self.dialect.format);
+        let line = text.span(at..text.line_end(at)).trim_end();
+        if line.is_empty() || line.starts_with(self.dialect.comments) {
+            let is_unusual = self.is_guess && format == Format::Php && line.starts_with('#');
+            return if is_unusual { Err(self.source.refuse(NO_KEY, at)) } else { Ok(at) };
+        }
+        if line.starts_with('[') && self.dialect.sections != Sections::Never {
+            return self.header(line, at);
+        }
+        if line.starts_with('[')
+            && !line.starts_with("[ ")
+            && !line.starts_with("[[ ")
+            && (self.is_guess || format == Format::Env)
+        {
+            return Err(self.source.refuse("it has a section", at));
+        }
+        if format == Format::Mysql && line.starts_with("!include") {
+            return self.push_other(at..at + line.len());
+        }
+        if self.dialect.sections == Sections::Required && self.current == 0 {
+            return Err(self.source.refuse("a line comes before the first section", at));
+        }
+        match self.split(line) {
+            Some((name, value)) => self.key(at, name, value),
+            None if format == Format::Env => self.commands(at),
+            // These programs skip such a line.
+            None if !self.is_guess && matches!(format, Format::Ini | Format::Systemd | Format::Php) => {
+                self.push_other(at..at + line.len())
+            }
+            None => Err(self.source.refuse(NO_KEY, at)),
+        }
+    }
+
+    fn header(&mut self, line: &str, at: usize) -> Result<usize, ManagedError> {
+        let is_end = |end: &usize| {
+            let rest = line.after(end + 1).trim_start();
+            rest.is_empty() || self.dialect.header_comments && rest.starts_with(['#', ';'])
+        };
+        let mut ends = line.match_indices(']').map(|(end, _)| end);
+        // A bracket in quotes belongs to the name.
+        let end = match self.dialect.format {
+            Format::Python => ends.next_back(),
+            _ => ends.find(|end| line.span(0..*end).replace("\\\"", "").matches('"').count() % 2 == 0),
+        };
+        let name = end.filter(is_end).map(|end| line.span(1..end)).filter(|name| !name.trim().is_empty());
+        let is_valid = |name: &&str| {
+            let (section, below) = name.split_once(BLANKS).unwrap_or((name, "\""));
+            self.dialect.format != Format::Git
+                || below.trim_start().starts_with('"')
+                    && section.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c))
+        };
+        let name = name.filter(is_valid).ok_or_else(|| {
+            self.source.refuse("a line begins with `[`, but is not the header of a section", at)
+        })?;
+        self.end_section(self.source.text.line_start(at));
+        self.begin_section(name, at..at + line.len());
+        Ok(at)
+    }
+
+    /// Returns the key of a line and the offset after its separator, if it has one.
+    fn split<'l>(&self, line: &'l str) -> Option<(&'l str, Option<usize>)> {
+        let Dialect { separators, format, .. } = *self.dialect;
+        let mut is_escaped = false;
+        let found = match separators {
+            Separators::Equals | Separators::Shell => line.find('='),
+            Separators::EqualsOrColon => line.find(['=', ':']),
+            Separators::EqualsOrSpacedColon => line.find('=').into_iter().chain(line.find(": ")).min(),
+            Separators::Any => line.find(|c| {
+                let was_escaped = std::mem::replace(&mut is_escaped, false);
+                is_escaped = c == '\\' && !was_escaped;
+                !was_escaped && "=: \t\u{c}".contains(c)
+            }),
+        };
+        // A comment may follow a key without a value.
+        let comment = line
+            .find(['#', ';'])
+            .filter(|at| format == Format::Mysql && found.is_none_or(|found| *at < found));
+        let found = found.filter(|_| comment.is_none());
+        let written = line.span(0..found.or(comment).unwrap_or(line.len()));
+        let name = if separators == Separators::Shell { written } else { written.trim_end_matches(BLANKS) };
+        let rest = line.after(name.len()).trim_start_matches(BLANKS);
+        let has_sign = found.is_some() && rest.starts_with(['=', ':']);
+        let is_valid = self.dialect.key_marks.is_none_or(|marks| {
+            let id =
+                if separators == Separators::Shell { (self.dialect.key_id)(name) } else { name.to_owned() };
+            let is_loose = !self.is_guess && matches!(format, Format::Systemd | Format::Php);
+            is_loose
+                || id.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
+                    && id.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
+                    && id.matches('[').count() == id.matches(']').count()
+        });
+        let may_be_flag =
+            self.dialect.flags && !(self.is_guess && matches!(format, Format::Python | Format::Properties));
+        let value = found.map(|_| line.len() - rest.len() + usize::from(has_sign));
+        (!name.is_empty() && is_valid && (has_sign || may_be_flag)).then_some((name, value))
+    }
+
+    /// Reads a key. The first of its `pieces` is what follows the value on its line.
+    fn key(&mut self, at: usize, name: &str, after_separator: Option<usize>) -> Result<usize, ManagedError> {
+        let (text, format, column) = (self.source.text, self.dialect.format, self.source.text.column(at));
+        let is_deeper = self.column.replace(column).is_some_and(|above| column > above);
+        let key = at..at + name.len();
+        let mut node = if let Some(offset) = after_separator {
+            let rest = text.after(at + offset);
+            let rest = if format == Format::Env { rest } else { rest.trim_start_matches(BLANKS) };
+            let start = text.len() - rest.len();
+            let value =
+                (self.dialect.value)(&ValueStart { rest, section: self.section(), key: name, column });
+            let mut value = value.map_err(|detail| self.source.refuse(detail, at))?;
+            // Only properties keep blanks at the end of a value, where they are rarely meant.
+            let trimmed = rest.span(0..value.length).trim_end_matches(BLANKS);
+            if self.is_guess && trimmed.len() < value.length && !trimmed.ends_with('\\') {
+                value = ReadValue {
+                    length: trimmed.len(),
+                    meaning: value.meaning.trim_end_matches(BLANKS).to_owned(),
+                };
+            }
+            TextNode::inline(start..start + value.length, NodeBody::Text(value.meaning))
+        } else if self.is_guess && is_deeper && !is_mysql_group(self.section()) {
+            // It is more likely to continue the value above.
+            return Err(self.source.refuse(NO_KEY, at));
+        } else {
+            TextNode::inline(key.end..key.end, NodeBody::Word(String::new()))
+        };
+        node.key = key;
+        let mut end = node.value.end;
+        let rest = text.span(end..text.line_end(end)).trim_end();
+        node.pieces.push(end..end + rest.len());
+        let has_more = format == Format::Env
+            && !rest.is_empty()
+            && !(rest.starts_with(BLANKS) && rest.trim_start().starts_with('#'));
+        if format == Format::Ini && (is_deeper || is_unfinished(text, &node))
+            || has_more && !rest.trim_start().starts_with(';')
+        {
+            if self.is_guess {
+                return Err(self.source.refuse(NO_KEY, at));
+            }
+            node.form = NodeForm::Unclear;
+        } else if self.nesting > 0 {
+            node.form = NodeForm::Implicit;
+        }
+        self.push(name, node)?;
+        if has_more {
+            end = self.commands(end)?;
+        }
+        Ok(end)
+    }
+
+    /// Reads the commands of a shell up to the end of their line. An assignment among them is implicit: it may or may not happen.
+    fn commands(&mut self, start: usize) -> Result<usize, ManagedError> {
+        let text = self.source.text;
+        let (mut at, mut words, mut document) = (start, 0, None);
+        loop {
+            let rest = text.after(at).trim_start_matches(BLANKS);
+            at = text.len() - rest.len();
+            if rest.line_end(0) == 0 || rest.starts_with('#') {
+                break;
+            }
+            let marker = rest.strip_prefix("<<").filter(|marker| !marker.starts_with('<'));
+            let word = marker.map_or(rest, |marker| marker.trim_start_matches(['-', ' ', '\t']));
+            let found = shell(&ValueStart { rest: word, section: "", key: "", column: 0 });
+            let found = found.map_err(|detail| self.source.refuse(detail, at))?;
+            let written = word.span(0..found.length);
+            let is_other_dialect = match words {
+                0 => {
+                    written.ends_with(':') && written.len() > 1
+                        || written.contains('=') && self.split(written).is_none()
+                }
+                1 => written.starts_with('='),
+                _ => false,
+            };
+            if is_other_dialect && start == text.line_start(start) + text.indentation(start).len() {
+                return Err(self.source.refuse("a line is not an assignment of a shell", at));
+            }
+            match written {
+                _ if marker.is_some() => document = Some(found.meaning),
+                "if" | "case" | "for" | "while" | "until" | "{" if words == 0 || written == "{" => {
+                    self.nesting += 1;
+                }
+                "fi" | "esac" | "done" | "}" if words == 0 => self.nesting = self.nesting.saturating_sub(1),
+                _ => {
+                    if let Some((name, _)) = self.split(written) {
+                        let node = TextNode::inline(at..at + written.len(), NodeBody::Text(found.meaning));
+                        self.push(name, TextNode { form: NodeForm::Implicit, ..node })?;
+                    }
+                }
+            }
+            words = if matches!(written, "" | "then" | "else" | "do" | "{") { 0 } else { words + 1 };
+            at = text.len() - word.len() + written.len().max(usize::from(word.line_end(0) > 0));
+        }
+        if let Some(marker) = document {
+            loop {
+                at = text.next_line(at);
+                if at == text.len() {
+                    return Err(self.source.refuse("a here-document is not closed", start));
+                }
+                if text.span(at..text.line_end(at)).trim_start_matches('\t') == marker {
+                    break;
+                }
+            }
+        }
+        self.push_other(start..text.line_end(at))
+    }
+}
+
+fn is_mysql_group(section: &str) -> bool {
+    ["mysql", "maria", "client", "server", "galera"].iter().any(|start| section.starts_with(start))
+}
+
+/// True if some dialect would continue the value in the next line.
+fn is_unfinished(text: &str, node: &TextNode) -> bool {
+    let (value, next) = (text.span(node.value.clone()), text.next_line(node.value.end));
+    let below = text.span(next..text.line_end(next));
+    let is_deeper = below.indentation(0).len() > text.column(node.key.start) && below.contains('=');
+    value.ends_with('\\')
+        || ['"', '\''].iter().any(|quote| value.starts_with(*quote) && value.matches(*quote).count() == 1)
+        || is_deeper && !below.trim_start().starts_with(['#', ';'])
+}
+
+/// The occurrences of a key that make up its value.
+pub(super) fn counted<'n>(dialect: &Dialect, key: &'n TextNode) -> &'n [TextNode] {
+    let all = key.children();
+    if dialect.repeats == Repeats::LastWins {
+        all.get(all.len().saturating_sub(1)..).unwrap_or(all)
+    } else {
+        all
+    }
+}
