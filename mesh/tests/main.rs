@@ -4,6 +4,7 @@
 mod bus;
 mod engine;
 mod kv_client;
+mod kv_released;
 mod memory;
 mod mesh;
 mod support;

@@ -56,6 +56,31 @@ impl KvLab {
             unseal: text("unseal").unwrap(),
         };
         lab.must("POST", &format!("sys/mounts/{MOUNT}"), &json!({"type": "kv", "options": {"version": "2"}}));
+        lab.prepared()
+    }
+
+    /// Starts the released program as `vault server -dev`, which has the engine already. It can't be unsealed.
+    pub fn released() -> Self {
+        let host = format!("127.0.0.1:{}", crate::broker::free_port());
+        let mut vault = Command::new(require::fetched("vault"));
+        vault.args([
+            "server",
+            "-dev",
+            "-dev-no-store-token",
+            "-dev-root-token-id=root",
+            "-dev-listen-address",
+            &host,
+        ]);
+        let mut process = vault.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
+        assert!(lines.any(|line| line.starts_with("Root Token:")), "vault does not start");
+        std::thread::spawn(move || lines.count());
+        let (address, root) = (format!("http://{host}"), "root".to_owned());
+        Self { process, _alive: None, address, tls: None, root, unseal: String::new() }.prepared()
+    }
+
+    fn prepared(self) -> Self {
+        let lab = self;
         lab.must("POST", "sys/auth/approle", &json!({"type": "approle"}));
         lab.must("PUT", "sys/policies/acl/mesh-vault", &json!({ "policy": POLICY }));
         let end = Instant::now() + Duration::from_secs(20);

@@ -21,6 +21,12 @@ const MAX_BODY: usize = 16 * 1024 * 1024;
 /// Maximum length of the server's messages in errors, in characters.
 const MAX_MESSAGE: usize = 200;
 
+/// The pause after a refused login. It grows up to the longest, because five failures in a row lock a role for 15 minutes.
+const FIRST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE: Duration = Duration::from_mins(16);
+/// The delays before a request is repeated that the server's quota refused, in milliseconds.
+const QUOTA_DELAYS: [u64; 4] = [100, 300, 600, 1_100];
+
 /// How to log in. Credentials are read from files at each login and never passed as arguments.
 #[derive(Debug, Clone)]
 pub enum VaultAuth {
@@ -42,6 +48,7 @@ pub struct VaultAccess {
     /// The mount or path that requests go to.
     pub path: String,
     pub auth: VaultAuth,
+    pub namespace: Option<String>,
     /// PEM file with the trusted certificate authorities. If `None`, those of the system are used.
     pub ca: Option<PathBuf>,
     pub timeout: Duration,
@@ -55,6 +62,15 @@ pub struct VaultClient {
     access: VaultAccess,
     base: Url,
     session: Mutex<Option<VaultSession>>,
+    refused: Mutex<Option<RefusedLogin>>,
+}
+
+/// The last login with an `AppRole`, if the server refused it.
+struct RefusedLogin {
+    secret: Zeroizing<String>,
+    error: RequestError,
+    at: Instant,
+    pause: Duration,
 }
 
 #[derive(Clone)]
@@ -63,6 +79,8 @@ struct VaultSession {
     /// When to renew the token or log in again.
     until: Option<Instant>,
     is_renewable: bool,
+    /// How long the token was issued or renewed for, in seconds.
+    life: u64,
 }
 
 #[derive(Serialize)]
@@ -85,7 +103,7 @@ impl VaultClient {
             access.ca.as_deref(),
             HttpLimits { timeout: access.timeout, max_body: MAX_BODY },
         )?;
-        Ok(Self { http, access, base, session: Mutex::default() })
+        Ok(Self { http, access, base, session: Mutex::default(), refused: Mutex::default() })
     }
 
     /// The address of something below [`VaultAccess::path`].
@@ -128,7 +146,14 @@ impl VaultClient {
         let headers: Vec<_> = [("x-vault-request", "true")]
             .into_iter()
             .chain(token.map(|token| ("x-vault-token", token)))
+            .chain(self.access.namespace.as_deref().map(|namespace| ("x-vault-namespace", namespace)))
             .collect();
+        for delay in QUOTA_DELAYS {
+            match self.http.send(method, url, &headers, body.clone()).await? {
+                (429, _) => tokio::time::sleep(Duration::from_millis(delay)).await,
+                response => return Ok(response),
+            }
+        }
         self.http.send(method, url, &headers, body).await
     }
 
@@ -144,7 +169,11 @@ impl VaultClient {
             let url = self.api_url(&["auth", "token", "renew-self"]);
             let renewed =
                 self.request(Method::Post, &url, Some(&held.token), Some(Bytes::from_static(b"{}"))).await?;
-            if let Ok(lease) = issued_token(&renewed) {
+            // Near its maximum life, a token is renewed for less and less. An `AppRole` can get a new one.
+            let is_role = matches!(self.access.auth, VaultAuth::AppRole { .. });
+            if let Some(lease) =
+                issued_token(&renewed).ok().filter(|lease| !is_role || lease.life > held.life / 2)
+            {
                 let renewed = VaultSession { until: lease.until, ..held.clone() };
                 return Ok(Arc::clone(&session.insert(renewed).token));
             }
@@ -166,15 +195,25 @@ impl VaultClient {
                         (403, _) if !self.access.needs_lookup => OwnToken::default(),
                         (status, body) => own_token(status, &body)?,
                     };
-                Ok(VaultSession { token, until: renewal_time(ttl), is_renewable: renewable })
+                Ok(VaultSession { token, until: renewal_time(ttl), is_renewable: renewable, life: ttl })
             }
             VaultAuth::AppRole { mount, role, secret } => {
                 let secret = read(secret)?;
+                let mut refused = self.refused.lock().await;
+                let last = refused.as_ref().filter(|last| last.secret == secret);
+                if let Some(last) = last.filter(|last| last.at.elapsed() < last.pause) {
+                    return Err(last.error.clone());
+                }
+                let pause = last.map_or(FIRST_PAUSE, |last| (last.pause * 6).min(LONGEST_PAUSE));
                 let mut body = Zeroizing::new(Vec::with_capacity(role.len() + secret.len() * 6 + 64));
                 // Writing to a vector cannot fail.
                 let _ = serde_json::to_writer(&mut *body, &AppRole { role_id: role, secret_id: &secret });
                 let url = self.api_url(&["auth", mount.as_str(), "login"]);
-                issued_token(&self.request(Method::Post, &url, None, Some(Bytes::from_owner(body))).await?)
+                let response = self.request(Method::Post, &url, None, Some(Bytes::from_owner(body))).await?;
+                let session = issued_token(&response);
+                let error = session.as_ref().err().filter(|_| matches!(response.0, 400 | 403)).cloned();
+                *refused = error.map(|error| RefusedLogin { secret, error, at: Instant::now(), pause });
+                session
             }
         }
     }
@@ -213,12 +252,15 @@ fn issued_token((status, body): &HttpResponse) -> Result<VaultSession, RequestEr
         /// In seconds; 0 if the token doesn't expire.
         #[serde(default)]
         lease_duration: u64,
+        #[serde(default)]
+        renewable: bool,
     }
     match serde_json::from_slice(body) {
         Ok(LoginReply { auth }) if *status == 200 => Ok(VaultSession {
             token: Arc::new(Zeroizing::new(auth.client_token)),
             until: renewal_time(auth.lease_duration),
-            is_renewable: false,
+            is_renewable: auth.renewable,
+            life: auth.lease_duration,
         }),
         _ => Err(RequestError(format!("the login failed with status {status}"))),
     }

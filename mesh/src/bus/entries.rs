@@ -212,6 +212,12 @@ pub(crate) async fn delete(
     EntryWrite::new(bucket, key, None, signing).write(bus, None).await
 }
 
+/// A replicated stream has its own code for "wrong last sequence".
+fn is_replicated_conflict(error: &dyn std::error::Error) -> bool {
+    let refusal = error.source().and_then(|source| source.downcast_ref::<async_nats::jetstream::Error>());
+    refusal.is_some_and(|refusal| refusal.error_code().0 == 10_164)
+}
+
 /// Publishes to a stream, waits until the message is stored and returns its sequence number.
 pub(crate) async fn publish(
     bus: &Bus,
@@ -225,6 +231,7 @@ pub(crate) async fn publish(
     stored.map(|stored| stored.sequence).map_err(|error| match error.kind() {
         PublishErrorKind::StreamNotFound => MeshError::NoStream(format!("stream for {what}")),
         PublishErrorKind::WrongLastSequence => MeshError::Changed(what.to_owned()),
+        _ if is_replicated_conflict(&error) => MeshError::Changed(what.to_owned()),
         PublishErrorKind::TimedOut | PublishErrorKind::BrokenPipe => MeshError::NoAnswer(what.to_owned()),
         _ => MeshError::Broker { what: what.to_owned(), why: error.to_string() },
     })

@@ -3,6 +3,7 @@
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use quartermaster_kit::named_enum;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::request::request;
@@ -36,14 +37,18 @@ pub(crate) struct LoginClaims {
 impl LoginClaims {
     /// Reads a JWT without verifying it. An invalid one looks like an expired one.
     pub(crate) fn read(jwt: &str) -> Self {
-        let claims = jwt.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
-        decode(&claims.unwrap_or_default()).unwrap_or_default()
+        unverified_claims(jwt)
     }
 
     pub(crate) fn has_provider(&self) -> bool {
         self.nats.pointer("/tags/0").and_then(|tag| MachineRole::from_name(tag.as_str()?))
             == Some(MachineRole::Provider)
     }
+}
+
+pub(crate) fn unverified_claims<T: Default + DeserializeOwned>(jwt: &str) -> T {
+    let claims = jwt.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
+    decode(&claims.unwrap_or_default()).unwrap_or_default()
 }
 
 /// Connects without retries.
@@ -53,7 +58,20 @@ pub(crate) async fn connect(
     credentials: Credentials,
 ) -> Result<Bus, MeshError> {
     let connected = Bus::connect_as(servers, account.clone(), credentials, false).await;
-    connected.map_err(|source| MeshError::connect(servers, &account, source))
+    recent_enough(connected.map_err(|source| MeshError::connect(servers, &account, source))?)
+}
+
+/// With an older broker everything succeeds, but no machine may read its files, because its permissions have its name inside of
+/// a token. One that is not connected yet passes.
+pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, MeshError> {
+    if !bus.is_connected() || bus.client().is_server_compatible(2, 11, 0) {
+        return Ok(bus);
+    }
+    let version = bus.client().server_info().version;
+    Err(MeshError::refused(format!(
+        "the broker is nats-server {}, but a mesh with its own broker needs 2.11 or later",
+        version.escape_debug()
+    )))
 }
 
 /// Connects with the login that all machines share.

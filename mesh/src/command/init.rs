@@ -49,7 +49,6 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
     if let Some(own) = &mut settings.broker {
         settings.servers = args.broker.clone().or(settings.servers);
         own.replicas = own.replicas.max(args.replicas.into());
-        own.generation += u32::from(args.replace_service_keys);
         if args.trust != JoinTrust::default() {
             own.trust = args.trust.clone();
         }
@@ -83,6 +82,12 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
     }
     if let Some(mut own) = site_args.own_broker()? {
         own.update().await?;
+        // After the first update, which adopts keys that another copy of the folder has replaced.
+        if args.replace_service_keys {
+            own.settings.generation += 1;
+            own.update().await?;
+            site.write_broker()?;
+        }
         prepare_service(&own.service().connect(false).await?, own.settings.replicas).await?;
     }
     let (_, bus) = site_args.connect(&Account::Controller).await.inspect_err(|error| {

@@ -190,6 +190,9 @@ pub struct KvArgs {
     /// Mount of the AppRole
     #[arg(long, value_name = "PATH", default_value = "approle", requires = "kv")]
     pub kv_role_mount: String,
+    /// Namespace of the store and of the login
+    #[arg(long, value_name = "PATH", requires = "kv")]
+    pub kv_namespace: Option<String>,
     /// File with the CA certificates (PEM) to trust instead of the system's
     #[arg(long, value_name = "FILE", requires = "kv")]
     pub kv_ca: Option<PathBuf>,
@@ -207,7 +210,11 @@ impl KvArgs {
             KvAuth::Token { file: file.unwrap_or_else(|| TOKEN.into()) }
         };
         let settings = KvSettings::new(address, self.kv_mount.clone(), auth);
-        Ok(Some(Box::new(KvClient::new(KvSettings { ca: self.kv_ca.clone(), ..settings })?)))
+        Ok(Some(Box::new(KvClient::new(KvSettings {
+            ca: self.kv_ca.clone(),
+            namespace: self.kv_namespace.clone(),
+            ..settings
+        })?)))
     }
 }
 

@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
 use nkeys::KeyPairType;
 use quartermaster_runtime::clock::now;
 use serde::{Deserialize, Serialize};
@@ -16,12 +18,12 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{ServeSettings, Site, SiteSettings};
-use crate::bus::login::{MachineRole, connect};
-use crate::bus::{Credentials, is_local, wants_tls};
+use crate::bus::login::{MachineRole, connect, unverified_claims};
+use crate::bus::{Bus, Credentials, is_local, wants_tls};
 use crate::error::MeshError;
 use crate::join::{JoinTrust, MeshAddress};
 use crate::signer::SigningNkey;
-use crate::wire::accounts::{Account, CLAIMS_UPDATE, Grant};
+use crate::wire::accounts::{Account, CLAIMS_UPDATE, Grant, claims_lookup};
 use crate::wire::esc;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
@@ -30,6 +32,11 @@ use crate::wire::plan::Digest;
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of an account, so the one
 /// in its configuration doesn't replace a later one.
 const LONG_AGO: i64 = 1;
+/// How often the accounts are sent if others replace them, and how long another's update may be under way.
+const UPDATE_TRIES: usize = 10;
+const SETTLE: Duration = Duration::from_millis(100);
+/// How often other copies of the folder may have replaced the service's keys since this one was used.
+const MAX_MISSED_GENERATIONS: u32 = 100;
 /// Limits for each connection of a machine.
 const MAX_SUBSCRIPTIONS: i64 = 64;
 /// Largest request to join, in bytes.
@@ -45,6 +52,20 @@ pub struct BrokerSettings {
     revoked: BTreeMap<PublicNkey, i64>,
     /// The time of issue of the accounts' last JWTs.
     updated: i64,
+}
+
+/// What may differ between the broker's JWT of an account and this folder's.
+#[derive(Default, Deserialize)]
+struct AccountClaims {
+    iat: i64,
+    nats: AccountKeys,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AccountKeys {
+    signing_keys: Vec<Value>,
+    revocations: BTreeMap<PublicNkey, i64>,
 }
 
 impl MachineRole {
@@ -186,14 +207,54 @@ impl OwnBroker {
     }
 
     /// Sends the current signing keys and revocations to the broker, which closes the connections that are no longer allowed.
+    ///
+    /// What another copy of the folder has sent is kept. The broker has no compare-and-swap for accounts, so the result is read back.
     pub async fn update(&mut self) -> Result<(), MeshError> {
-        let now = now().seconds();
-        self.settings.revoked.retain(|_, until| *until > now);
-        self.settings.updated = now.max(self.settings.updated + 1);
-        self.save()?;
         let key = SigningNkey::generate();
         let login = user(&self.key("system"), &Account::System, key.public(), Value::Null);
         let bus = connect(&self.servers, Account::System, Credentials::new(&key, login)).await?;
+        self.catch_up(&bus).await?;
+        for _ in 0..UPDATE_TRIES {
+            self.send_accounts(&bus).await?;
+            tokio::time::sleep(SETTLE).await;
+            if self.catch_up(&bus).await? {
+                return Ok(());
+            }
+        }
+        Err(MeshError::Changed("the broker's list of revoked keys".to_owned()))
+    }
+
+    /// Adopts the broker's revocations and its generation of service keys. Returns true if it has all of this folder's too.
+    async fn catch_up(&mut self, bus: &Bus) -> Result<bool, MeshError> {
+        let reply = bus.client().request(claims_lookup(&self.account_id("mesh")), Bytes::new()).await;
+        let reply = reply.map_err(|error| MeshError::Broker {
+            what: "the account mesh".to_owned(),
+            why: error.to_string(),
+        })?;
+        let theirs: AccountClaims = unverified_claims(&String::from_utf8_lossy(&reply.payload));
+        let (AccountKeys { signing_keys, revocations: revoked }, now) = (theirs.nats, now().seconds());
+        let has = |generation: &u32| {
+            signing_keys
+                .contains(&self.key(&format!("mesh {generation}")).public_as(KeyPairType::Account).into())
+        };
+        let own = self.settings.generation;
+        let generation = (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(has);
+        self.settings.revoked.retain(|_, until| *until > now);
+        let is_current =
+            generation.is_some() && self.settings.revoked.keys().all(|key| revoked.contains_key(key));
+        self.settings.revoked.extend(revoked.into_iter().filter(|(_, until)| *until > now));
+        self.settings.updated = self.settings.updated.max(theirs.iat);
+        self.settings.generation = generation.unwrap_or(own);
+        self.save()?;
+        if self.settings.generation != own {
+            self.write_files()?;
+        }
+        Ok(is_current)
+    }
+
+    async fn send_accounts(&mut self, bus: &Bus) -> Result<(), MeshError> {
+        self.settings.updated = now().seconds().max(self.settings.updated + 1);
+        self.save()?;
         for name in ["mesh", "state"] {
             let refused = |why: String| MeshError::Broker { what: format!("the account {name}"), why };
             let reply =
@@ -247,12 +308,12 @@ impl OwnBroker {
         let preload = |name| format!("  {}: {}", self.account_id(name), self.account(name, LONG_AGO));
         let preloaded = ["system", "mesh", "state"].map(preload).join("\n");
         Ok(format!(
-            "# Written once by `quartermaster-mesh init`. It contains no secrets, and you can edit it.\n\
+            "# Written once by `quartermaster-mesh init`. It contains no secrets, and you can edit it. It needs nats-server 2.11.\n\
              listen: \"{host}:{port}\"\n\
              # The JWT of an account lists the keys of all machines that were removed in the last week.\n\
              max_payload: 4MB\n\
              max_control_line: 16KB\n\
-             jetstream {{ store_dir: {store} }}\n\
+             jetstream {{ store_dir: {store}, sync_interval: \"2s\" }}\n\
              resolver {{ type: full, dir: {accounts} }}\n\
              {tls}operator: {operator}\n\
              system_account: {system}\n\

@@ -206,7 +206,7 @@ impl DeclaredState {
 }
 
 /// Applies an edit to the machines that it concerns: in a rollout where their module has a policy, unless `at_once` is set. The
-/// edit itself is stored last, so a command that was interrupted can be repeated.
+/// edit itself is stored last, so a command that was interrupted can be repeated. One that changes nothing writes nothing, unless `at_once` is set.
 pub(crate) async fn declare(
     connections: &Connections,
     signer: &SigningNkey,
@@ -230,6 +230,7 @@ pub(crate) async fn declare(
         Edit::Group(_) => (esc(target), None),
     };
     let (serial, revision) = before.versions.get(&own_key).copied().unwrap_or_default();
+    let is_repeated = old == new && !at_once;
     let own = change(key::DECLARED, &own_key, [old, new], Some((signer, serial)));
 
     let mut immediate = Vec::new();
@@ -241,11 +242,14 @@ pub(crate) async fn declare(
         let current = current_entries(&connections.mesh, setting, nodes).await?;
         for node in nodes {
             let (key, new) = (setting.key(node)?, after.resolve(node, setting)?);
-            let (old, serial) =
-                match current.get(&key).and_then(|row| verified(row, setting, &signer.public())) {
-                    Some(found) => found,
-                    None => (before.resolve(node, setting)?, 0),
-                };
+            let stored = current.get(&key).and_then(|row| verified(row, setting, &signer.public()));
+            if is_repeated && stored.as_ref().is_some_and(|(old, _)| *old == new) {
+                continue;
+            }
+            let (old, serial) = match stored {
+                Some(found) => found,
+                None => (before.resolve(node, setting)?, 0),
+            };
             let is_same = old == new;
             let policy =
                 if at_once || is_same { None } else { policy_of(before, &after, node, &setting.module)? };
@@ -265,6 +269,9 @@ pub(crate) async fn declare(
         }
     }
 
+    if is_repeated && immediate.is_empty() && staged.is_empty() {
+        return Ok(result);
+    }
     for module in affected.keys().map(|setting| &setting.module).collect::<BTreeSet<_>>() {
         ModuleRollout::supersede(&connections.state, module).await?;
     }

@@ -39,7 +39,9 @@ impl ServeSettings {
         let connect = async |account: Account, login: &String| {
             let credentials = Credentials::new(&self.key, login.clone());
             let connected = Bus::connect_as(&self.servers, account.clone(), credentials, is_retried).await;
-            connected.map_err(|source| MeshError::connect(&self.servers, &account, source))
+            crate::bus::login::recent_enough(
+                connected.map_err(|source| MeshError::connect(&self.servers, &account, source))?,
+            )
         };
         Ok(Connections {
             mesh: connect(Account::Service, &self.mesh_login).await?,

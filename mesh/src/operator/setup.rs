@@ -104,6 +104,11 @@ pub(crate) async fn prepare_service(
 async fn prepare_machines_stream(mesh: &Bus, replicas: usize) -> Result<(), MeshError> {
     let streams: Result<Vec<String>, _> = mesh.jetstream().stream_names().try_collect().await;
     let streams = streams.map_err(|error| refused("the list of streams", &error))?;
+    for stream in streams.iter().filter(|stream| *stream == key::MACHINES || stream.ends_with("_bound")) {
+        if let Some(why) = raise_replicas(mesh, stream, replicas).await? {
+            tracing::warn!(component = "mesh", stream, "a stream {why}");
+        }
+    }
     let source = |stream: &str, prefix: String, token: &str| {
         let to = format!("{}.{{{{wildcard(1)}}}}.{token}.>", key::MACHINES);
         let transform = stream::SubjectTransform { source: format!("{prefix}.*.>"), destination: to };
@@ -181,6 +186,7 @@ async fn make(
                 differs.push(keeps_limit(&name, &error)?);
             }
         }
+        differs.extend(raise_replicas(bus, &config.name, config.num_replicas).await?);
         let differs = (!differs.is_empty()).then(|| differs.join(", and "));
         return Ok(PreparedStore { name, is_new: false, differs });
     }
@@ -188,6 +194,16 @@ async fn make(
         bus.jetstream().create_stream(stream::Config { max_consumers: MAX_CONSUMERS, ..config }).await;
     created.map_err(|error| refused(&name, &error))?;
     Ok(PreparedStore { name, is_new: true, differs: None })
+}
+
+/// Gives an existing stream this many replicas if it has fewer. Returns why the broker refused that.
+async fn raise_replicas(bus: &Bus, stream: &str, replicas: usize) -> Result<Option<String>, MeshError> {
+    let config = if replicas > 1 { stream_config(bus, stream).await? } else { None };
+    let Some(config) = config.filter(|config| config.num_replicas < replicas) else { return Ok(None) };
+    let raised = bus.jetstream().update_stream(stream::Config { num_replicas: replicas, ..config }).await;
+    Ok(raised.err().map(|error| {
+        format!("has fewer than {replicas} replicas, because the broker refused more ({error})")
+    }))
 }
 
 /// Describes a stream whose consumer limit can't be changed. Some versions of nats-server refuse that.

@@ -20,8 +20,10 @@ use crate::bus::entries::{EntryWrite, load, load_all, save};
 use crate::bus::request::purge;
 use crate::error::MeshError;
 use crate::wire::accounts::kv_stream;
+use crate::wire::join::MeshMember;
 use crate::wire::key::ROLLOUTS;
 use crate::wire::message::encode;
+use crate::wire::rollout::MaxParallel;
 use crate::wire::rollout::{RolloutPolicy, StagedSecret};
 use crate::wire::{esc, key};
 
@@ -103,6 +105,9 @@ pub struct ModuleRollout {
     pub what: String,
     pub policy: RolloutPolicy,
     pub machines: usize,
+    /// Those of them that had joined at the start. A percentage is of these.
+    #[serde(default)]
+    joined: Option<usize>,
     pub state: ModuleRolloutState,
     /// Why it is rolled back.
     pub reason: Option<String>,
@@ -128,6 +133,7 @@ impl ModuleRollout {
             what,
             policy,
             machines,
+            joined: None,
             state: ModuleRolloutState::Running,
             reason: None,
             skips_offline: false,
@@ -139,7 +145,8 @@ impl ModuleRollout {
     }
 
     pub fn limit(&self) -> usize {
-        self.policy.max_parallel.of(self.machines)
+        let is_percent = matches!(self.policy.max_parallel, MaxParallel::Percent(_));
+        self.policy.max_parallel.of(self.joined.filter(|_| is_percent).unwrap_or(self.machines))
     }
 
     fn progress_key(&self, node: &str) -> String {
@@ -224,12 +231,17 @@ impl ModuleRollout {
 
     /// Stores the changes of all machines and then the rollout, which replaces the module's last one.
     pub(crate) async fn start(
-        self,
+        mut self,
         bus: &Bus,
         changes: BTreeMap<String, Vec<Change>>,
     ) -> Result<Self, MeshError> {
         let (last, revision) = load::<Self>(bus, ROLLOUTS, &rollout_key(&self.module)).await?;
         last.iter().try_for_each(Self::ensure_ended)?;
+        let members: Vec<MeshMember> = load_all(bus, key::MEMBERS, "member.*").await?;
+        let is_present = |member: &&MeshMember| {
+            member.removed.is_none() && changes.contains_key(&member.request.keys.node)
+        };
+        self.joined = Some(members.iter().filter(is_present).count());
         let store = async |(node, changes): (String, Vec<Change>)| {
             if !changes.is_empty() {
                 save(bus, ROLLOUTS, &self.changes_key(&node), &changes, None).await?;

@@ -7,6 +7,12 @@ use super::{
 
 /// The subject on which a broker accepts a new JWT of a NATS account.
 pub(crate) const CLAIMS_UPDATE: &str = "$SYS.REQ.CLAIMS.UPDATE";
+
+/// Where the broker answers with the current JWT of an account.
+pub(crate) fn claims_lookup(account: &str) -> String {
+    format!("$SYS.REQ.ACCOUNT.{account}.CLAIMS.LOOKUP")
+}
+
 /// The buckets in which each client writes the keys of its machine.
 pub(crate) const WRITTEN_BY_CLIENTS: [&str; 3] = [key::NEEDS, key::COLLECT, key::APPLIED];
 
@@ -188,7 +194,7 @@ impl Account {
             ),
             Self::State => (vec![">".to_owned()], vec![]),
             Self::Join => (vec![key::JOIN.to_owned(), key::RENEW.to_owned()], vec![]),
-            Self::System => (vec![CLAIMS_UPDATE.to_owned()], vec![]),
+            Self::System => (vec![CLAIMS_UPDATE.to_owned(), claims_lookup("*")], vec![]),
         };
         subscribe.push(inbox);
         Grant { publish, subscribe }

@@ -27,5 +27,6 @@ mod secrets;
 mod starting;
 mod stolen;
 mod support;
+mod team;
 mod works;
 mod writing;

@@ -44,6 +44,7 @@ impl VaultPki {
             address: self.address.clone(),
             path: self.path.trim_matches('/').to_owned(),
             auth: VaultAuth::Token { file: self.token_file.clone() },
+            namespace: None,
             ca: self.ca.clone(),
             timeout: TIMEOUT,
             is_private: is_closed_to_others,

@@ -30,9 +30,17 @@ pub struct KvClient {
 impl KvClient {
     /// Creates a client. Doesn't connect yet, but checks that the credential file can be read.
     pub fn new(settings: KvSettings) -> Result<Self, KvConfigError> {
-        let KvSettings { address, mount, auth, ca, .. } = settings.clone();
-        let access =
-            VaultAccess { address, path: mount, auth, ca, timeout: LIMIT, is_private, needs_lookup: true };
+        let KvSettings { address, mount, auth, ca, namespace, .. } = settings.clone();
+        let access = VaultAccess {
+            address,
+            path: mount,
+            auth,
+            namespace,
+            ca,
+            timeout: LIMIT,
+            is_private,
+            needs_lookup: true,
+        };
         Ok(Self { client: VaultClient::new(access)?, settings })
     }
 
@@ -115,6 +123,7 @@ pub struct KvSettings {
     /// Mount path of the key-value store (version 2).
     pub mount: String,
     pub auth: KvAuth,
+    pub namespace: Option<String>,
     /// PEM file with the trusted certificate authorities. If `None`, those of the system are used.
     pub ca: Option<PathBuf>,
     /// Interval between checks for changes made by others.
@@ -124,6 +133,6 @@ pub struct KvSettings {
 impl KvSettings {
     /// Settings with defaults for the other fields.
     pub const fn new(address: String, mount: String, auth: KvAuth) -> Self {
-        Self { address, mount, auth, ca: None, poll: POLL_EVERY }
+        Self { address, mount, auth, namespace: None, ca: None, poll: POLL_EVERY }
     }
 }

@@ -210,8 +210,13 @@ pub(super) fn metadata(status: u16, body: &[u8]) -> Result<ExternalMetadata, Ext
         _ => return Err(fault(status, body)),
     }
     let Metadata { current_version, versions } = parsed(body)?;
-    // Unlike in `read`, a deletion time in the future also counts as deleted.
-    let exists = |version: &&Version| !version.destroyed && version.deletion_time.is_empty();
+    // With `delete_version_after`, every version has the time at which it will be deleted.
+    let now = quartermaster_runtime::clock::now().seconds();
+    let is_future =
+        |time: &str| OffsetDateTime::parse(time, &Rfc3339).is_ok_and(|time| time.unix_timestamp() > now);
+    let exists = |version: &&Version| {
+        !version.destroyed && (version.deletion_time.is_empty() || is_future(&version.deletion_time))
+    };
     let current = versions.get(&current_version.to_string()).filter(exists);
     let version = current
         .map(|version| ExternalVersion { number: current_version, created: version.created_time.clone() });

@@ -4,6 +4,7 @@
 
 mod migrate;
 mod recovery;
+mod rekey;
 #[cfg(test)]
 mod tests;
 
@@ -348,22 +349,6 @@ impl SecretStore {
             }
             Ok(())
         })
-    }
-
-    /// Encrypts all rows with another key, in one transaction. Versions don't change.
-    pub(crate) fn rekey(&mut self, key: StoreKey) -> Result<(), StorageError> {
-        let transaction = self.database()?.begin_write()?;
-        let mut table = transaction.open_table(VALUES)?;
-        for (name, state) in &self.rows {
-            let Some(value) = self.get(name)? else { continue };
-            let sealed = key::seal(&key, name, state.version, value.expose()).map_err(in_row(name))?;
-            table.insert(name.as_str(), (state.version, Some(sealed.as_slice())))?;
-        }
-        drop(table);
-        write_head(&transaction, &key, self.changes, &self.rows)?;
-        transaction.commit()?;
-        self.key = key;
-        Ok(())
     }
 }
 

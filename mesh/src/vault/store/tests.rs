@@ -102,7 +102,13 @@ fn a_new_key_seals_everything_anew() {
     store.put("a", &value("1"), NOW, &[]).unwrap();
     store.put("b", &value("2"), NOW, &[]).unwrap();
     store.delete("b", NOW, &[]).unwrap();
+    let transaction = store.database().unwrap().begin_read().unwrap();
+    let old = transaction.open_table(VALUES).unwrap().get("a").unwrap().unwrap().value().1.unwrap().to_vec();
+    drop(transaction);
+    let has_old = || fs::read(place.file()).unwrap().windows(old.len()).any(|part| part == old);
+    assert!(has_old());
     store.rekey(StoreKey::new([2; 32])).unwrap();
+    assert!(!has_old());
     assert_eq!(text(&store, "a"), Some(("1".to_owned(), 1)));
     drop(store);
     assert!(matches!(place.open_with(1), Err(StorageError::OtherKey)));

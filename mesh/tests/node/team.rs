@@ -1,0 +1,120 @@
+//! Several operators, repeated commands, clusters, and brokers that are too old.
+
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::require;
+use quartermaster_testkit::wait::eventually_blocking;
+use serde_json::{Value, json};
+
+use crate::support::Fleet;
+
+#[tokio::test]
+async fn a_second_folder_keeps_revoked_and_replaced_keys() {
+    let fleet = Fleet::with_app(3, Value::Null).await;
+    for name in ["web1", "web2", "web3"] {
+        fleet.run(&format!("join --dir {name} < {}", fleet.run(&format!("invite {name}")).await)).await;
+    }
+    let dir = &fleet.mesh.dir;
+    assert!(Command::new("cp").args(["-a", "mesh", "copy"]).current_dir(dir).status().unwrap().success());
+    fleet.run("remove web1").await;
+    fleet.run("remove web2 --site copy").await;
+    fleet.run("init").await;
+    for (name, may_log_in) in [("web1", false), ("web2", false), ("web3", true)] {
+        assert_eq!(fleet.login(name, name).await.is_ok(), may_log_in, "{name}");
+    }
+    let service = |folder: &str| std::fs::read(dir.join(folder).join("service.json")).unwrap();
+    let stolen = service("mesh");
+    fleet.run("init --replace-service-keys").await;
+    fleet.run("init --site copy").await;
+    assert!(service("copy") != stolen && service("copy") == service("mesh"));
+    fleet.run("machine list").await;
+}
+
+#[tokio::test]
+async fn percentages_count_joined_machines_and_repeats_change_nothing() {
+    let policy = json!({"max_parallel": "50%", "min_healthy_time": "1s"});
+    let fleet = Fleet::with_app(40, policy.clone()).await;
+    let machines = fleet.machines("web[1-4]", "first good").await;
+    let said = fleet.run("config set @web app title second").await;
+    assert!(said.contains("40 machines, 2 at a time"), "{said}");
+    fleet.run("rollout status app --watch").await;
+    assert_eq!(fleet.run("config set @web app title second").await.trim(), "updated 0 machines");
+    fleet.assign("@web", "${config:title} ${secret:password}", policy).await;
+    fleet.run("rollout undo app").await;
+    Fleet::all_have(&machines, "first good").await;
+}
+
+/// Runs `init`, and returns whether it succeeded and all that it said.
+fn init(dir: &Path, more: &[&str]) -> (bool, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster-mesh"));
+    let done = command.args(["init", "--site", "site"]).args(more).current_dir(dir).output().unwrap();
+    (done.status.success(), String::from_utf8([done.stdout, done.stderr].concat()).unwrap())
+}
+
+struct OwnedBroker(Child);
+
+impl Drop for OwnedBroker {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Starts a broker with the folder's configuration, and its own port, store and further lines.
+fn broker(program: &Path, dir: &Path, port: u16, more: &str) -> OwnedBroker {
+    let text = std::fs::read_to_string(dir.join("site/nats.conf")).unwrap();
+    let shared = text
+        .lines()
+        .filter(|line| !["listen", "jetstream", "resolver {"].iter().any(|start| line.starts_with(start)));
+    let own = format!(
+        "listen: \"127.0.0.1:{port}\"\nserver_name: n{port}\njetstream {{ store_dir: \"n{port}\" }}\nresolver {{ type: full, dir: \"a{port}\" }}\n{more}\n"
+    );
+    std::fs::write(dir.join(format!("{port}.conf")), own + &shared.collect::<Vec<_>>().join("\n")).unwrap();
+    let mut command = Command::new(program);
+    OwnedBroker(
+        command.args(["-c", &format!("{port}.conf")]).current_dir(dir).stderr(Stdio::null()).spawn().unwrap(),
+    )
+}
+
+#[test]
+fn debians_broker_is_refused_by_its_version() {
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    assert!(init(dir.path(), &["--broker", &format!("127.0.0.1:{port}")]).0);
+    let _broker =
+        broker(require::debian_tool("nats-server", "nats-server", &[]).as_ref(), dir.path(), port, "");
+    eventually_blocking("the version is named", || {
+        let (is_done, said) = init(dir.path(), &[]);
+        assert!(!is_done, "{said}");
+        said.contains("needs 2.11 or later")
+    });
+}
+
+#[test]
+fn replicas_can_be_raised_later() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| (free_port(), free_port())));
+    assert!(init(dir.path(), &["--broker", &ports.map(|(port, _)| format!("127.0.0.1:{port}")).join(",")]).0);
+    let routes = ports.map(|(_, route)| format!("\"nats://127.0.0.1:{route}\"")).join(",");
+    let cluster =
+        |route| format!("cluster {{ name: mesh, listen: \"127.0.0.1:{route}\", routes: [{routes}] }}");
+    let _brokers =
+        ports.map(|(port, route)| broker(require::nats_server(), dir.path(), port, &cluster(route)));
+    eventually_blocking("the buckets exist", || init(dir.path(), &[]).0);
+    // The folders of the streams on each broker.
+    let streams = || {
+        ports.map(|(port, _)| {
+            let accounts =
+                std::fs::read_dir(dir.path().join(format!("n{port}/jetstream"))).unwrap().flatten();
+            accounts
+                .filter_map(|account| std::fs::read_dir(account.path().join("streams")).ok())
+                .flatten()
+                .count()
+        })
+    };
+    let all: usize = streams().iter().sum();
+    assert!(all > 10);
+    eventually_blocking("every broker has every stream", || {
+        init(dir.path(), &["--replicas", "3"]).0 && streams() == [all; 3]
+    });
+}
