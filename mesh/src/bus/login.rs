@@ -61,8 +61,8 @@ pub(crate) async fn connect(
     recent_enough(connected.map_err(|source| MeshError::connect(servers, &account, source))?)
 }
 
-/// With an older broker everything succeeds, but no machine may read its files, because its permissions have its name inside of
-/// a token. One that is not connected yet passes.
+/// Refuses a broker below 2.11, which can't put a name inside of a subject token and so denies every machine its files. A broker
+/// that is not connected yet is not checked.
 pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, MeshError> {
     if !bus.is_connected() || bus.client().is_server_compatible(2, 11, 0) {
         return Ok(bus);

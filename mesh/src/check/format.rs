@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 use super::secrets::{first_changed, remedy};
 use super::{CheckError, Meaning, ParsedTemplate};
 use crate::encoding::lossless;
-use crate::managed::{self, Claims, ManagedError, Setting, settings};
+use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
 use crate::template::jinja::Rendered;
 use crate::template::{Inserted, Template, Value, ValueFilter};
 use crate::wire::Kind;
@@ -152,7 +152,7 @@ impl ParsedTemplate {
         let Some(format) = self.format.filter(|_| self.jinja.is_none()) else { return Ok(()) };
         let text = Filling { format, template: &self.template, values: self.inserted(meanings, &[])? }
             .with_stand_ins(|_| true);
-        let merged = |managed| managed::merge(managed, "", None, &text, &Claims::default()).map(drop);
+        let merged = |managed| managed::merge(managed, "", None, &text, &FileClaims::default()).map(drop);
         // A value may be the whole text.
         let managed = self.managed.as_ref().filter(|_| text.trim_ascii() != stand_in(format, 0).as_bytes());
         settings(format, &text)

@@ -16,7 +16,7 @@ use self::taken::{TAKEN, TakenKey};
 use crate::engine::declaration::DeclaredAttributes;
 use crate::engine::disk::{FileAttributes, FilePath};
 use crate::format::NewerFormat;
-use crate::managed::{Claims, Keys, Taken};
+use crate::managed::{FileClaims, Keys, Taken};
 use crate::wire::plan::{Format, OnChange, WriteMode};
 
 /// A file that the engine wrote, or that already had the requested content.
@@ -45,11 +45,11 @@ pub struct FileRecord {
 }
 
 impl FileRecord {
-    pub(crate) fn claims(&self) -> Claims {
-        Claims { keys: self.keys.clone(), taken: self.taken.clone(), is_changed: false }
+    pub(crate) fn claims(&self) -> FileClaims {
+        FileClaims { keys: self.keys.clone(), taken: self.taken.clone(), is_changed: false }
     }
 
-    pub(crate) fn set_claims(&mut self, claims: Claims) {
+    pub(crate) fn set_claims(&mut self, claims: FileClaims) {
         (self.keys, self.taken) = (claims.keys, claims.taken);
     }
 

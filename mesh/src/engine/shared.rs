@@ -5,7 +5,7 @@ use zeroize::Zeroizing;
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::FileAttributes;
 use super::ledger::FileRecord;
-use crate::managed::{self, Claims};
+use crate::managed::{self, FileClaims};
 use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::plan::{Managed, WriteMode};
 
@@ -31,11 +31,11 @@ impl SharedFile<'_> {
     /// Returns the new content, and completes the record.
     pub fn merge(&self, fragment: &[u8], record: &mut FileRecord) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         let target = self.found.map(|(content, _)| content);
-        let (mut before, mut withdrawn) = (Claims::default(), None);
+        let (mut before, mut withdrawn) = (FileClaims::default(), None);
         if let Some(previous @ FileRecord { write: WriteMode::Managed(was), .. }) = self.previous {
             (record.replaced, record.created) = (previous.replaced, previous.created);
             if previous.is_written_as(&record.write) {
-                before = Claims { is_changed: previous.sha256 != record.sha256, ..previous.claims() };
+                before = FileClaims { is_changed: previous.sha256 != record.sha256, ..previous.claims() };
             } else {
                 // The format or the markers have changed. The file may no longer have the old ones.
                 withdrawn = target.and_then(|target| {
@@ -59,16 +59,14 @@ impl SharedFile<'_> {
             new.content = target.to_vec().into();
         }
         if self.file.attributes.mode.is_none() {
-            let had_secret = self.previous.is_some_and(|previous| previous.is_private);
+            let private = self.previous.filter(|previous| previous.is_private);
             if record.is_private {
                 record.attributes.mode = DeclaredAttributes::private_mode(had.mode);
-            } else if had_secret
-                && self.previous.is_some_and(|previous| {
-                    previous.claims().has_trace(self.managed.format, &new.content, fragment)
-                })
-            {
+            } else if private.is_some_and(|previous| {
+                previous.claims().has_trace(self.managed.format, &new.content, fragment)
+            }) {
                 record.replaced.mode = None;
-            } else if had_secret {
+            } else if private.is_some() {
                 record.attributes.mode = record.replaced.mode.unwrap_or(had.mode);
             }
         }

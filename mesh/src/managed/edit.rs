@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::node::{NodeForm, TextNode};
 use super::settings::{Setting, flatten};
 use super::text::{SpanEdit, SpanEdits, Spans as _};
-use super::{Claims, Keys, ManagedError, MergeInput, OldText};
+use super::{FileClaims, Keys, ManagedError, MergeInput, OldText};
 
 /// The maximum number of rounds for adding and replacing.
 const ROUNDS: usize = 4;
@@ -111,7 +111,7 @@ struct Merging<'a> {
     syntax: &'a dyn Syntax,
     /// The keys of the last merge.
     before: Keys,
-    claims: Claims,
+    claims: FileClaims,
     /// The IDs of the paths that were edited.
     edited: Keys,
     edits: SpanEdits,
@@ -122,8 +122,8 @@ pub(super) fn merge(
     syntax: &dyn Syntax,
     target: &str,
     fragment: &str,
-    before: &Claims,
-) -> Result<(String, Claims), ManagedError> {
+    before: &FileClaims,
+) -> Result<(String, FileClaims), ManagedError> {
     let wanted = syntax.read(MergeInput::Fragment, fragment)?;
     let wanted = Placed { text: fragment, node: &wanted, parents: &[] };
     let first = syntax.read(MergeInput::Target, target)?;
@@ -167,7 +167,7 @@ pub(super) fn merge(
 }
 
 impl<'a> Merging<'a> {
-    fn new(syntax: &'a dyn Syntax, wanted: &TextNode, before: &Claims) -> Self {
+    fn new(syntax: &'a dyn Syntax, wanted: &TextNode, before: &FileClaims) -> Self {
         // A key that the template now spells differently is still the same.
         let respelled = |path: &Vec<String>| {
             let known = follow(syntax, wanted, path).into_iter().skip(1).map(|node| &node.name);

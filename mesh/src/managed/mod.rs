@@ -1,6 +1,6 @@
 //! Manages files that belong to both the mesh and a program. Only the spans of the mesh's keys or block are changed.
 //!
-//! The functions are pure. The caller stores the engine's [`Claims`] and passes them to the next merge, so that keys that are no
+//! The functions are pure. The caller stores the engine's [`FileClaims`] and passes them to the next merge, so that keys that are no
 //! longer in the fragment are removed or given back. `edit` is the merge; each format has a module that reads and edits its syntax.
 //!
 //! The program's allocator wipes all memory that is freed, so the copies of a text that are made here need no care.
@@ -37,7 +37,7 @@ type OldText = Vec<(usize, String)>;
 
 /// What the engine has changed in a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Claims {
+pub struct FileClaims {
     pub keys: Keys,
     pub taken: Taken,
     /// The fragment differs from that of the last merge, so another spelling in it is meant.
@@ -82,7 +82,7 @@ mod pairs {
     }
 }
 
-impl Claims {
+impl FileClaims {
     /// Adds earlier claims, for the time in which either version may be in the file.
     pub fn include(&mut self, earlier: &Self) {
         self.keys.extend(earlier.keys.iter().cloned());
@@ -98,7 +98,7 @@ impl Claims {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged {
     pub content: Zeroizing<Vec<u8>>,
-    pub ours: Claims,
+    pub ours: FileClaims,
 }
 
 /// Merges `fragment` into `target`, or creates the file's content if `target` is `None`.
@@ -112,7 +112,7 @@ pub fn merge(
     module: &str,
     target: Option<&[u8]>,
     fragment: &[u8],
-    before: &Claims,
+    before: &FileClaims,
 ) -> Result<Merged, ManagedError> {
     let fragment = fragment_text(managed.format, fragment)?;
     let (encoding, target) = Encoding::decode(target.unwrap_or_default());
@@ -133,7 +133,7 @@ pub fn withdraw(
     managed: &Managed,
     module: &str,
     target: &[u8],
-    ours: &Claims,
+    ours: &FileClaims,
 ) -> Result<Zeroizing<Vec<u8>>, ManagedError> {
     let (encoding, target) = Encoding::decode(target);
     Ok(encoding.encode(&withdraw_text(managed, module, &target, ours)?).into())
@@ -143,7 +143,7 @@ fn withdraw_text(
     managed: &Managed,
     module: &str,
     target: &str,
-    ours: &Claims,
+    ours: &FileClaims,
 ) -> Result<String, ManagedError> {
     let (mut text, _) = merge_text(managed, module, target, None, ours)?;
     if ours.taken.unended.is_some() && text.lines().next_back() == ours.taken.unended.as_deref() {
@@ -168,8 +168,8 @@ fn merge_text(
     module: &str,
     target: &str,
     fragment: Option<&str>,
-    before: &Claims,
-) -> Result<(String, Claims), ManagedError> {
+    before: &FileClaims,
+) -> Result<(String, FileClaims), ManagedError> {
     let keys = fragment.unwrap_or_default();
     match managed.format {
         Format::Block => Ok((block::merge(managed, module, target, fragment)?, before.clone())),

@@ -21,7 +21,7 @@ fn text(content: &[u8]) -> String {
 fn check(format: impl Into<Managed>, target: &str, fragment: &str, expected: &str) {
     let format: &Managed = &format.into();
     let target = (!target.is_empty()).then_some(target.as_bytes());
-    let merged = merge(format, "forge", target, fragment.as_bytes(), &Claims::default()).unwrap();
+    let merged = merge(format, "forge", target, fragment.as_bytes(), &FileClaims::default()).unwrap();
     assert_eq!(text(&merged.content), expected);
     let again = merge(format, "forge", Some(&merged.content), fragment.as_bytes(), &merged.ours).unwrap();
     assert_eq!(text(&again.content), expected, "the second round changes nothing");
@@ -31,7 +31,7 @@ fn check(format: impl Into<Managed>, target: &str, fragment: &str, expected: &st
 #[track_caller]
 fn check_steps(format: impl Into<Managed>, target: &str, fragments: &[&str], expected: &str) {
     let format: &Managed = &format.into();
-    let mut ours = Claims::default();
+    let mut ours = FileClaims::default();
     let mut content = target.as_bytes().to_vec();
     for fragment in fragments {
         let merged = merge(format, "forge", Some(&content), fragment.as_bytes(), &ours).unwrap();
@@ -46,7 +46,7 @@ fn check_steps(format: impl Into<Managed>, target: &str, fragments: &[&str], exp
 #[track_caller]
 fn check_damaged(format: impl Into<Managed>, target: &str, fragment: &str, says: &str) {
     let error =
-        merge(&format.into(), "forge", Some(target.as_bytes()), fragment.as_bytes(), &Claims::default())
+        merge(&format.into(), "forge", Some(target.as_bytes()), fragment.as_bytes(), &FileClaims::default())
             .unwrap_err();
     assert!(error.to_string().contains(says), "{error}");
 }
@@ -135,7 +135,7 @@ fn t43_our_part_is_put_in_kept_and_taken_out_and_the_rest_stays_byte_for_byte() 
         formats.extend([Managed::from(format), Managed::from(format)]);
     }
     for (format, (theirs, ours, [first, second])) in formats.iter().zip(MERGES) {
-        let (mut content, mut keys) = (theirs.as_bytes().to_vec(), Claims::default());
+        let (mut content, mut keys) = (theirs.as_bytes().to_vec(), FileClaims::default());
         for (fragment, expected) in ours.into_iter().zip([first, second]) {
             // The second time, nothing changes.
             for _ in 0..2 {
@@ -165,7 +165,7 @@ fn a_block_that_an_editor_has_indented_is_found() {
     check_damaged(block(), "  # quartermaster begin forge\n", "x\n", "end marker is missing");
     check_damaged(block(), "", "  # quartermaster end hub\n", "contains a marker line");
     assert_eq!(
-        text(&withdraw(&block(), "forge", indented.as_bytes(), &Claims::default()).unwrap()),
+        text(&withdraw(&block(), "forge", indented.as_bytes(), &FileClaims::default()).unwrap()),
         "own\nmore\n"
     );
 }
@@ -240,7 +240,7 @@ fn other_encodings_stay() {
         (utf16("[a]\r\né = 1\r\nx = 1\r\n"), utf16("[a]\r\né = 1\r\nx = 2\r\n")),
     ] {
         let merged =
-            merge(&Format::Ini.into(), "m", Some(&target), b"[a]\nx = 2", &Claims::default()).unwrap();
+            merge(&Format::Ini.into(), "m", Some(&target), b"[a]\nx = 2", &FileClaims::default()).unwrap();
         assert_eq!(*merged.content, expected);
         assert_eq!(*withdraw(&Format::Ini.into(), "m", &merged.content, &merged.ours).unwrap(), target);
     }
@@ -314,7 +314,8 @@ fn old_values_return_after_the_program_has_saved_the_file() {
         (Format::Python.into(), "[a]\nX = 1\n", "[a]\nX = 2\n", "[a]\ny = 5\nx = 2\n", "[a]\ny = 5\nX = 1\n"),
     ] {
         let merged =
-            merge(&format, "m", Some(target.as_bytes()), fragment.as_bytes(), &Claims::default()).unwrap();
+            merge(&format, "m", Some(target.as_bytes()), fragment.as_bytes(), &FileClaims::default())
+                .unwrap();
         assert_eq!(text(&withdraw(&format, "m", saved.as_bytes(), &merged.ours).unwrap()), expected);
     }
 }
@@ -433,7 +434,7 @@ fn nothing_but_blanks_is_left_over_of_a_file_that_held_our_part_alone() {
         (Format::Json.into(), "{\"a\":{\"b\":1}}"),
         (Format::Yaml.into(), "a:\n  b: 1\n"),
     ] {
-        let merged = merge(&format, "forge", None, fragment.as_bytes(), &Claims::default()).unwrap();
+        let merged = merge(&format, "forge", None, fragment.as_bytes(), &FileClaims::default()).unwrap();
         let left = withdraw(&format, "forge", &merged.content, &merged.ours).unwrap();
         assert!(is_blank(format.format, &left), "{format:?} {:?}", text(&left));
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
-use super::{Claims, settings};
+use super::{FileClaims, settings};
 use crate::encoding::Encoding;
 use crate::wire::plan::Format;
 
@@ -41,7 +41,7 @@ fn anywhere(format: Format, text: &[u8]) -> BTreeSet<u64> {
     &in_values(format, text) | &hashes(Encoding::decode(text).1.lines())
 }
 
-impl Claims {
+impl FileClaims {
     /// Notes a fragment with a secret, before it is merged into `target`.
     pub fn trace(&mut self, format: Format, fragment: &[u8], target: &[u8]) {
         let room = MAX_TRACES.saturating_sub(self.taken.traces.len());

@@ -32,8 +32,9 @@ use crate::wire::plan::Digest;
 /// The time of issue of JWTs that are the same whenever they are created. The broker keeps the latest JWT of an account, so the one
 /// in its configuration doesn't replace a later one.
 const LONG_AGO: i64 = 1;
-/// How often the accounts are sent if others replace them, and how long another's update may be under way.
+/// Attempts to send the accounts while another operator overwrites them.
 const UPDATE_TRIES: usize = 10;
+/// The wait before they are read back, so that another operator's update can arrive first.
 const SETTLE: Duration = Duration::from_millis(100);
 /// How often other copies of the folder may have replaced the service's keys since this one was used.
 const MAX_MISSED_GENERATIONS: u32 = 100;

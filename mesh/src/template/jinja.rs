@@ -40,7 +40,7 @@ pub struct JinjaTemplate {
     references: Vec<Placeholder>,
     /// The strings in its expressions. They are text of the template, not values.
     literals: Arc<BTreeSet<String>>,
-    /// The lines with a secret and no filter.
+    /// The secrets that are printed without a filter.
     pub unfiltered: Vec<Placeholder>,
 }
 

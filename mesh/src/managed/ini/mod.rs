@@ -15,7 +15,7 @@ use self::values::UNIT_SECTIONS;
 use super::edit::{self, Edited, Placed, Syntax};
 use super::node::{NodeBody, NodeForm, TextNode, TextReader};
 use super::text::{BLANKS, SpanEdit, Spans as _, reindent};
-use super::{Claims, ManagedError, MergeInput, OldText};
+use super::{FileClaims, ManagedError, MergeInput, OldText};
 use crate::wire::plan::Format;
 
 #[derive(Clone, Copy)]
@@ -23,7 +23,7 @@ pub(super) struct IniSyntax {
     dialect: Dialect,
     /// The plan says only `ini`. Values are then compared and copied as they are written, with their comments.
     is_plain: bool,
-    /// See [`Claims::is_changed`].
+    /// See [`FileClaims::is_changed`].
     is_changed: bool,
 }
 
@@ -365,8 +365,8 @@ pub(super) fn merge(
     format: Format,
     target: &str,
     fragment: &str,
-    before: &Claims,
-) -> Result<(String, Claims), ManagedError> {
+    before: &FileClaims,
+) -> Result<(String, FileClaims), ManagedError> {
     if matches!(format, Format::Ini | Format::Systemd) {
         check_repeated_sections(format, target, fragment)?;
     }

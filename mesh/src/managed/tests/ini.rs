@@ -35,9 +35,14 @@ fn ini_doubts_are_refused() {
         ("[a]\nx = 1\n  port=2\n", "[a]\nport = 3", 3),
         ("[mysqld]\nx = 1\n  skip-networking\n", "[mysqld]\nx = 2", 3),
     ] {
-        let error =
-            merge(&Format::Ini.into(), "m", Some(target.as_bytes()), fragment.as_bytes(), &Claims::default())
-                .unwrap_err();
+        let error = merge(
+            &Format::Ini.into(),
+            "m",
+            Some(target.as_bytes()),
+            fragment.as_bytes(),
+            &FileClaims::default(),
+        )
+        .unwrap_err();
         assert!(
             matches!(&error, ManagedError::Dialects { line: found, dialects } if *found == line && dialects.len() > 1),
             "{target}: {error}"
@@ -101,10 +106,10 @@ fn lines_that_others_add_leave_nothing_of_ours_behind() {
         (Format::Ini, "[s]\nk = 1\n", "  y = 2\n", false, "[s]\n  y = 2\n"),
     ] {
         let target = if format == Format::Env { "A=old\n" } else { "[s]\n" };
-        let run = |target: &str, ours: &Claims| {
+        let run = |target: &str, ours: &FileClaims| {
             merge(&format.into(), "m", Some(target.as_bytes()), fragment.as_bytes(), ours).unwrap()
         };
-        let Merged { content, mut ours } = run(target, &Claims::default());
+        let Merged { content, mut ours } = run(target, &FileClaims::default());
         let mut content = text(&content) + added;
         if is_merged_again {
             let merged = run(&content, &ours);

@@ -41,7 +41,7 @@ proptest! {
         target in prop::collection::vec(any::<u8>(), 0..200),
         fragment in "[ -~\n]{0,120}",
     ) {
-        if let Ok(merged) = merge(&format, "m", Some(&target), fragment.as_bytes(), &Claims::default()) {
+        if let Ok(merged) = merge(&format, "m", Some(&target), fragment.as_bytes(), &FileClaims::default()) {
             let again = merge(&format, "m", Some(&merged.content), fragment.as_bytes(), &merged.ours).unwrap();
             prop_assert_eq!(&again.content, &merged.content);
             let _ = withdraw(&format, "m", &merged.content, &merged.ours).unwrap();
@@ -54,7 +54,7 @@ proptest! {
         target in "[a-c:=\\[\\]{}\"'#,. \n&*-]{0,60}",
         fragment in "[a-c:=\\[\\]{}\"'#,. \n&*-]{0,40}",
     ) {
-        if let Ok(merged) = merge(&format, "m", Some(target.as_bytes()), fragment.as_bytes(), &Claims::default()) {
+        if let Ok(merged) = merge(&format, "m", Some(target.as_bytes()), fragment.as_bytes(), &FileClaims::default()) {
             let again = merge(&format, "m", Some(&merged.content), fragment.as_bytes(), &merged.ours);
             prop_assert_eq!(&again.unwrap().content, &merged.content);
         }
@@ -68,7 +68,7 @@ proptest! {
         second in prop::collection::vec(any::<u32>(), 1..6),
     ) {
         let target = sample(&format, "their", &theirs);
-        let one = merge(&format, "m", Some(target.as_bytes()), sample(&format, "our", &first).as_bytes(), &Claims::default()).unwrap();
+        let one = merge(&format, "m", Some(target.as_bytes()), sample(&format, "our", &first).as_bytes(), &FileClaims::default()).unwrap();
         let fragment = sample(&format, "our", &second);
         let two = merge(&format, "m", Some(&one.content), fragment.as_bytes(), &one.ours).unwrap();
         for at in second.len()..first.len() {

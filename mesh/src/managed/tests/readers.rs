@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use quartermaster_testkit::{repository, require};
 use serde_json::{Value as Json, json};
 
-use super::{Claims, ManagedError, merge, withdraw};
+use super::{FileClaims, ManagedError, merge, withdraw};
 use crate::check::tests::fill_secret;
 use crate::wire::plan::{Format, Managed, MergeMode};
 
@@ -21,7 +21,7 @@ fn latin(bytes: &[u8]) -> String {
 fn edit(request: &Json) -> Result<Json, ManagedError> {
     let format = Format::from_name(request["format"].as_str().unwrap()).unwrap();
     let managed = Managed { merge: Some(MergeMode::Path), ..format.into() };
-    let (mut text, mut ours, mut last) = (bytes(&request["target"]), Claims::default(), Vec::new());
+    let (mut text, mut ours, mut last) = (bytes(&request["target"]), FileClaims::default(), Vec::new());
     for fragment in request["fragments"].as_array().unwrap() {
         ours.is_changed = !last.is_empty();
         last = bytes(fragment);
@@ -53,6 +53,10 @@ fn answer(request: &Json) -> Json {
 /// Expects no fault, and at most this percentage of refusals.
 fn judge(arguments: &[&str], refused: u64) {
     require::programs(&["/usr/bin/python3", "git", "java", "javac", "systemd-analyze"]);
+    let imports = Command::new("/usr/bin/python3").args(["-c", "import tomllib, yaml"]).output().unwrap();
+    if !imports.status.success() {
+        require::skip("needs Python 3.11 with PyYAML");
+    }
     let mut judge = Command::new("/usr/bin/python3");
     judge.arg("-B").arg(repository().join("mesh/tests/readers/judge.py")).args(arguments);
     judge.env(
