@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
+use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, Sighting, Standing};
 use quartermaster_actors::model::CycleOutcome;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::child::{Launch, Orphans, RunLimits, execute};
@@ -22,7 +22,6 @@ fn settings() -> RosterSettings {
     let minute = Duration::from_mins(1);
     RosterSettings {
         confirm_within: Duration::from_mins(2),
-        sees_restarts: false,
         queue: HOSTS,
         in_flight: 128,
         silent: 4096,
@@ -35,7 +34,7 @@ fn settings() -> RosterSettings {
 fn full(identities: &[Identity], now: Instant) -> Roster {
     let mut roster = Roster::new(settings());
     for identity in identities {
-        roster.notice(identity, Sighting::Answered, now, 0.5);
+        roster.notice(identity, Sighting::Answered, Standing::default(), now, 0.5);
     }
     roster
 }
@@ -53,7 +52,7 @@ fn roster(criterion: &mut Criterion) {
             || full(&identities, now),
             |roster| {
                 for identity in &identities {
-                    roster.notice(identity, Sighting::Answered, now, 0.5);
+                    roster.notice(identity, Sighting::Answered, Standing::default(), now, 0.5);
                 }
             },
             BatchSize::LargeInput,

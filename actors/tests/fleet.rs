@@ -48,7 +48,6 @@ struct Site {
 fn roster() -> RosterSettings {
     RosterSettings {
         confirm_within: Duration::from_mins(2),
-        sees_restarts: false,
         queue: 50_000,
         in_flight: 16,
         silent: 4096,
@@ -72,6 +71,7 @@ impl Site {
             roster: SharedRoster::new(roster),
             publish: Arc::new(publish),
         };
+        tokio::task::spawn_local(Arc::clone(&settings.cycles.rollout).follow_servers());
         let fleet = FleetHandle::new(slot.clone(), published);
         let mut site = Self {
             hosts,

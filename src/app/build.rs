@@ -165,7 +165,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         vault: Arc::new(vault.clone()),
         journal: journal.clone(),
         claims: cluster.claim_port(),
-        rollout: Some(Arc::clone(&rollout)),
+        rollout: Arc::clone(&rollout),
         steps: Some(Arc::new(step_providers)),
         run_state: control.subscribe(),
         recorder: recorder.clone(),
@@ -176,7 +176,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         cycles,
         threads: HOST_THREADS,
         host_ping_every: options.heartbeats.hosts_every,
-        roster: SharedRoster::restored(settings::roster(config), found, unix_ms()),
+        roster: SharedRoster::restored(settings::roster(config), found, &rollout, unix_ms()),
         publish: Arc::new(publish),
     };
     let fleet_keeper =

@@ -26,11 +26,7 @@ const IDLE_STOP: Duration = Duration::from_mins(5);
 const CONTROL_CALLS: usize = 256;
 
 pub fn roster(config: &Config) -> RosterSettings {
-    RosterSettings {
-        confirm_within: config.staging.confirm_within,
-        sees_restarts: config.fleet.is_some(),
-        ..config.roster
-    }
+    RosterSettings { confirm_within: config.staging.confirm_within, ..config.roster }
 }
 
 /// The settings shared by all cycles.

@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster::operate::compat::json::extend_response;
 use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, ServerState};
 use quartermaster_actors::host::Resume;
 use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError};
+use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{AttemptResult, HostState};
+use quartermaster_actors::rollout::Rollout;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::ConfigureInput;
 use quartermaster_testkit::samples;
@@ -55,7 +58,13 @@ impl Sample {
 
     /// The roster as the instance restores it, and the time of its start.
     fn roster(&self) -> (Roster, Instant) {
-        let (_, found) = self.open();
+        let (roster, _, now) = self.restored();
+        (roster, now)
+    }
+
+    fn restored(&self) -> (Roster, Arc<Rollout>, Instant) {
+        let (journal, found) = self.open();
+        let records = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
         assert!(found.only_steps.is_empty(), "{}: {:?}", self.release, found.only_steps);
         let mut roster = Roster::new(RosterSettings {
             queue: 100,
@@ -65,13 +74,13 @@ impl Sample {
             busy: MINUTE,
             retry: RetryPolicy { first: 60 * MINUTE, cap: 120 * MINUTE, give_up_after: None },
             confirm_within: 2 * MINUTE,
-            sees_restarts: false,
         });
         let clocks = Clocks { now: Instant::now() + 60 * MINUTE, wall_ms: self.now_ms() };
         for host in found.hosts {
+            records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
-        (roster, clocks.now)
+        (roster, records, clocks.now)
     }
 
     fn files(&self) -> Vec<String> {
@@ -93,7 +102,7 @@ fn renamed(value: &Value) -> Value {
 
 fn check_servers(sample: &Sample) {
     use HostState::{Deferred, Failed, Retrying, Serving, Waiting};
-    let (roster, now) = sample.roster();
+    let (roster, records, now) = sample.restored();
     // The table in the sample's description. Interrupted cycles wait for their next attempt.
     let states = [Serving, Retrying, Deferred, Failed, Retrying, Waiting, Waiting, Serving];
     for (number, state) in (1..).zip(states) {
@@ -101,8 +110,8 @@ fn check_servers(sample: &Sample) {
         let (entry, seen) =
             (roster.get(&node(number)).expect(&what), sample.seen("hosts")["hosts"][number - 1].clone());
         assert_eq!(
-            (entry.state.name(), json!(entry.history.failures)),
-            (state, seen["failures"].clone()),
+            (entry.state.name().or_else(|| records.state(&node(number))), json!(entry.history.failures)),
+            (Some(state), seen["failures"].clone()),
             "{what}"
         );
         let failure = entry.history.failure.as_ref().map(|failure| json!([failure.cause, failure.error]));

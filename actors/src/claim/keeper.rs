@@ -133,9 +133,11 @@ impl ClaimWorker {
             match subject_of(&entry.key) {
                 Some(Subject::Host(host)) => {
                     let done = self.shared.assignments().update(&host, &record, entry.revision, now);
+                    // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
                     if done {
-                        // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
                         let _ = fleet.noticed(SeenHost::Elsewhere(host));
+                    } else if record.state == RecordState::Resting && record.by != *identity {
+                        let _ = fleet.noticed(SeenHost::RetriedElsewhere(host));
                     }
                 }
                 Some(Subject::Member(name)) if name != *identity => {

@@ -35,8 +35,12 @@ pub enum SeenHost {
     Answered(Identity),
     /// The host started in provisioning mode. Contains a digest of the event's id and its timestamp.
     Started(Identity, u64, i64),
-    /// The host runs as an ordinary server.
+    /// An event says that the host has started as an ordinary server.
     Serves(Identity),
+    /// The host has answered as a server, after a change or a loss.
+    Confirmed(Identity),
+    /// Another instance has tried the host, and will retry it.
+    RetriedElsewhere(Identity),
     /// Another instance has provisioned the host.
     Elsewhere(Identity),
     /// The host was told to return to provisioning mode.

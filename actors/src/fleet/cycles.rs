@@ -127,9 +127,7 @@ impl FleetKeeper {
 
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
-        if let Some(rollout) = &self.settings.cycles.rollout {
-            rollout.cycle_ended(identity, outcome, may_be_configured);
-        }
+        self.records().cycle_ended(identity, outcome, may_be_configured);
     }
 
     /// Records the result of a cycle in the roster, the journal and the log.
@@ -147,6 +145,12 @@ impl FleetKeeper {
             (identity, attempt, began, after)
         };
         self.report_to_rollout(&identity, &outcome);
+        if let AfterCycle::Done { serves } = after
+            && (serves || outcome == CycleOutcome::AlreadyServing)
+            && !self.records().ping_if_awaited(&identity)
+        {
+            self.records().seen_serving(&identity, serves);
+        }
         let clocks = self.clocks();
         let (journal, recorder) = (&self.settings.cycles.journal, &self.settings.cycles.recorder);
         let (retry_in, serves) = match after {

@@ -1,26 +1,22 @@
-//! The roster of servers and the scheduling of their cycles.
+//! The servers in provisioning mode, and the scheduling of their cycles. From its `configure` on, a server's state is in its record
+//! (`crate::rollout`); `recorded.rs` joins the two for operators.
 //!
 //! The [`Roster`] makes the decisions and has no side effects. The [`FleetKeeper`] carries them out: it starts and owns one
 //! [`HostProvisioner`] per cycle.
 
 mod cycles;
 mod handle;
-#[cfg(test)]
-mod operator_tests;
-#[cfg(test)]
-mod provider_steps_tests;
 mod queries;
 mod recorded;
-#[cfg(test)]
-mod restore_tests;
 mod roster;
+mod sightings;
 #[cfg(test)]
 mod tests;
 mod view;
 
 pub use handle::FleetHandle;
 pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, SightingOutcome};
-pub use roster::{RetryPolicy, Roster, RosterSettings, ServerState, Sighting};
+pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
 pub use view::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
     OldestWaiting, RetriedHosts, SlowestStep,
@@ -33,15 +29,14 @@ use std::time::{Duration, Instant};
 use actix::{Actor, ActorFutureExt, Addr, AsyncContext, Context, SpawnHandle, WrapFuture};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::supervise::ExitNotice;
-use rand::RngExt;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use self::cycles::HostThread;
 use self::recorded::Recount;
-use crate::discovery::SeenHost;
 use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
 use crate::journal::{Clocks, RestoredState};
-use crate::model::{Counts, CycleError, CycleOutcome};
+use crate::model::{Counts, CycleOutcome};
+use crate::rollout::Rollout;
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
 const MAILBOX: usize = 65_536;
@@ -95,12 +90,13 @@ impl SharedRoster {
         Self(Arc::new(Mutex::new(Roster::new(settings))))
     }
 
-    /// Creates a roster from the contents of the journal.
-    pub fn restored(settings: RosterSettings, found: RestoredState, wall_ms: i64) -> Self {
+    /// Creates a roster from the contents of the journal, and completes the records from the rows of earlier releases.
+    pub fn restored(settings: RosterSettings, found: RestoredState, records: &Rollout, wall_ms: i64) -> Self {
         let mut roster = Roster::new(settings);
         let clocks = Clocks { now: now(), wall_ms };
         roster.count_cycles_from(found.next_cycle);
         for host in found.hosts {
+            records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
         for (host, ledger) in found.only_steps {
@@ -135,8 +131,9 @@ pub struct FleetKeeper {
     was_leading: bool,
     /// Whether the journal has room for the entries of new cycles.
     room: watch::Receiver<bool>,
-    /// The last count of the whole fleet. `None` if the roster alone counts.
-    recount: Option<Recount>,
+    recount: Recount,
+    /// Tells that the roster has changed since the last count.
+    needs_recount: Arc<Notify>,
     _notice: ExitNotice,
 }
 
@@ -154,13 +151,18 @@ impl FleetKeeper {
             timer: None,
             was_leading,
             room,
-            recount: None,
+            recount: Recount::default(),
+            needs_recount: Arc::default(),
             _notice: notice,
         }
     }
 
     fn roster(&self) -> MutexGuard<'_, Roster> {
         self.settings.roster.lock()
+    }
+
+    fn records(&self) -> &Rollout {
+        &self.settings.cycles.rollout
     }
 
     /// The next server whose cycle may start.
@@ -191,33 +193,37 @@ impl FleetKeeper {
         self.record_events();
         self.record_finished_steps();
         self.publish();
+        self.needs_recount.notify_one();
         self.set_timer(ctx);
     }
 
     /// Reports state changes that happened outside of a cycle to the journal and the log.
     fn record_events(&self) {
-        let events = self.roster().take_events();
-        let sees_restarts = self.roster().sees_restarts();
-        let recorder = &self.settings.cycles.recorder;
+        let (events, removed) = {
+            let mut roster = self.roster();
+            let mut removed = roster.take_removed();
+            removed.retain(|host| roster.get(host).is_none());
+            (roster.take_events(), removed)
+        };
         for event in events {
-            let (RosterEvent::Released(host) | RosterEvent::AgedOut(host) | RosterEvent::Unconfirmed(host)) =
-                &event;
+            let (RosterEvent::Released(host) | RosterEvent::AgedOut(host)) = &event;
             self.save_server(host);
-            match event {
-                RosterEvent::Released(_) => {}
-                RosterEvent::AgedOut(host) => recorder.host_aged_out(host.as_str()),
-                RosterEvent::Unconfirmed(host) => recorder.host_unconfirmed(host.as_str(), sees_restarts),
+            if matches!(event, RosterEvent::AgedOut(_)) {
+                self.settings.cycles.recorder.host_aged_out(host.as_str());
             }
+        }
+        for host in removed {
+            self.records().release(&host);
         }
     }
 
     fn publish(&self) {
-        let counts = self.counts(&self.roster());
-        let sees_restarts = self.roster().sees_restarts();
+        let counts = self.recount.with(self.roster().counts());
+        let sees_restarts = self.recount.sees_restarts;
         let changed = self.settings.publish.send_if_modified(|snapshot| {
             let changed = (snapshot.counts, snapshot.sees_restarts) != (counts, sees_restarts);
             (snapshot.counts, snapshot.sees_restarts) = (counts, sees_restarts);
-            snapshot.shared = self.recount.as_ref().map(|last| last.shared).unwrap_or_default();
+            snapshot.shared = self.recount.shared;
             changed
         });
         if changed {
@@ -289,88 +295,6 @@ impl FleetKeeper {
             running.addr.do_send(StopCycle);
         }
     }
-
-    /// Handles a sighting of a server.
-    fn notice(&mut self, seen: SeenHost, ctx: &mut Context<Self>) {
-        let now = now();
-        let recorder = &self.settings.cycles.recorder;
-        let rollout = self.settings.cycles.rollout.as_deref();
-        let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
-        let is_called = |host| is_responsible && rollout.is_some_and(|rollout| rollout.expects(host));
-        let is_expected = match &seen {
-            SeenHost::Returned(host) if is_called(host) => {
-                self.roster().returned(host, now);
-                return self.roster_changed(ctx);
-            }
-            SeenHost::CalledBack(host) | SeenHost::Answered(host) | SeenHost::Started(host, ..)
-                if is_called(host) =>
-            {
-                self.roster().called_back(host, now);
-                true
-            }
-            _ => false,
-        };
-        let (identity, sighting) = match seen {
-            SeenHost::CalledBack(identity) => {
-                self.save_server(&identity);
-                return self.roster_changed(ctx);
-            }
-            SeenHost::Serves(identity)
-                if rollout.is_some_and(|rollout| rollout.ping_if_awaited(&identity)) =>
-            {
-                return;
-            }
-            SeenHost::Serves(identity) => {
-                let took = self.roster().confirm(&identity, now);
-                if let Some(took) = took {
-                    self.save_server(&identity);
-                    recorder.host_confirmed(identity.as_str(), took);
-                } else if self.waits_in_vain(&identity) {
-                    self.provisioned_elsewhere(&identity);
-                } else {
-                    return;
-                }
-                return self.roster_changed(ctx);
-            }
-            SeenHost::Elsewhere(identity) => {
-                self.provisioned_elsewhere(&identity);
-                return self.roster_changed(ctx);
-            }
-            _ if !is_expected && !self.settings.cycles.run_state.borrow().admits() => return,
-            SeenHost::Answered(identity) | SeenHost::Returned(identity) => (identity, Sighting::Answered),
-            SeenHost::Started(identity, event, stamp) => {
-                let now = (self.settings.cycles.wall_ms)().div_euclid(1000);
-                (identity, Sighting::Started { event, stamp, now })
-            }
-        };
-        let random = rand::rng().random();
-        let outcome = self.roster().notice(&identity, sighting, now, random);
-        match outcome {
-            SightingOutcome::Queued if sighting == Sighting::Answered => {
-                recorder.host_discovered(identity.as_str());
-            }
-            SightingOutcome::Queued => recorder.host_announced(identity.as_str()),
-            SightingOutcome::QueueFull => {
-                // Don't notify the subscribers: a flood causes thousands of these per second.
-                self.settings.publish.send_if_modified(|snapshot| {
-                    snapshot.turned_away += 1;
-                    false
-                });
-                return recorder.sighting_dropped("queue");
-            }
-            SightingOutcome::Known | SightingOutcome::Replayed => return,
-            SightingOutcome::CameBack { attempt, retry_in } => {
-                if let Some(rollout) = rollout {
-                    rollout.came_back(&identity);
-                }
-                self.save_server(&identity);
-                self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
-                let failed = CycleOutcome::Failed(CycleError::CameBack);
-                recorder.cycle_ended(identity.as_str(), &failed, attempt, Duration::ZERO, retry_in);
-            }
-        }
-        self.roster_changed(ctx);
-    }
 }
 
 impl Actor for FleetKeeper {
@@ -400,9 +324,7 @@ impl Actor for FleetKeeper {
             journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
         }
         ctx.run_interval(self.settings.host_ping_every, Self::ping_hosts);
-        if self.records().is_some() {
-            self.keep_counting(ctx);
-        }
+        self.keep_counting(ctx);
         // What a standby has restored from its journal is only of use if it leads soon.
         ctx.run_later(STANDBY_MEMORY, |me, ctx| {
             if !me.was_leading {

@@ -8,13 +8,15 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
+use super::recorded::shown_state;
 use super::{
-    CANNOT_CONFIRM, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome, HostPage,
-    HostQuery, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry, ServerState, SlowestStep, now,
+    CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome,
+    HostPage, HostQuery, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry, ServerState,
+    SlowestStep, now,
 };
 use crate::host::StopCycle;
-use crate::journal::{AttemptFailure, AttemptRecord, Clocks, LastCommand};
-use crate::rollout::RecordView;
+use crate::journal::{AttemptRecord, Clocks, LastCommand};
+use crate::model::HostState;
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
@@ -24,13 +26,16 @@ impl FleetKeeper {
             _ => None,
         };
         let step = running.and_then(|running| running.progress.current());
-        let rollout = self.settings.cycles.rollout.as_ref();
+        let (record, wall_ms) = (self.records().record(identity), (self.settings.cycles.wall_ms)());
+        let state = shown_state(entry, || record.as_ref().map(|record| record.state));
+        let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
+        let deciding = record.as_ref().filter(|_| entry.state.name() != Some(state));
         HostView {
             identity: identity.clone(),
-            state: entry.state.name(),
+            state,
             result: entry.state.result(),
-            note: self.note(entry),
-            in_state_ms: since(entry.state.since()),
+            note: deciding.and_then(|record| record.note.clone()).or_else(|| self.note(entry, state)),
+            in_state_ms: deciding.map_or(since(entry.state.since()), |record| age(record.since)),
             attempt: entry.attempt(),
             failures: entry.history.failures,
             step: step.as_ref().map(|step| step.name.to_string()),
@@ -45,8 +50,10 @@ impl FleetKeeper {
                 _ => None,
             },
             first_seen_ms: since(entry.history.first_seen),
-            last_seen_ms: since(entry.history.last_seen),
-            credential: rollout.and_then(|rollout| rollout.record(identity)?.credential),
+            last_seen_ms: deciding
+                .map_or(u64::MAX, |record| age(record.seen))
+                .min(since(entry.history.last_seen)),
+            credential: record.and_then(|record| record.credential),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
@@ -56,31 +63,24 @@ impl FleetKeeper {
         }
     }
 
-    /// A short explanation of the server's state, if there is one.
-    fn note(&self, entry: &RosterEntry) -> Option<String> {
+    /// A short explanation of the server's state, if its record has none.
+    fn note(&self, entry: &RosterEntry, state: HostState) -> Option<String> {
         let note = match entry.state {
-            ServerState::Restarting { command, .. } => match command {
-                LastCommand::Restart => "configured and restarting",
-                LastCommand::Update => "updating itself; it will return with the new version",
-                LastCommand::ShutDown => "shut down at the helper's request",
-                LastCommand::Reprovision => "called back into provisioning mode",
-            },
-            ServerState::Unconfirmed { command: LastCommand::Reprovision, .. } => {
-                "not seen since it was called back: check its provisioning.jwt"
+            ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
+                "shut down at the helper's request"
             }
-            ServerState::Serving { by_event: false, .. } => {
+            ServerState::Left { how: Departure::Reported, .. } => {
                 "it reported that it is no longer in provisioning mode"
             }
-            ServerState::Unconfirmed { command: LastCommand::Update, .. } => {
+            ServerState::Left { .. } if state != HostState::Unconfirmed => return None,
+            ServerState::Left { how: Departure::Told(LastCommand::Update), .. } => {
                 "not seen since its update started"
             }
-            ServerState::Unconfirmed { .. } if self.settings.publish.borrow().sees_restarts => {
-                "not seen since its restart: check that it runs and can reach its broker"
-            }
-            ServerState::Unconfirmed { .. } => CANNOT_CONFIRM,
+            ServerState::Left { .. } if self.recount.sees_restarts => crate::rollout::NOT_SEEN,
+            ServerState::Left { .. } => CANNOT_CONFIRM,
             ServerState::Retrying { deferred: true, .. } => match entry.history.failure.as_deref() {
-                Some(AttemptFailure { error, .. }) if !error.is_empty() => {
-                    return Some(format!("deferred by the helper: {error}"));
+                Some(failure) if !failure.error.is_empty() => {
+                    return Some(format!("deferred by the helper: {}", failure.error));
                 }
                 _ => "deferred by the helper",
             },
@@ -155,28 +155,27 @@ impl FleetKeeper {
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
         let Clocks { now, wall_ms } = self.clocks();
-        let record = self.settings.cycles.rollout.as_ref().and_then(|rollout| rollout.record(identity));
-        let own = self
-            .roster()
-            .get(identity)
-            .map(|entry| (self.view(identity, entry, now), self.yields_to_record(entry)));
+        if let Some(entry) = self.roster().get(identity) {
+            return Some(self.view(identity, entry, now));
+        }
+        let record = self.records().record(identity)?;
         let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
-        let (view, RecordView { state, since, seen, note, .. }) = match (own, record) {
-            (Some((view, true)), Some(record)) if view.state != record.state => (view, record),
-            (Some((view, _)), _) => return Some(view),
-            (None, record) => {
-                let (view, record) = (self.view(identity, &RosterEntry::new(now), now), record?);
-                (HostView { first_seen_ms: age(record.since.min(record.seen)), ..view }, record)
-            }
-        };
-        Some(HostView { state, note, in_state_ms: age(since), last_seen_ms: age(seen), ..view })
+        let unwatched = "only its credentials are known; it is not monitored";
+        let is_unwatched = record.state == HostState::Unconfirmed;
+        Some(HostView {
+            result: None,
+            note: record.note.or_else(|| is_unwatched.then(|| unwatched.to_owned())),
+            first_seen_ms: age(record.since.min(record.seen)),
+            last_seen_ms: age(record.seen),
+            ..self.view(identity, &RosterEntry::new(now), now)
+        })
     }
 
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
         let roster = self.roster();
         FleetOverview {
-            counts: self.counts(&roster),
+            counts: self.recount.with(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
                 waited_ms: whole_ms(now.saturating_duration_since(since)),
@@ -245,7 +244,7 @@ impl FleetKeeper {
         }
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.cycles;
-            let had_credential = context.rollout.as_ref().is_some_and(|rollout| rollout.forget(identity));
+            let had_credential = context.rollout.forget(identity);
             if context.journal.forget(identity) || had_credential {
                 outcome = ForgetOutcome::Forgotten;
             }

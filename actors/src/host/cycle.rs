@@ -125,7 +125,7 @@ impl Cycle {
             start;
         steps.give_to(number);
         Self {
-            is_called: context.rollout.as_ref().is_some_and(|rollout| rollout.expects(&identity)),
+            is_called: context.rollout.expects(&identity),
             steps_open: !steps.look(Ledger::is_empty),
             is_unfinished: false,
             conflict: ConflictFlag::of_cycle(span),
@@ -182,8 +182,8 @@ impl Cycle {
         if let CycleOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
-        if let Some(rollout) = self.context.rollout.as_ref().filter(|_| self.is_unfinished) {
-            rollout.may_serve_soon(&self.identity);
+        if self.is_unfinished {
+            self.context.rollout.may_serve_soon(&self.identity);
         }
         // Once the claim has expired, another instance may have started over, so nothing is left to finish.
         let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());

@@ -57,8 +57,7 @@ pub struct CycleContext {
     pub claims: Option<Arc<dyn ClaimPort>>,
     /// Runs provider steps; `None` if none are configured.
     pub steps: Option<Arc<dyn StepPort>>,
-    /// `None` only in tests.
-    pub rollout: Option<Arc<Rollout>>,
+    pub rollout: Arc<Rollout>,
     pub run_state: RunStateReceiver,
     pub recorder: Recorder,
     /// The wall clock, in Unix milliseconds.

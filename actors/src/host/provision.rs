@@ -69,7 +69,7 @@ impl Cycle {
             Some(Resume::Restart { sent }) => return self.finish_configured(sent).await,
         }
         let features = self.context.settings.features;
-        let duplicate = self.context.rollout.as_ref().map(|rollout| rollout.check_duplicate(&self.identity));
+        let duplicate = self.context.rollout.check_duplicate(&self.identity);
         // The verified token remains valid if only the key must be replaced.
         if features.jwt && self.server.claims.is_none() {
             self.jwt().await?;
@@ -82,7 +82,7 @@ impl Cycle {
             self.gencsr().await?;
         }
         self.refuse_duplicate(duplicate).await?;
-        let digest = self.context.rollout.as_ref().map(|rollout| rollout.digest()).unwrap_or_default();
+        let digest = self.context.rollout.digest();
         let decision = self.ask_helper().await?;
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
             return self.shutdown(&decision.msg).await;
@@ -229,8 +229,7 @@ impl Cycle {
     }
 
     /// Ends the cycle if a running server has the same name, unless the site allows that.
-    async fn refuse_duplicate(&mut self, check: Option<DuplicateCheck>) -> Result<(), CycleStop> {
-        let Some(check) = check else { return Ok(()) };
+    async fn refuse_duplicate(&mut self, check: DuplicateCheck) -> Result<(), CycleStop> {
         match self.unless_stopped(check.action()).await? {
             DuplicateAction::Provision => Ok(()),
             DuplicateAction::Wait => Err(CycleError::Duplicate.into()),
@@ -323,7 +322,7 @@ impl Cycle {
         decision: &HelperReply,
         token: Option<&SecretString>,
     ) -> Result<(), CycleStop> {
-        let Some(rollout) = self.context.rollout.clone() else { return Ok(()) };
+        let rollout = Arc::clone(&self.context.rollout);
         // If the helper was replaced in the meantime, its decision counts for neither version.
         let replaced = Some(rollout.digest()).filter(|digest| *digest != revision).unwrap_or_default();
         for part in [replaced, escape_bounded(&decision.revision, MAX_REVISION)] {
@@ -417,7 +416,7 @@ impl Cycle {
     /// restart already.
     async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
         let input = restart_request(self.token()).to_json();
-        self.context.rollout.iter().for_each(|rollout| rollout.may_serve_soon(&self.identity));
+        self.context.rollout.may_serve_soon(&self.identity);
         // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and won't reply.
         // If it still is, discovery finds it again.
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };

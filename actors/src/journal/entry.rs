@@ -132,11 +132,11 @@ pub enum LastCommand {
 pub enum SavedState {
     /// Waiting in the queue, or in a cycle.
     Waiting,
-    /// Told to restart, update itself or shut down, and not seen since. `began_ms` is the start of its cycle.
+    /// Told to restart, update itself or shut down. Its record has the result. `began_ms` is the start of its cycle.
     Restarting { command: LastCommand, since_ms: i64, began_ms: i64 },
-    /// Left provisioning mode: seen by its event, or it has reported this itself.
+    /// It has reported that it left provisioning mode. In the rows of earlier releases also: an event has shown that.
     Serving { since_ms: i64, by_event: bool },
-    /// Not seen for too long after its restart or update.
+    /// It has disappeared with an unfinished cycle. In the rows of earlier releases also: it was not seen in time.
     Unconfirmed { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// Waiting for the next attempt.
     Retrying { since_ms: i64, until_ms: i64, began_ms: i64, deferred: bool },

@@ -235,19 +235,6 @@ impl Brakes {
         }
     }
 
-    /// Turns the result of a server without a record bad.
-    pub fn lose(&mut self, host: &Identity, why: &str, now: i64) {
-        let result = self.all.iter().rev().find_map(|brake| brake.results.get(host)).cloned();
-        self.set(
-            host,
-            result.map(|result| ChangeResult {
-                outcome: ChangeOutcome::Lost(why.to_owned()),
-                at: now,
-                ..result
-            }),
-        );
-    }
-
     /// Draws the conclusions from the results so far. `resumed`: when an operator last released the brakes.
     pub fn advance(&mut self, now: i64, resumed: i64) {
         self.resumed = resumed;

@@ -27,6 +27,12 @@ const MAX_PINGS: usize = 2048;
 /// A cycle whose end is never reported gives up its slot after this time.
 const MAX_CYCLE: Duration = Duration::from_hours(1);
 
+/// Why a server is lost after its restart, and after a call or an update.
+pub(super) const NO_ANSWER: &str = "no answer after the restart";
+pub(super) const NO_RETURN: &str = "not provisioned again after `reprovision` or an upgrade";
+/// What operators read in the first case.
+pub const NOT_SEEN: &str = "not seen since its restart: check that it runs and can reach its broker";
+
 /// What the pings of a server have shown.
 enum Whereabouts {
     /// It waits in provisioning mode, under this name.
@@ -59,9 +65,8 @@ impl Rollout {
         if is_changing {
             let event = match outcome {
                 _ if is_refused_restart => return self.lose(state, host, "refused to restart"),
-                CycleOutcome::Updating if self.settings.servers.is_some() => RecordEvent::Updating,
-                _ if is_configured && self.settings.servers.is_some() => RecordEvent::Configured,
-                _ if is_configured => RecordEvent::ConfiguredUnseen,
+                CycleOutcome::Updating => RecordEvent::Updating,
+                _ if is_configured => RecordEvent::Configured,
                 _ => RecordEvent::Unchanged,
             };
             self.apply(state, host, event);
@@ -93,13 +98,23 @@ impl Rollout {
     /// Handles a server that is still in provisioning mode after its restart.
     pub(crate) fn came_back(&self, host: &Identity) {
         let (state, why) = (&mut *self.lock(), "still in provisioning mode after the restart");
+        if matches!(state.records.phase(host), Some(RecordPhase::Restarting | RecordPhase::Unverified)) {
+            self.lose(state, host, why);
+        }
+    }
+
+    /// Handles a server that says that it serves, in a reply or `by_event`, and that no ping checks.
+    pub(crate) fn seen_serving(&self, host: &Identity, by_event: bool) {
+        let state = &mut *self.lock();
+        state.has_seen_restart |= by_event;
         match state.records.phase(host) {
-            Some(RecordPhase::Restarting | RecordPhase::Unverified) => self.lose(state, host, why),
-            Some(_) => {}
-            None => {
-                state.records.brakes.lose(host, why, self.now_ms());
-                self.slots_changed.notify_one();
+            Some(RecordPhase::Serving) => {}
+            None if state.records.is_full() => {}
+            // The next census finds out whether it is true.
+            None if self.sees_servers() => {
+                drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms()))))
             }
+            _ => self.apply(state, host, RecordEvent::Answered),
         }
     }
 
@@ -142,6 +157,10 @@ impl Rollout {
                 let records = &mut self.lock().records;
                 let mut awaited = std::mem::take(&mut records.awaited);
                 for (host, awaited) in &mut awaited {
+                    if let Some(at) = awaited.next_check.filter(|at| *at > now) {
+                        next = next.min(at);
+                        continue;
+                    }
                     let Some(record) = records.get(host).filter(|_| !pinged.contains(host)) else { continue };
                     let at =
                         *awaited.next_check.get_or_insert_with(|| self.next_check(record, awaited.since));
@@ -195,13 +214,15 @@ impl Rollout {
 
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
+            _ if !self.sees_servers() => MAX_CYCLE,
             RecordPhase::Called if self.is_own(record) => LOOK_EVERY,
             RecordPhase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, Duration::from_secs(30)),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, Duration::from_mins(10)),
             _ => PING_EVERY,
         };
         let (now, deadline) = (Instant::now(), self.deadline(record, since));
-        if deadline > now { deadline.min(now + every) } else { now + every }
+        let is_concluded = deadline <= now && (self.sees_servers() || !record.phase().is_pending());
+        if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
     /// Pings a server, draws the conclusion, and returns its name.
@@ -214,9 +235,9 @@ impl Rollout {
     ) -> Identity {
         let sent = Instant::now();
         let found = match &self.settings.servers {
+            None => Whereabouts::Running(PingResult::Silent),
             _ if !self.settings.control.state().is_responsible() => Whereabouts::Running(PingResult::Unknown),
             Some(servers) => locate(servers.as_ref(), &host, &running, phase).await,
-            None => Whereabouts::Running(PingResult::Silent),
         };
         let state = &mut *self.lock();
         let Some((record, awaited)) = state.records.get(&host).zip(state.records.awaited.get(&host)) else {
@@ -259,18 +280,21 @@ impl Rollout {
             _ if is_serving => self.confirm(state, &host),
             (_, RecordPhase::Absent) => drop(state.records.awaited.remove(&host)),
             _ if !is_late => {}
-            (_, RecordPhase::Configuring) if self.settings.servers.is_none() => {
-                self.apply(state, &host, RecordEvent::ConfiguredUnseen);
-            }
-            (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
-                self.lose(state, &host, "no answer after the restart");
-            }
-            (_, RecordPhase::Called | RecordPhase::Returned) => {
-                self.lose(state, &host, "not provisioned again after `reprovision` or an upgrade");
-            }
+            (_, RecordPhase::Configuring | RecordPhase::Restarting) => self.time_out(state, &host, NO_ANSWER),
+            (_, RecordPhase::Called | RecordPhase::Returned) => self.time_out(state, &host, NO_RETURN),
             (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
         }
         host
+    }
+
+    /// Handles a server that was not seen in time.
+    fn time_out(&self, state: &mut RolloutState, host: &Identity, why: &str) {
+        self.settings.recorder.host_unconfirmed(host.as_str(), self.sees_servers() || state.has_seen_restart);
+        if self.sees_servers() {
+            self.lose(state, host, why);
+        } else {
+            self.apply(state, host, RecordEvent::Unseen);
+        }
     }
 
     /// Handles a server that has answered.

@@ -13,6 +13,7 @@ mod bucket;
 mod census;
 mod confirm;
 mod duplicates;
+mod lookup;
 mod pace;
 mod record;
 mod records;
@@ -31,10 +32,10 @@ mod store;
 mod tests;
 
 pub use bucket::SharedStore;
+pub(crate) use confirm::NOT_SEEN;
 pub use duplicates::RejectError;
 pub(crate) use duplicates::{DuplicateAction, DuplicateCheck};
 pub(crate) use record::{PlannedChange, ServerCredential};
-pub(crate) use report::RecordView;
 pub use requests::ReprovisionPlan;
 pub use servers::{FleetLogin, RunningServers};
 pub use settings::{DuplicatePolicy, Percent, RenewalSettings, StagingSettings};
@@ -47,7 +48,7 @@ use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::brake::Brakes;
@@ -122,6 +123,8 @@ struct RolloutState {
     silent: HashMap<Identity, i64>,
     /// The names that several machines have answered to in the last census.
     cloned: BTreeSet<Identity>,
+    /// Without the login `fleet`: a startup event has confirmed a server.
+    has_seen_restart: bool,
     /// Why the last census failed.
     census_error: Option<String>,
     /// Why no token can be issued.
@@ -139,6 +142,7 @@ pub struct Rollout {
     awaited_changed: Notify,
     schedule_changed: Notify,
     unwritten_changed: Notify,
+    records_changed: watch::Sender<()>,
 }
 
 impl Rollout {
@@ -148,7 +152,7 @@ impl Rollout {
         let schedule =
             RenewalSchedule::new(*renewal, token_validity.map(seconds), seconds(staging.confirm_within));
         let state = RolloutState {
-            records: RecordTable::new(Brakes::new(*staging), schedule),
+            records: RecordTable::new(Brakes::new(*staging), schedule, settings.servers.is_none()),
             ..RolloutState::default()
         };
         let rollout = Self {
@@ -158,6 +162,7 @@ impl Rollout {
             awaited_changed: Notify::new(),
             schedule_changed: Notify::new(),
             unwritten_changed: Notify::new(),
+            records_changed: watch::Sender::new(()),
         };
         rollout.read_journal();
         Arc::new(rollout)
@@ -202,10 +207,15 @@ impl Rollout {
 
     /// Changes a server's record, and stores it.
     fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
-        let record = match state.records.get(host) {
-            Some(record) => record.after(event, self.now_ms()),
-            None => ServerRecord::default().after(event, self.now_ms()),
-        };
+        self.apply_at(state, host, event, self.now_ms());
+    }
+
+    fn apply_at(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent, at: i64) {
+        let mut record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, at);
+        // Without the login `fleet`, no server may ever be confirmed, so it only holds its slot while it is configured.
+        if let Some(record) = record.as_mut().filter(|_| !self.sees_servers()) {
+            record.slot = record.slot.filter(|_| record.phase() == RecordPhase::Configuring);
+        }
         self.replace(state, host, record);
     }
 
@@ -231,9 +241,10 @@ impl Rollout {
         state.silent.remove(host);
         let was_awaited =
             old.as_ref().is_some_and(|old| old.phase().is_pending() || old.phase().is_stranded());
-        if was_awaited && state.records.phase(host) == Some(RecordPhase::Serving) {
-            self.tell_fleet(SeenHost::Serves(host.clone()));
+        if was_awaited && self.sees_servers() && state.records.phase(host) == Some(RecordPhase::Serving) {
+            self.tell_fleet(SeenHost::Confirmed(host.clone()));
         }
+        self.records_changed.send_replace(());
         for notify in [&self.slots_changed, &self.awaited_changed, &self.schedule_changed] {
             notify.notify_one();
         }
@@ -243,6 +254,24 @@ impl Rollout {
     fn tell_fleet(&self, seen: SeenHost) {
         if self.settings.fleet.noticed(seen).is_err() {
             self.settings.recorder.sighting_dropped("events");
+        }
+    }
+
+    /// Handles a server that has been removed from the roster. Without the login `fleet`, only its expiry is of use from then on.
+    pub(crate) fn release(&self, host: &Identity) {
+        if self.knows_fleet() {
+            return;
+        }
+        let state = &mut *self.lock();
+        match state.records.get(host).filter(|record| !record.is_in_cycle()) {
+            Some(record) if record.credential.expires.is_none() => {
+                state.records.discard(host);
+                self.settings.journal.delete(&format!("{}{host}", store::RECORD));
+            }
+            Some(record) if record.phase() == RecordPhase::Serving => {
+                self.apply(state, host, RecordEvent::Unseen)
+            }
+            _ => {}
         }
     }
 

@@ -20,10 +20,10 @@ pub enum RecordPhase {
     Configuring,
     /// Configured, and expected to serve.
     Restarting,
-    /// It has answered through the login `fleet`.
+    /// It has answered through the login `fleet`. Without that login, its startup event was seen.
     #[default]
     Serving,
-    /// Configured by an instance without the login `fleet`.
+    /// Not seen in time by an instance without the login `fleet`, which may be unable to see it.
     Unverified,
     /// Not seen in time after we configured or called it.
     Lost,
@@ -201,8 +201,8 @@ pub(super) enum RecordEvent {
     Updating,
     /// It was configured, or may have been.
     Configured,
-    /// The same, without a way to see it afterwards.
-    ConfiguredUnseen,
+    /// Its time is over, and there is no way to ask it.
+    Unseen,
     /// It waits in provisioning mode after a call, for this reason.
     Returned(String),
     /// It has answered as a server.
@@ -293,7 +293,7 @@ impl ServerRecord {
                 (RecordPhase::Called, Self { credential, called_back, slot: self.slot, token: None, ..same })
             }
             RecordEvent::Configured => (RecordPhase::Restarting, Self { slot: self.slot, ..same }),
-            RecordEvent::ConfiguredUnseen => (RecordPhase::Unverified, same),
+            RecordEvent::Unseen => (RecordPhase::Unverified, same),
             RecordEvent::Returned(why) => {
                 (RecordPhase::Returned, Self { failure: Some(why), seen: now, ..same })
             }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::brake::Brakes;
 use super::pace::RenewalPace;
 use super::record::{RecordPhase, ServerRecord};
-use super::results::ChangeResult;
+use super::results::{ChangeOutcome, ChangeResult};
 use super::schedule::RenewalSchedule;
 
 const MAX_SERVERS: usize = 500_000;
@@ -29,6 +29,10 @@ pub(super) struct RecordTable {
     renamed: HashMap<Identity, Identity>,
     /// Servers that are pending or stranded.
     pub awaited: HashMap<Identity, Awaited>,
+    /// The number of the slot that each server holds.
+    slots: HashMap<Identity, u64>,
+    /// There is no login `fleet`, so a change counts as good unless its server comes back.
+    is_blind: bool,
     pub brakes: Brakes,
     pub pace: RenewalPace,
     pub schedule: RenewalSchedule,
@@ -39,8 +43,8 @@ pub(super) struct RecordTable {
 }
 
 impl RecordTable {
-    pub fn new(brakes: Brakes, schedule: RenewalSchedule) -> Self {
-        Self { brakes, schedule, ..Self::default() }
+    pub fn new(brakes: Brakes, schedule: RenewalSchedule, is_blind: bool) -> Self {
+        Self { brakes, schedule, is_blind, ..Self::default() }
     }
 
     pub fn get(&self, host: &Identity) -> Option<&ServerRecord> {
@@ -74,8 +78,8 @@ impl RecordTable {
     }
 
     /// The numbers of the slots that servers hold.
-    pub fn slots(&self) -> impl Iterator<Item = u64> {
-        self.awaited_records().filter_map(|(_, record)| Some(record.slot?.number))
+    pub fn slots(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.slots.values().copied()
     }
 
     /// The due server that expires first.
@@ -123,7 +127,19 @@ impl RecordTable {
         }
         let awaited = self.awaited.remove(host);
         let result = new.as_ref().and_then(ChangeResult::of);
-        self.brakes.set(host, new.as_ref().and_then(ChangeResult::of_admission));
+        let mut admission = new.as_ref().and_then(ChangeResult::of_admission);
+        match new.as_ref().map(ServerRecord::phase).filter(|_| self.is_blind) {
+            Some(RecordPhase::Restarting) => {
+                admission.iter_mut().for_each(|result| result.outcome = ChangeOutcome::Confirmed)
+            }
+            Some(RecordPhase::Called) => admission = None,
+            _ => {}
+        }
+        self.brakes.set(host, admission);
+        match new.as_ref().and_then(|new| new.slot) {
+            Some(slot) => self.slots.insert(host.clone(), slot.number),
+            None => self.slots.remove(host),
+        };
         if let Some(result) = &result {
             self.brakes.note(&result.change);
         }
@@ -148,7 +164,11 @@ impl RecordTable {
 
     /// Removes a record that says nothing worth keeping. Its result still counts.
     pub fn discard(&mut self, host: &Identity) {
-        self.servers.remove(host);
+        self.generation += 1;
+        if let Some(name) = self.servers.remove(host).and_then(|old| old.serves_as) {
+            self.renamed.remove(&name);
+        }
         self.awaited.remove(host);
+        self.slots.remove(host);
     }
 }

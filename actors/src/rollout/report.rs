@@ -9,7 +9,7 @@ use quartermaster_proto::choria::Identity;
 use super::record::{RecordPhase, ServerRecord};
 use super::schedule::DAY;
 use super::{Rollout, RolloutState, seconds};
-use crate::model::{CredentialView, CredentialsView, EXPIRY_DAYS, HostState, OwnCredential, RolloutView};
+use crate::model::{CredentialsView, EXPIRY_DAYS, OwnCredential, RolloutView};
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 const WEEKS: usize = 53;
@@ -18,17 +18,7 @@ const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
 const WARN_BEFORE: i64 = 30 * DAY;
 
-/// What the record of a server says. Times are Unix milliseconds.
-#[derive(Debug, Clone)]
-pub struct RecordView {
-    pub state: HostState,
-    pub since: i64,
-    pub seen: i64,
-    pub note: Option<String>,
-    pub credential: Option<CredentialView>,
-}
-
-fn is_stranded(record: &ServerRecord, now: i64) -> bool {
+pub(super) fn is_stranded(record: &ServerRecord, now: i64) -> bool {
     let has_expired = record.credential.expires.is_some_and(|expires| expires <= now);
     record.phase().is_stranded() || (has_expired && record.phase() != RecordPhase::Absent)
 }
@@ -51,7 +41,7 @@ impl Rollout {
             .map_or(staging.canary.min(staging.max_unconfirmed), |brake| brake.limit);
         RolloutView {
             limit: staging.has_brake().then_some(limit),
-            unconfirmed: state.records.slots().count().max(state.bucket.used) + renewing,
+            unconfirmed: state.records.slots().len().max(state.bucket.used) + renewing,
             not_serving: lost.take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect(),
             requested: state.requested.len(),
             renewal_held: self.renewal_hold(state, &digest),
@@ -76,8 +66,9 @@ impl Rollout {
         signer.or(hold).or(suspect).filter(|_| self.settings.renewal.enabled || !state.requested.is_empty())
     }
 
-    fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
+    pub(super) fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
         self.settings.issues_credentials
+            && self.sees_servers()
             && record.credential.issued == 0
             && record.phase() == RecordPhase::Serving
     }
@@ -117,84 +108,6 @@ impl Rollout {
             }
         }
         view
-    }
-
-    /// Whether the records know more about running servers than this instance's own cycles have shown.
-    pub(crate) const fn knows_fleet(&self) -> bool {
-        self.settings.servers.is_some() || self.settings.shared.is_some()
-    }
-
-    pub(crate) const fn sees_servers(&self) -> bool {
-        self.settings.servers.is_some()
-    }
-
-    pub(crate) const fn is_shared(&self) -> bool {
-        self.settings.shared.is_some()
-    }
-
-    /// If another instance has configured the server: when it was last seen, in Unix milliseconds.
-    pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
-        let state = self.lock();
-        let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
-        // While it restarts, it still answers in provisioning mode.
-        (record.phase() != RecordPhase::Configuring).then_some(record.seen)
-    }
-
-    pub(crate) fn knows(&self, host: &Identity) -> bool {
-        self.lock().records.get(host).is_some()
-    }
-
-    pub(crate) fn generation(&self) -> u64 {
-        self.lock().records.generation
-    }
-
-    /// Calls `each` with every recorded server and its state, ordered by name.
-    pub(crate) fn for_each_state(&self, mut each: impl FnMut(&Identity, HostState)) {
-        self.lock().records.all().iter().for_each(|(host, record)| each(host, record.phase().state()));
-    }
-
-    pub(crate) fn record(&self, host: &Identity) -> Option<RecordView> {
-        let (state, now) = (self.lock(), self.now());
-        let (record, schedule) = (state.records.get(host)?, &state.records.schedule);
-        let credential = record.credential.expires.map(|expires| {
-            let renews = schedule.renews(host, &record.credential);
-            // What will prevent the renewal when it is due.
-            let obstacle = renews.and_then(|at| schedule.obstacle(&record.credential, false, at.max(now)));
-            let problem = match &record.failure {
-                Some(why) if record.phase().is_stranded() => {
-                    Some(format!("it is not serving since it was configured or called back: {why}"))
-                }
-                failure => obstacle.map(|obstacle| obstacle.to_string()).or_else(|| failure.clone()),
-            };
-            CredentialView {
-                issued: record.credential.issued,
-                expires,
-                renews,
-                stranded: is_stranded(record, now),
-                problem,
-            }
-        });
-        let note = match (record.phase(), &record.serves_as) {
-            (RecordPhase::Absent, _) => Some("it has not answered for long".to_owned()),
-            (RecordPhase::Called, _) if record.called_back => {
-                Some("called back into provisioning mode".to_owned())
-            }
-            (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.clone(),
-            (RecordPhase::Unverified, _) => {
-                Some("only its credentials are known; it is not monitored".to_owned())
-            }
-            _ if self.has_unknown_expiry(record) => {
-                Some("it is running, but the expiry of its credentials is unknown".to_owned())
-            }
-            (_, name) => name.as_ref().map(|name| format!("it serves as {name}")),
-        };
-        Some(RecordView {
-            state: record.phase().state(),
-            since: record.since,
-            seen: record.seen,
-            note,
-            credential,
-        })
     }
 
     /// The servers whose credentials expire within this time, and those that are stranded.

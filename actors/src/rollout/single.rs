@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quartermaster_runtime::supervise::SendRefused;
 
-use super::{DuplicatePolicy, InstancePort, RenewalSettings, RolloutSettings, StagingSettings};
-use crate::control::ControlHandle;
+use super::{DuplicatePolicy, InstancePort, RenewalSettings, Rollout, RolloutSettings, StagingSettings};
+use crate::control::{ControlHandle, RunState};
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
@@ -68,5 +68,27 @@ impl RolloutSettings {
     #[must_use]
     pub fn with_digest(self, digest: &str) -> Self {
         Self { instance: Arc::new(SingleInstance(digest.to_owned())), ..self }
+    }
+}
+
+impl Rollout {
+    /// That of a single instance without the login `fleet` and without brakes. Its clock starts at 0 and follows tokio's.
+    pub fn for_tests(journal: &JournalHandle, recorder: &Recorder) -> Arc<Self> {
+        let state = Arc::new(tokio::sync::watch::Sender::new(RunState::working()));
+        let control = ControlHandle::new(state, recorder.clone(), journal.clone());
+        let began = tokio::time::Instant::now();
+        let now = move || {
+            quartermaster_kit::time::WallClock::from_nanos(super::millis(began.elapsed()) * 1_000_000)
+        };
+        Self::new(RolloutSettings {
+            staging: StagingSettings { only_warns: true, ..StagingSettings::default() },
+            clock: Arc::new(now),
+            ..RolloutSettings::for_tests(control, journal.clone(), recorder.clone())
+        })
+    }
+
+    /// Waits for the servers after their restart, for ever.
+    pub async fn follow_servers(self: Arc<Self>) {
+        self.confirm_servers().await;
     }
 }

@@ -1,7 +1,7 @@
 //! Lets cycles configure their servers: new machines in the order of their requests and as far as the brake permits, servers that
 //! were called back at once.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
@@ -109,10 +109,13 @@ impl Rollout {
         if known.is_none() && state.records.is_full() {
             return;
         }
-        let is_valid = |expires| expires > self.now();
-        if known.is_some_and(|known| {
-            known.phase() == self.settled_phase() && known.credential.expires.is_none_or(is_valid)
-        }) {
+        let was_in_service = |known: &super::ServerRecord| match (known.phase(), known.credential.expires) {
+            (_, Some(expires)) if expires <= self.now() => false,
+            (phase, _) if self.sees_servers() => phase == RecordPhase::Serving,
+            (RecordPhase::Restarting | RecordPhase::Serving | RecordPhase::Unverified, Some(_)) => true,
+            _ => false,
+        };
+        if known.is_some_and(was_in_service) {
             self.settings.recorder.returned_unexpectedly(host.as_str());
         }
         let is_renewal = known.is_some_and(super::ServerRecord::is_in_renewal);
@@ -160,6 +163,10 @@ impl Rollout {
                 (true, None) => Duration::from_mins(10),
             };
             let _ = timeout(poll, self.slots_changed.notified()).await;
+            // No cycle waits for the result, so many changes are judged together.
+            if !self.settings.staging.has_brake() {
+                sleep(POLL_BUSY).await;
+            }
         }
     }
 
@@ -177,9 +184,12 @@ impl Rollout {
         digest: &str,
     ) -> Option<(&'a Brake, String)> {
         let latest = state.records.brakes.latest(digest);
-        let mut revisions: HashSet<_> =
-            state.waiting.iter().map(|request| request.planned.revision.as_str()).collect();
-        revisions.retain(|revision| revision.starts_with(digest));
+        let mut revisions: Vec<&str> = Vec::new();
+        for SlotRequest { planned: PlannedChange { revision, .. }, .. } in &state.waiting {
+            if !revisions.contains(&revision.as_str()) && revision.starts_with(digest) {
+                revisions.push(revision);
+            }
+        }
         let brakes = std::iter::once(latest.as_str())
             .chain(revisions)
             .filter_map(|revision| state.records.brakes.get(revision));
@@ -233,7 +243,7 @@ impl Rollout {
 
     async fn grant_slots(&self, shared: Option<&SharedStore>) -> Result<(), String> {
         let mut last = 0;
-        let mut used = self.lock().records.slots().count();
+        let mut used = self.lock().records.slots().len();
         if let Some(shared) = shared {
             let usage = self.count_governor(shared).await?;
             let state = self.lock();
@@ -245,7 +255,7 @@ impl Rollout {
                 return Ok(());
             }
             // A slot only counts as free once this instance also knows what became of its server.
-            (used, last) = (state.records.slots().count().max(usage.messages), usage.last_seq);
+            (used, last) = (state.records.slots().len().max(usage.messages), usage.last_seq);
         }
         let mut clearances = self.sort_out_requests();
         while let Some((request, is_probe)) = self.next_request(&mut clearances, used) {
@@ -283,13 +293,13 @@ impl Rollout {
     }
 
     /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each revision that waits.
-    fn sort_out_requests(&self) -> HashMap<String, Clearance> {
+    fn sort_out_requests(&self) -> BTreeMap<String, Clearance> {
         if self.lock().waiting.is_empty() {
-            return HashMap::new();
+            return BTreeMap::new();
         }
         let (digest, is_draining) = (self.digest(), self.settings.control.state().draining);
         let RolloutState { waiting, records, inherited_pause, last_refresh, .. } = &mut *self.lock();
-        let (latest, mut clearances) = (records.brakes.latest(&digest), HashMap::new());
+        let (latest, mut clearances) = (records.brakes.latest(&digest), BTreeMap::new());
         let clearance_of = |revision: &str| match records.brakes.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
             Some(brake) => brake.clearance(self.now_ms(), &self.settings.staging),
@@ -307,7 +317,9 @@ impl Rollout {
         }
         waiting.retain_mut(|request| {
             let revision = &request.planned.revision;
-            let clearance = *clearances.entry(revision.clone()).or_insert_with(|| clearance_of(revision));
+            let known = clearances.get(revision).copied();
+            let clearance = known
+                .unwrap_or_else(|| *clearances.entry(revision.clone()).or_insert(clearance_of(revision)));
             // If the helper names several revisions, one may be paused while the latest is not. Its requests then stay.
             let was_outdated = std::mem::replace(&mut request.is_outdated, false);
             request.is_outdated = was_outdated || clearance == Clearance::Paused;
@@ -330,7 +342,7 @@ impl Rollout {
     /// The first request that may be granted, and whether it is a probe.
     fn next_request(
         &self,
-        clearances: &mut HashMap<String, Clearance>,
+        clearances: &mut BTreeMap<String, Clearance>,
         used: usize,
     ) -> Option<(SlotRequest, bool)> {
         let waiting = &mut self.lock().waiting;

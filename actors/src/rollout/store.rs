@@ -6,8 +6,9 @@ use quartermaster_proto::choria::Identity;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::record::{RecordPhase, ServerRecord};
+use super::record::{RecordEvent, RecordPhase, ServerRecord};
 use super::{Rollout, RolloutState, millis};
+use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
@@ -56,8 +57,31 @@ impl Rollout {
             journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
         state.requested = self.by_host(REQUESTED).collect();
         for (host, record) in self.by_host::<ServerRecord>(RECORD) {
-            state.records.set(&host, Some(record.upgraded(i64::MAX, self.settled_phase())));
+            let record = record.upgraded(i64::MAX, self.settled_phase());
+            state.has_seen_restart |= record.phase() == RecordPhase::Serving && record.change.is_some();
+            state.records.set(&host, Some(record));
             state.records.unwritten.extend(self.settings.shared.is_some().then_some(host));
+        }
+    }
+
+    /// Takes over what earlier releases kept in the roster's row of a server, where they had no way to ask it.
+    pub fn complete(&self, host: &Identity, row: SavedState) {
+        if self.knows_fleet() {
+            return;
+        }
+        let state = &mut *self.lock();
+        let phase = state.records.phase(host);
+        match row {
+            SavedState::Serving { since_ms, by_event }
+                if phase.is_none_or(|phase| phase == RecordPhase::Unverified) =>
+            {
+                state.has_seen_restart |= by_event;
+                self.apply_at(state, host, RecordEvent::Answered, since_ms);
+            }
+            SavedState::Restarting { command: LastCommand::Restart, since_ms, .. } if phase.is_none() => {
+                self.apply_at(state, host, RecordEvent::Configured, since_ms);
+            }
+            _ => {}
         }
     }
 
@@ -78,18 +102,8 @@ impl Rollout {
 
     /// Stores a server's record or its removal soon. `old` is the one before.
     pub(super) fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
-        // Without the login `fleet`, nothing but the expiry and a shared slot can be used later.
-        let is_useful = |record: &ServerRecord| {
-            let is_shared = self.settings.shared.is_some();
-            record.version > 0
-                && (self.settings.servers.is_some() || record.credential.expires.is_some() || is_shared)
-        };
-        let record = state.records.get(host);
-        let (is_kept, is_over) =
-            (record.is_some_and(is_useful), record.is_some_and(|record| !record.phase().is_pending()));
-        if !is_kept && is_over && self.settings.servers.is_none() {
-            state.records.discard(host);
-        }
+        let is_useful = |record: &ServerRecord| record.version > 0;
+        let is_kept = state.records.get(host).is_some_and(is_useful);
         if !is_kept && !old.is_some_and(is_useful) {
             return;
         }

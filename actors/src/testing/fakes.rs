@@ -225,13 +225,14 @@ impl FakeFleet {
         recorder: Recorder,
     ) -> CycleContext {
         let settings = CycleSettings { token: SecretString::from("s3cret"), ..CycleSettings::default() };
+        let journal = JournalHandle::in_memory();
         CycleContext {
             settings: Arc::new(settings),
             link: Arc::new(self.clone()),
             helper: Arc::new(helper.clone()),
             vault: Arc::new(FakeVault),
-            journal: JournalHandle::in_memory(),
-            rollout: None,
+            rollout: crate::rollout::Rollout::for_tests(&journal, &recorder),
+            journal,
             claims: None,
             steps: None,
             run_state,

@@ -23,6 +23,16 @@ pub enum ContactPhase {
     Talking,
 }
 
+/// How a server left provisioning mode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Departure {
+    Told(LastCommand),
+    /// It replied that it is no longer in provisioning mode.
+    Reported,
+    /// It disappeared after a cycle that may have configured it.
+    Vanished,
+}
+
 /// A server's state and its times. All instants come from tokio's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerState {
@@ -36,13 +46,8 @@ pub enum ServerState {
         /// The server has left provisioning mode since the start of the cycle.
         serves: bool,
     },
-    /// Told to restart, update itself or shut down. `began` is the start of its cycle.
-    Restarting { command: LastCommand, since: Instant, began: Instant },
-    /// Outside provisioning mode. `by_event` is true if an event showed this, and false if the server reported it in a
-    /// reply.
-    Serving { since: Instant, by_event: bool },
-    /// Not seen since it was told to restart or update itself.
-    Unconfirmed { command: LastCommand, since: Instant, began: Instant },
+    /// It has left provisioning mode, or is about to. What has become of it is in its record. `began` is the start of its cycle.
+    Left { how: Departure, since: Instant, began: Instant },
     /// Waiting for the next attempt, after a failure or because the helper deferred the server.
     Retrying { since: Instant, until: Instant, began: Instant, deferred: bool },
     /// Not retried, until an operator requests it or the server sends a new startup event.
@@ -50,36 +55,28 @@ pub enum ServerState {
 }
 
 impl ServerState {
-    /// The state's name in the user interface, in queries and in metrics.
-    pub const fn name(&self) -> HostState {
-        match self {
+    /// The state's name in the user interface, in queries and in metrics. `None` if only the server's record knows it.
+    pub const fn name(&self) -> Option<HostState> {
+        Some(match self {
             Self::Waiting { .. } => HostState::Waiting,
             Self::Provisioning { .. } => HostState::Provisioning,
-            Self::Restarting { command: LastCommand::ShutDown, .. }
+            Self::Left { how: Departure::Told(LastCommand::ShutDown), .. }
             | Self::Retrying { deferred: true, .. } => HostState::Deferred,
-            Self::Restarting { .. } => HostState::Restarting,
-            Self::Serving { .. } => HostState::Serving,
-            Self::Unconfirmed { .. } => HostState::Unconfirmed,
+            Self::Left { .. } => return None,
             Self::Retrying { .. } => HostState::Retrying,
             Self::Failed { .. } => HostState::Failed,
-        }
+        })
     }
 
     /// The result of the successful attempt that led to this state.
     pub const fn result(&self) -> Option<AttemptResult> {
-        match self {
-            Self::Restarting { command, .. } | Self::Unconfirmed { command, .. } => match command {
-                LastCommand::Restart => Some(AttemptResult::Provisioned),
-                LastCommand::Update => Some(AttemptResult::Updating),
-                LastCommand::ShutDown => Some(AttemptResult::ShutDown),
-                LastCommand::Reprovision => None,
-            },
-            Self::Serving { by_event: true, .. } => Some(AttemptResult::Provisioned),
-            Self::Serving { by_event: false, .. } => Some(AttemptResult::Serving),
-            Self::Waiting { .. }
-            | Self::Provisioning { .. }
-            | Self::Retrying { .. }
-            | Self::Failed { .. } => None,
+        let Self::Left { how, .. } = self else { return None };
+        match how {
+            Departure::Told(LastCommand::Restart) | Departure::Vanished => Some(AttemptResult::Provisioned),
+            Departure::Told(LastCommand::Update) => Some(AttemptResult::Updating),
+            Departure::Told(LastCommand::ShutDown) => Some(AttemptResult::ShutDown),
+            Departure::Told(LastCommand::Reprovision) => None,
+            Departure::Reported => Some(AttemptResult::Serving),
         }
     }
 
@@ -87,9 +84,7 @@ impl ServerState {
         match self {
             Self::Waiting { since, .. }
             | Self::Provisioning { since, .. }
-            | Self::Restarting { since, .. }
-            | Self::Serving { since, .. }
-            | Self::Unconfirmed { since, .. }
+            | Self::Left { since, .. }
             | Self::Retrying { since, .. }
             | Self::Failed { since } => *since,
         }
@@ -134,7 +129,7 @@ impl RosterEntry {
     /// Creates an entry with a placeholder state. The caller must set the real one.
     pub fn new(now: Instant) -> Self {
         Self {
-            state: ServerState::Unconfirmed { command: LastCommand::Restart, since: now, began: now },
+            state: ServerState::Left { how: Departure::Vanished, since: now, began: now },
             history: ServerHistory::new(now),
             waited: Duration::ZERO,
             decision: None,
@@ -159,8 +154,7 @@ impl RosterEntry {
 
     /// Whether it waits for an attempt, and not for an operator's decision.
     pub(crate) fn is_idle(&self) -> bool {
-        let states = [HostState::Waiting, HostState::Retrying, HostState::Deferred, HostState::Failed];
-        states.contains(&self.state.name()) && !self.is_in_doubt()
+        self.state.name().is_some_and(|name| name != HostState::Provisioning) && !self.is_in_doubt()
     }
 
     /// True if this event is the newest one seen, or older than that by the server's clock.
@@ -196,7 +190,8 @@ impl RosterEntry {
 
     /// Why the server is retrying or failed. `None` in other states.
     pub fn failing(&self) -> Option<&AttemptFailure<Instant>> {
-        self.last_failure().filter(|_| matches!(self.state.name(), HostState::Retrying | HostState::Failed))
+        self.last_failure()
+            .filter(|_| matches!(self.state.name(), Some(HostState::Retrying | HostState::Failed)))
     }
 
     /// Clears the failures after a successful attempt.

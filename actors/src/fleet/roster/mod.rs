@@ -1,8 +1,8 @@
-//! All servers this instance knows, with their states, and the order of their cycles. The current time and random
-//! numbers are parameters.
+//! The servers in provisioning mode, and the order of their cycles. The current time and random numbers are parameters.
 //!
 //! A server is added before its first remote call. It has one entry and one state, so it can't be queued twice.
 
+mod departures;
 mod entry;
 mod operator;
 mod outcomes;
@@ -20,8 +20,9 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
-pub use self::entry::ServerState;
+pub use self::departures::Standing;
 pub(crate) use self::entry::{ContactPhase, RosterEntry};
+pub use self::entry::{Departure, ServerState};
 pub(crate) use self::outcomes::AfterCycle;
 pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
@@ -29,19 +30,12 @@ pub use self::sightings::Sighting;
 pub(crate) use self::sightings::SightingOutcome;
 use crate::host::Commitment;
 use crate::journal::LastCommand;
-use crate::model::Counts;
+use crate::model::{Counts, HostState};
 pub use settings::{RetryPolicy, RosterSettings};
 
 /// How long a restarting server usually still answers discovery: 2 s delay, plus the start of the process and some
 /// margin.
 const RESTART_GRACE: Duration = Duration::from_secs(15);
-/// An unconfirmed server that is seen in provisioning mode within this time has not applied its configuration. If it is
-/// seen later, it was most likely reinstalled.
-const COMES_BACK_WITHIN: Duration = Duration::from_mins(10);
-/// How long serving and unconfirmed servers stay in the roster.
-const SETTLED_FOR: Duration = Duration::from_hours(24);
-/// Maximum number of serving and unconfirmed servers. The oldest are removed first.
-const MAX_SETTLED: usize = 50_000;
 /// How long to ignore sightings of a server that is updating itself.
 const UPDATE_GRACE: Duration = Duration::from_secs(10);
 /// How long an unreachable server counts as possibly configured. It may be behind a suspended broker and must not be
@@ -73,8 +67,6 @@ pub enum RosterEvent {
     AgedOut(Identity),
     /// The server needs nothing more and was removed from the list.
     Released(Identity),
-    /// The server was not seen in time after its restart.
-    Unconfirmed(Identity),
 }
 
 #[derive(Debug)]
@@ -90,9 +82,10 @@ pub struct Roster {
     counts: Counts,
     /// Number of cycles that wait for the first answer of a server known only from its startup event.
     first_contacts: usize,
-    /// Serving and unconfirmed servers and when they entered that state, oldest first.
-    settled: VecDeque<(Instant, Identity)>,
-    sees_restarts: bool,
+    /// The servers that have left provisioning mode, and when, oldest first.
+    departed: VecDeque<(Instant, Identity)>,
+    /// The servers that were removed since [`Self::take_removed`] was called.
+    removed: Vec<Identity>,
     events: Vec<RosterEvent>,
     finished_steps: Vec<Identity>,
     abandoned_steps: Vec<AbandonedSteps>,
@@ -110,8 +103,8 @@ impl Roster {
             keepers: 0,
             counts: Counts::default(),
             first_contacts: 0,
-            settled: VecDeque::new(),
-            sees_restarts: settings.sees_restarts,
+            departed: VecDeque::new(),
+            removed: Vec::new(),
             events: Vec::new(),
             finished_steps: Vec::new(),
             abandoned_steps: Vec::new(),
@@ -123,14 +116,9 @@ impl Roster {
         self.keepers
     }
 
-    /// Number of servers per state.
+    /// Number of servers per state. All that have left provisioning mode count as `restarting`.
     pub const fn counts(&self) -> Counts {
         self.counts
-    }
-
-    /// True if any server was seen after its restart. Only then does a missing sighting mean something.
-    pub const fn sees_restarts(&self) -> bool {
-        self.sees_restarts
     }
 
     pub fn get(&self, identity: &Identity) -> Option<&RosterEntry> {
@@ -145,6 +133,10 @@ impl Roster {
     /// Returns and clears the state changes that happened outside of a cycle.
     pub(crate) fn take_events(&mut self) -> Vec<RosterEvent> {
         std::mem::take(&mut self.events)
+    }
+
+    pub(crate) fn take_removed(&mut self) -> Vec<Identity> {
+        std::mem::take(&mut self.removed)
     }
 
     /// Returns the next server whose cycle may start, if a slot is free.
@@ -243,17 +235,29 @@ impl Roster {
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
     pub(crate) fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
         let idle = self.hosts.iter().filter(|(_, entry)| entry.is_idle());
-        let mut gone = Vec::new();
-        for identity in idle.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
-            // It stays if this instance has to undo its provider steps later.
-            if self.resume_with_undo(&identity) {
-                self.set_retrying(&identity, now, self.settings.interval, now);
-            } else {
-                self.remove(&identity);
-                gone.push(identity);
-            }
-        }
+        let mut gone: Vec<_> = idle.map(|(identity, _)| identity.clone()).collect();
+        gone.retain(|identity| self.hand_over(identity, now));
         gone
+    }
+
+    /// Removes a server that waits for a retry, because another instance has tried it since and will retry it.
+    pub(crate) fn retried_elsewhere(&mut self, identity: &Identity, now: Instant) -> bool {
+        let waits = |entry: &RosterEntry| {
+            matches!(entry.state, ServerState::Retrying { .. } | ServerState::Failed { .. })
+                && !entry.must_undo()
+        };
+        self.hosts.get(identity).is_some_and(waits) && self.hand_over(identity, now)
+    }
+
+    /// Leaves a server to another instance. Returns false if it stays, because this one has to undo its provider steps later.
+    fn hand_over(&mut self, identity: &Identity, now: Instant) -> bool {
+        let stays = self.resume_with_undo(identity);
+        if stays {
+            self.set_retrying(identity, now, self.settings.interval, now);
+        } else {
+            self.remove(identity);
+        }
+        !stays
     }
 
     pub(crate) fn host_of(&self, cycle: u64) -> Option<&Identity> {
@@ -265,9 +269,10 @@ impl Roster {
         let Some(entry) = self.hosts.get(identity) else { return };
         let priority = match entry.state {
             _ if entry.commitment.resume().is_some() => Priority::Unfinished,
-            ServerState::Restarting { command: LastCommand::Update | LastCommand::Reprovision, .. } => {
-                Priority::Returned
-            }
+            ServerState::Left {
+                how: Departure::Told(LastCommand::Update | LastCommand::Reprovision),
+                ..
+            } => Priority::Returned,
             _ => priority,
         };
         let position = self.queue.push(priority, identity.clone());
@@ -281,7 +286,7 @@ impl Roster {
     /// Makes room for another server. If the new server has answered, it can replace the least important one in the
     /// queue. Returns false if the roster is full.
     fn make_room(&mut self, answered: bool) -> bool {
-        let max_servers = self.settings.queue.saturating_mul(2).saturating_add(MAX_SETTLED);
+        let max_servers = self.settings.queue.saturating_mul(2).saturating_add(departures::MAX_DEPARTED);
         if self.counts.waiting < self.settings.queue && self.hosts.len() < max_servers {
             return true;
         }
@@ -295,11 +300,11 @@ impl Roster {
     /// Changes a server's state and updates the counters, the queue and the timer. All state changes must go through
     /// this function.
     fn set(&mut self, identity: &Identity, state: ServerState, due: Option<Instant>) {
-        self.leave(identity);
+        self.uncount(identity);
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         entry.state = state;
         entry.due = due;
-        self.enter(identity);
+        self.count(identity);
     }
 
     /// Changes an entry without changing its state.
@@ -316,12 +321,12 @@ impl Roster {
     /// Adds a server. The caller then sets its state.
     fn insert(&mut self, identity: &Identity, entry: RosterEntry) {
         self.hosts.insert(identity.clone(), entry);
-        self.enter(identity);
+        self.count(identity);
     }
 
     fn remove(&mut self, identity: &Identity) {
-        self.leave(identity);
-        self.hosts.remove(identity);
+        self.uncount(identity);
+        self.removed.extend(self.hosts.remove_entry(identity).map(|(identity, _)| identity));
         // A map does not shrink by itself.
         if self.hosts.capacity() > 4 * self.hosts.len() + 4096 {
             self.hosts.shrink_to(2 * self.hosts.len());
@@ -335,7 +340,7 @@ impl Roster {
     }
 
     /// Adds a server to the counters and the timer, according to its state.
-    fn enter(&mut self, identity: &Identity) {
+    fn count(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.must_undo()
             && matches!(entry.state, ServerState::Retrying { .. } | ServerState::Failed { .. })
@@ -344,7 +349,7 @@ impl Roster {
             self.counts.pending_undo += 1;
             self.counts.undecided += usize::from(matches!(entry.state, ServerState::Failed { .. }));
         }
-        *self.counts.of_mut(entry.state.name()) += 1;
+        *self.counts.of_mut(entry.state.name().unwrap_or(HostState::Restarting)) += 1;
         let (silent, first_contacts) = entry.contact_flags();
         self.counts.silent += usize::from(silent);
         self.first_contacts += usize::from(first_contacts);
@@ -354,7 +359,7 @@ impl Roster {
     }
 
     /// Removes a server from the counters, the queue and the timer. Must be called before its state changes.
-    fn leave(&mut self, identity: &Identity) {
+    fn uncount(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if let Some(when) = entry.due.take() {
             self.due.remove(&(when, identity.clone()));
@@ -363,7 +368,7 @@ impl Roster {
             self.queue.remove(position);
         }
         entry.uncount(&mut self.counts);
-        *self.counts.of_mut(entry.state.name()) -= 1;
+        *self.counts.of_mut(entry.state.name().unwrap_or(HostState::Restarting)) -= 1;
         let (silent, first_contacts) = entry.contact_flags();
         self.counts.silent -= usize::from(silent);
         self.first_contacts -= usize::from(first_contacts);

@@ -47,6 +47,10 @@ impl Roster {
         (hosts.into_iter().take(most).map(|(identity, _)| identity.clone()).collect(), undecided.len())
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.hosts.len()
+    }
+
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Identity, &RosterEntry)> {
         self.hosts.iter()
     }

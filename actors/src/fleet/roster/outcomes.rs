@@ -8,7 +8,7 @@ use quartermaster_proto::helper::HelperReply;
 
 use super::queue::Priority;
 use super::timeouts::spread;
-use super::{ContactPhase, RESTART_GRACE, Roster, ServerState};
+use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
 use crate::host::Resume;
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
 use crate::model::{CycleError, CycleOutcome, RetryRule};
@@ -68,19 +68,18 @@ impl Roster {
             // Only a startup event says that the server is serving, and such events are easy to forge. Keep the
             // provider steps until the next discovery: if the server answers it, undo them.
             CycleOutcome::Failed(_) if serves && entry.has_steps_to_undo() => {
-                entry.succeed();
                 entry.commitment.set(Some(Resume::Undo));
-                self.settle(&identity, ServerState::Serving { since: now, by_event: true });
+                self.depart(&identity, Departure::Told(LastCommand::Restart), began, now);
                 self.schedule(&identity, now + 2 * self.settings.interval);
                 AfterCycle::Done { serves }
             }
             // The server started with its new configuration while the cycle was still waiting for a reply.
             CycleOutcome::Provisioned | CycleOutcome::Failed(_) if serves => {
-                self.serve(&identity, true, now);
+                self.serve(&identity, Departure::Told(LastCommand::Restart), began, now);
                 AfterCycle::Done { serves }
             }
             CycleOutcome::AlreadyServing => {
-                self.serve(&identity, false, now);
+                self.serve(&identity, Departure::Reported, began, now);
                 AfterCycle::Done { serves }
             }
             CycleOutcome::Provisioned | CycleOutcome::Updating | CycleOutcome::ShutDown { .. } => {
@@ -89,7 +88,7 @@ impl Roster {
                     CycleOutcome::ShutDown { .. } => LastCommand::ShutDown,
                     _ => LastCommand::Restart,
                 };
-                self.set_restarting(&identity, command, began, now);
+                self.depart(&identity, Departure::Told(command), began, now);
                 AfterCycle::Done { serves }
             }
             CycleOutcome::Interrupted | CycleOutcome::Undone => {
@@ -152,23 +151,6 @@ impl Roster {
         self.hosts.get(identity).is_some_and(|entry| {
             (is_crowded || !entry.answered) && entry.commitment.resume().is_none() && entry.steps.is_none()
         })
-    }
-
-    /// Handles a server that was told to restart, update itself or shut down.
-    pub(super) fn set_restarting(
-        &mut self,
-        identity: &Identity,
-        command: LastCommand,
-        began: Instant,
-        now: Instant,
-    ) {
-        if let Some(entry) = self.hosts.get_mut(identity) {
-            entry.succeed();
-            entry.decision = None;
-            entry.announced_return = None;
-        }
-        let state = ServerState::Restarting { command, since: now, began };
-        self.set(identity, state, Some(now + self.settings.confirm_within));
     }
 
     /// Puts all servers with a running cycle back into the queue. A restarted keeper calls this, because the cycles'

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
-use super::{RESTART_GRACE, Roster, RosterEntry, ServerState, UPDATE_GRACE};
+use super::{Departure, RESTART_GRACE, Roster, RosterEntry, ServerState, UPDATE_GRACE};
 use crate::host::{Commitment, Material, Resume};
 use crate::journal::{Clocks, LastCommand, RestoredServer, SavedServer, SavedState, Unfinished};
 use crate::model::Step;
@@ -20,14 +20,15 @@ impl Roster {
         let wall = |then: Instant| clocks.wall(then);
         let state = match entry.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => SavedState::Waiting,
-            ServerState::Restarting { command, since, began } => {
-                SavedState::Restarting { command, since_ms: wall(since), began_ms: wall(began) }
-            }
-            ServerState::Serving { since, by_event } => {
-                SavedState::Serving { since_ms: wall(since), by_event }
-            }
-            ServerState::Unconfirmed { command, since, began } => {
-                SavedState::Unconfirmed { command, since_ms: wall(since), began_ms: wall(began) }
+            ServerState::Left { how, since, began } => {
+                let (since_ms, began_ms) = (wall(since), wall(began));
+                match how {
+                    Departure::Told(command) => SavedState::Restarting { command, since_ms, began_ms },
+                    Departure::Reported => SavedState::Serving { since_ms, by_event: false },
+                    Departure::Vanished => {
+                        SavedState::Unconfirmed { command: LastCommand::Restart, since_ms, began_ms }
+                    }
+                }
             }
             ServerState::Retrying { since, until, began, deferred } => SavedState::Retrying {
                 since_ms: wall(since),
@@ -103,7 +104,7 @@ impl Roster {
         match command {
             // It is unknown whether the request arrived. If it did not, discovery finds the server again.
             Some((command, since)) if clocks.now.duration_since(since) < UPDATE_GRACE.max(RESTART_GRACE) => {
-                self.set_restarting(host, command, since, since);
+                self.depart(host, Departure::Told(command), since, since);
             }
             _ => self.enqueue(host, clocks.now, Priority::Retry),
         }
@@ -112,18 +113,16 @@ impl Roster {
     fn restore_state(&mut self, host: &Identity, state: SavedState, unfinished: bool, clocks: Clocks) {
         let past = |wall_ms| clocks.past(wall_ms);
         match state {
-            SavedState::Restarting { command, since_ms, began_ms } => {
-                let (since, began) = (past(since_ms), past(began_ms));
-                let state = ServerState::Restarting { command, since, began };
-                self.set(host, state, Some(since + self.settings.confirm_within));
+            SavedState::Unconfirmed { since_ms, began_ms, .. } if unfinished => {
+                self.set_left(host, Departure::Vanished, past(began_ms), past(since_ms));
+            }
+            SavedState::Restarting { command, since_ms, began_ms }
+            | SavedState::Unconfirmed { command, since_ms, began_ms } => {
+                self.set_left(host, Departure::Told(command), past(began_ms), past(since_ms));
             }
             SavedState::Serving { since_ms, by_event } => {
-                self.sees_restarts |= by_event;
-                self.settle(host, ServerState::Serving { since: past(since_ms), by_event });
-            }
-            SavedState::Unconfirmed { command, since_ms, began_ms } => {
-                let (since, began) = (past(since_ms), past(began_ms));
-                self.settle(host, ServerState::Unconfirmed { command, since, began });
+                let how = if by_event { Departure::Told(LastCommand::Restart) } else { Departure::Reported };
+                self.set_left(host, how, past(since_ms), past(since_ms));
             }
             SavedState::Retrying { since_ms, until_ms, began_ms, deferred } => {
                 let until = clocks.now + clocks.until(until_ms).max(MIN_RESTORED_DELAY);

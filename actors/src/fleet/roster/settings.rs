@@ -21,10 +21,8 @@ section! {
         silent: usize = 4096;
         /// Retry delay if another provisioner holds a server's lock. The server keeps the lock for two minutes.
         busy: Duration = Duration::from_mins(2);
-        /// A restarted server becomes unconfirmed if it is not seen within this time.
+        /// Time that a server has to come up after its restart.
         confirm_within: Duration = Duration::from_mins(2);
-        /// Whether this instance has a login that reaches running servers.
-        sees_restarts: bool = false;
     }
 }
 

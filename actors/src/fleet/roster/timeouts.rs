@@ -6,8 +6,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::backoff::Backoff;
 
 use super::queue::Priority;
-use super::{RetryPolicy, Roster, RosterEvent, SETTLED_FOR, ServerState, UNFINISHED_GRACE};
-use crate::journal::LastCommand;
+use super::{Departure, RetryPolicy, Roster, ServerState, UNFINISHED_GRACE};
 
 /// Relative jitter, in both directions.
 const JITTER: f64 = 0.25;
@@ -30,22 +29,7 @@ impl Roster {
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
         match entry.state {
             ServerState::Retrying { .. } if is_there => self.enqueue(identity, now, Priority::Retry),
-            // The server did not answer discovery since then, so it really is serving.
-            ServerState::Serving { since, .. } if entry.steps.is_some() => {
-                self.finish_steps(identity);
-                self.schedule(identity, since + SETTLED_FOR);
-            }
-            ServerState::Restarting { command: LastCommand::ShutDown, .. }
-            | ServerState::Serving { .. }
-            | ServerState::Unconfirmed { .. } => {
-                self.remove(identity);
-                self.events.push(RosterEvent::Released(identity.clone()));
-            }
-            ServerState::Restarting { command, began, .. } => {
-                self.finish_steps(identity);
-                self.settle(identity, ServerState::Unconfirmed { command, since: now, began });
-                self.events.push(RosterEvent::Unconfirmed(identity.clone()));
-            }
+            ServerState::Left { how, since, .. } => self.stays_away(identity, how, since, now),
             ServerState::Failed { .. } => {
                 let when = entry.history.last_seen + self.gone_after();
                 if entry.must_undo() {
@@ -76,8 +60,7 @@ impl Roster {
         if !entry.must_continue() || entry.history.last_seen + UNFINISHED_GRACE <= now {
             return self.undo_or_age_out(identity, now);
         }
-        let began = entry.state.since();
-        self.settle(identity, ServerState::Unconfirmed { command: LastCommand::Restart, since: now, began });
+        self.set_left(identity, Departure::Vanished, entry.state.since(), now);
     }
 }
 

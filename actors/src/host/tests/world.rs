@@ -274,17 +274,18 @@ impl Stage {
         });
         stage.turn(Step::Jwt, true);
         let owner = Owner(Arc::clone(&stage)).start();
+        let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
         let context = CycleContext {
             settings: Arc::new(settings),
             link: stage.clone(),
             helper: stage.clone(),
             vault: stage.clone(),
-            journal: JournalHandle::in_memory(),
-            rollout: None,
+            rollout: crate::rollout::Rollout::for_tests(&journal, &recorder),
+            journal,
             claims: claimed_elsewhere.then(|| stage.clone() as Arc<dyn ClaimPort>),
             steps: Some(stage.clone()),
             run_state: receiver,
-            recorder: Recorder::new("test").unwrap(),
+            recorder,
             wall_ms: || 0,
         };
         let start = CycleStart {

@@ -77,7 +77,6 @@ fn start(folder: &Path, now: Instant) -> (JournalHandle, Roster) {
         busy: MINUTE,
         retry: RetryPolicy { first: MINUTE, cap: MINUTE, give_up_after: None },
         confirm_within: MINUTE,
-        sees_restarts: false,
     });
     for host in found.hosts {
         roster.restore(host, Clocks { now, wall_ms: NOW });
@@ -105,8 +104,14 @@ fn check_waits(folder: &Path, row: &str) {
         for event in 0..3 {
             now += 60 * MINUTE;
             roster.handle_timeouts(now, 10);
-            roster.notice(&web1(), Sighting::Answered, now, 0.5);
-            roster.notice(&web1(), Sighting::Started { event, stamp: 1, now: 1 }, now, 0.5);
+            roster.notice(&web1(), Sighting::Answered, crate::fleet::Standing::default(), now, 0.5);
+            roster.notice(
+                &web1(),
+                Sighting::Started { event, stamp: 1, now: 1 },
+                crate::fleet::Standing::default(),
+                now,
+                0.5,
+            );
             assert!(roster.admit(now).is_none());
             roster.forget_idle(now);
             assert_eq!(roster.counts().undecided, 1);

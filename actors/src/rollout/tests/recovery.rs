@@ -57,7 +57,7 @@ fn pause_ends_when_servers_turn_up() {
         site.world().bad = (0..5).collect();
         assert_eq!(site.provision(0..50, 5 * MINUTE).await, 5);
         assert!(site.is_paused());
-        let late: Vec<_> = (0..50).map(host).filter(|host| site.rollout().knows(host)).collect();
+        let late: Vec<_> = (0..50).map(host).filter(|host| site.rollout().state(host).is_some()).collect();
         site.world().serving.extend(late.into_iter().map(|host| (host.clone(), format!("{host} {START}"))));
         assert_eq!(site.provision(0..0, 5 * MINUTE).await, 45);
         assert!(!site.is_paused());

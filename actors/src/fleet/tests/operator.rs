@@ -4,8 +4,10 @@ use std::time::{Duration, Instant};
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::tests::{MINUTE, configure, failed, id, settings};
-use super::{AfterCycle, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting};
+use super::{MINUTE, configure, failed, id, settings};
+use crate::fleet::{
+    AfterCycle, ForgetOutcome, HostQuery, RetryPolicy, Roster, RosterSettings, Sighting, Standing,
+};
 use crate::model::{CallFailure, CycleError, CycleOutcome, HostState, Step};
 
 /// A roster in which these servers wait, and its start time.
@@ -14,7 +16,7 @@ fn waiting(hosts: &[&str]) -> (Roster, Instant) {
     let mut roster = Roster::new(RosterSettings { in_flight: 1, retry, ..settings() });
     let start = Instant::now();
     for host in hosts {
-        roster.notice(&id(host), Sighting::Answered, start, 0.5);
+        roster.notice(&id(host), Sighting::Answered, Standing::default(), start, 0.5);
     }
     (roster, start)
 }
@@ -30,10 +32,14 @@ fn check_page(query: &HostQuery, expected: &[&str], expected_total: usize) {
 }
 
 impl Roster {
-    pub(super) fn page(&self, query: &HostQuery) -> (Vec<super::Identity>, usize) {
+    pub(super) fn page(&self, query: &HostQuery) -> (Vec<Identity>, usize) {
         query.select(|each| {
             for (host, entry) in self.entries() {
-                each(host, entry.state.name(), entry.failing().map(|failure| &*failure.cause));
+                each(
+                    host,
+                    crate::fleet::recorded::shown_state(entry, || None),
+                    entry.failing().map(|failure| &*failure.cause),
+                );
             }
         })
     }
@@ -179,9 +185,9 @@ fn a_server_that_somebody_calls_back_within_a_minute_has_not_failed() {
         let cycle = roster.admit(start).unwrap().cycle;
         roster.finish(cycle, CycleOutcome::Provisioned, start, 0.5);
         let event = Sighting::Started { event: 1, stamp: 0, now: 0 };
-        roster.notice(&id("web1"), event, start + Duration::from_secs(after), 0.5);
-        roster.notice(&id("web1"), Sighting::Answered, start + MINUTE, 0.5);
-        assert_eq!(roster.get(&id("web1")).unwrap().state.name(), state, "after {after} s");
+        roster.notice(&id("web1"), event, Standing::default(), start + Duration::from_secs(after), 0.5);
+        roster.notice(&id("web1"), Sighting::Answered, Standing::default(), start + MINUTE, 0.5);
+        assert_eq!(roster.get(&id("web1")).unwrap().state.name(), Some(state), "after {after} s");
     }
 }
 
@@ -190,6 +196,12 @@ fn a_server_that_was_called_back_does_not_wait_for_new_ones() {
     let (mut roster, now) = waiting(&["new1", "new2"]);
     assert!(roster.admit(now).is_some() && roster.admit(now).is_none());
     roster.called_back(&id("web1"), now);
-    roster.notice(&id("web1"), Sighting::Started { event: 1, stamp: 0, now: 0 }, now, 0.5);
+    roster.notice(
+        &id("web1"),
+        Sighting::Started { event: 1, stamp: 0, now: 0 },
+        Standing::default(),
+        now,
+        0.5,
+    );
     assert_eq!(roster.admit(now).unwrap().identity, id("web1"));
 }

@@ -9,14 +9,16 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
-use super::tests::{MINUTE, configure, settings};
-use super::{AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome};
+use super::{MINUTE, configure, settings};
+use crate::fleet::{
+    AfterCycle, ForgetOutcome, RetryPolicy, Roster, RosterSettings, Sighting, SightingOutcome, Standing,
+};
 use crate::host::Resume;
 use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Intent, Journal, RestoredServer, SavedServer, SavedState,
     ServerHistory,
 };
-use crate::model::{CallFailure, CycleError, CycleOutcome, HostState, Step};
+use crate::model::{AttemptResult, CallFailure, CycleError, CycleOutcome, HostState, Step};
 
 const RESTART_MS: i64 = 1_000_000;
 
@@ -146,7 +148,7 @@ fn in_cycle() -> (Roster, Instant, u64) {
 
 fn in_cycle_of(mut roster: Roster) -> (Roster, Instant, u64) {
     let now = Instant::now() + Duration::from_secs(5_000);
-    roster.notice(&id(), Sighting::Answered, now, 0.5);
+    roster.notice(&id(), Sighting::Answered, Standing::default(), now, 0.5);
     let cycle = roster.admit(now).unwrap().cycle;
     let log = roster.step_log(&id());
     log.give_to(cycle);
@@ -173,7 +175,7 @@ fn whatever_ends_a_cycle_before_its_host_is_provisioned_is_taken_back_first() {
         roster.finish(cycle, outcome.clone(), now, 0.5);
         assert!(roster.take_finished_steps().is_empty(), "{outcome:?}");
         let later = now + 2 * MINUTE;
-        roster.notice(&id(), Sighting::Answered, later, 0.5);
+        roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
         roster.handle_timeouts(later, 10);
         let admission = roster.admit(later).unwrap();
         assert_eq!(admission.commitment.resume(), Some(Resume::Undo), "{outcome:?}");
@@ -206,11 +208,17 @@ fn a_provisioned_host_keeps_its_steps_until_it_is_seen_as_a_server_or_comes_back
 
     let (mut roster, now, cycle) = in_cycle();
     roster.finish(cycle, CycleOutcome::Provisioned, now, 0.5);
-    roster.notice(&id(), Sighting::Started { event: 8, stamp: 0, now: 0 }, now + MINUTE / 20, 0.5);
-    let back = roster.notice(&id(), Sighting::Answered, now + MINUTE / 2, 0.5);
+    roster.notice(
+        &id(),
+        Sighting::Started { event: 8, stamp: 0, now: 0 },
+        Standing::default(),
+        now + MINUTE / 20,
+        0.5,
+    );
+    let back = roster.notice(&id(), Sighting::Answered, Standing::default(), now + MINUTE / 2, 0.5);
     assert!(matches!(back, SightingOutcome::CameBack { .. }));
     let later = now + 3 * MINUTE;
-    roster.notice(&id(), Sighting::Answered, later, 0.5);
+    roster.notice(&id(), Sighting::Answered, Standing::default(), later, 0.5);
     roster.handle_timeouts(later, 10);
     assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo));
 }
@@ -224,19 +232,20 @@ fn after_a_failed_cycle_an_event_alone_does_not_end_what_is_to_be_taken_back() {
         roster.note_end(cycle, lost, None);
         roster.finish(cycle, failed(Step::After), now, 0.5);
         assert!(roster.take_finished_steps().is_empty());
-        assert_eq!(roster.get(&id()).unwrap().state.name(), HostState::Serving);
+        assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
         (roster, now)
     };
     for lost in [false, true] {
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         let later = now + MINUTE;
-        assert_eq!(roster.notice(&id(), Sighting::Answered, later, 0.5), SightingOutcome::Queued);
+        let standing = Standing { served_for: Some(MINUTE), sees_restarts: true };
+        assert_eq!(roster.notice(&id(), Sighting::Answered, standing, later, 0.5), SightingOutcome::Queued);
         assert_eq!(roster.admit(later).unwrap().commitment.resume(), Some(Resume::Undo), "it does not serve");
 
         let (mut roster, now) = failed_while_it_seemed_to_serve(lost);
         roster.handle_timeouts(now + 2 * MINUTE, 10);
         assert_eq!(roster.take_finished_steps(), [id()], "it was not seen again");
-        assert_eq!(roster.get(&id()).unwrap().state.name(), HostState::Serving);
+        assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
         assert!(roster.take_events().is_empty(), "it stays listed");
     }
 }
@@ -351,7 +360,7 @@ fn given_up_unanswered() -> (Roster, Instant) {
     let (mut roster, now, cycle) = in_cycle_of(roster_that_gives_up(Some(Duration::ZERO)));
     assert!(roster.commit(cycle, configure()));
     roster.finish(cycle, failed(Step::Configure), now, 0.5);
-    assert_eq!(roster.get(&id()).unwrap().state.name(), HostState::Failed);
+    assert_eq!(roster.get(&id()).unwrap().state.name(), Some(HostState::Failed));
     assert_eq!(
         (roster.counts().pending_undo, roster.take_finished_steps()),
         (0, vec![]),
@@ -369,7 +378,7 @@ fn given_up_while_the_reply_to_its_configuration_was_lost_a_host_goes_on_serves_
 
     let (mut roster, now) = given_up_unanswered();
     assert!(roster.confirm(&id(), now).is_some());
-    assert_eq!(roster.get(&id()).unwrap().state.name(), HostState::Serving);
+    assert_eq!(roster.get(&id()).unwrap().state.result(), Some(AttemptResult::Provisioned));
     assert_eq!(roster.take_finished_steps(), [id()], "it serves: its steps are there to stay");
 
     let (mut roster, now) = given_up_unanswered();

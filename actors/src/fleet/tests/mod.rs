@@ -3,21 +3,27 @@
 use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
 
+mod departures;
+mod operator;
+mod provider_steps;
+mod restore;
+
 use super::*;
 use crate::host::{Material, Resume};
-use crate::model::{CallFailure, RetryRule, Step};
+use crate::model::{CallFailure, CycleError, RetryRule, Step};
 
 pub(super) const MINUTE: Duration = Duration::from_mins(1);
 
 struct Bench {
     roster: Roster,
     start: Instant,
+    /// When the record of the server with a name says that it was confirmed, in seconds.
+    confirmed: HashMap<String, u64>,
 }
 
 pub(super) fn settings() -> RosterSettings {
     RosterSettings {
         confirm_within: Duration::from_mins(2),
-        sees_restarts: false,
         queue: 10,
         in_flight: 2,
         silent: 3,
@@ -42,7 +48,7 @@ pub(super) fn failed() -> CycleOutcome {
 
 impl Bench {
     fn new(settings: RosterSettings) -> Self {
-        Self { roster: Roster::new(settings), start: Instant::now() }
+        Self { roster: Roster::new(settings), start: Instant::now(), confirmed: HashMap::new() }
     }
 
     fn at(&self, seconds: u64) -> Instant {
@@ -51,14 +57,21 @@ impl Bench {
 
     fn answered(&mut self, host: &str, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
-        self.roster.notice(&id(host), Sighting::Answered, now, 0.5)
+        let served_for = self.confirmed.get(host).map(|since| Duration::from_secs(seconds - since));
+        let standing = Standing { served_for, sees_restarts: !self.confirmed.is_empty() };
+        self.roster.notice(&id(host), Sighting::Answered, standing, now, 0.5)
+    }
+
+    fn confirm(&mut self, host: &str, seconds: u64) -> bool {
+        self.confirmed.insert(host.to_owned(), seconds);
+        self.roster.confirm(&id(host), self.at(seconds)).is_some()
     }
 
     /// Reports a startup event with this id, sent at `stamp` and received at `seconds`.
     fn started(&mut self, host: &str, event: u64, stamp: i64, seconds: u64) -> SightingOutcome {
         let now = self.at(seconds);
         let sighting = Sighting::Started { event, stamp, now: i64::try_from(seconds).unwrap() };
-        self.roster.notice(&id(host), sighting, now, 0.5)
+        self.roster.notice(&id(host), sighting, Standing::default(), now, 0.5)
     }
 
     fn admit(&mut self, seconds: u64) -> Option<(String, u64)> {
@@ -85,7 +98,9 @@ impl Bench {
     }
 
     fn state(&self, host: &str) -> &'static str {
-        self.roster.get(&id(host)).map_or("gone", |entry| entry.state.name().name())
+        self.roster
+            .get(&id(host))
+            .map_or("gone", |entry| entry.state.name().map_or("left", crate::model::HostState::name))
     }
 }
 
@@ -195,113 +210,12 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
 }
 
 #[test]
-fn a_host_in_its_restart_delay_is_not_taken_twice() {
+fn retry_by_another_instance_ends_ours() {
     let mut b = bench();
-    assert!(matches!(b.run("a", CycleOutcome::Provisioned, 0), AfterCycle::Done { .. }));
-    assert_eq!(b.answered("a", 2), SightingOutcome::Known);
-    assert_eq!(b.state("a"), "restarting");
-}
-
-#[test]
-fn replayed_startup_events_cause_no_second_provisioning() {
-    let mut b = bench();
-    b.started("a", 7, 0, 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    b.finish(cycle, CycleOutcome::Provisioned, 1);
-    for seconds in [2, 30, 61, 100] {
-        b.pass(seconds);
-        assert_eq!(b.started("a", 7, 0, seconds), SightingOutcome::Replayed, "after {seconds} s");
-    }
-    // The event is too old, even after the roster has removed the host.
-    b.pass(100_000);
-    b.pass(200_000);
-    assert_eq!(b.state("a"), "gone");
-    assert_eq!(b.started("a", 7, 0, 200_000), SightingOutcome::Replayed);
-    assert_eq!(b.roster.counts().waiting, 0);
-}
-
-#[test]
-fn a_provisioned_server_that_starts_in_provisioning_mode_again_is_a_failure_of_its_cycle() {
-    let mut b = bench();
-    b.started("a", 7, 0, 0);
-    let (_, cycle) = b.admit(0).unwrap();
-    b.finish(cycle, CycleOutcome::Provisioned, 1);
-    // Anyone can send this event, so it only counts once the host answers.
-    assert_eq!(b.started("a", 8, 4, 4), SightingOutcome::Known);
-    assert_eq!(b.state("a"), "restarting");
-    let came_back = SightingOutcome::CameBack { attempt: 1, retry_in: Some(MINUTE) };
-    assert_eq!(b.answered("a", 5), came_back);
-    assert_eq!(b.roster.get(&id("a")).unwrap().history.failure.as_ref().unwrap().cause, "came_back");
-    assert_eq!(b.state("a"), "retrying");
-}
-
-#[test]
-fn a_server_that_takes_its_time_to_restart_has_not_come_back() {
-    let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
-    for seconds in [5, 20, 60, 110] {
-        assert_eq!(b.answered("a", seconds), SightingOutcome::Known, "after {seconds} s");
-    }
-    let now = b.at(115);
-    assert!(b.roster.confirm(&id("a"), now).is_some());
-    // A delayed reply from before the restart.
-    assert_eq!(b.answered("a", 116), SightingOutcome::Known);
-    assert_eq!((b.state("a"), b.roster.get(&id("a")).unwrap().history.failures), ("serving", 0));
-}
-
-#[test]
-fn a_server_that_still_answers_long_after_its_restart_has_not_restarted() {
-    let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
-    b.pass(120);
-    assert!(matches!(b.answered("a", 130), SightingOutcome::CameBack { .. }));
-}
-
-#[test]
-fn a_serving_server_that_is_called_back_is_provisioned_anew_and_has_not_failed() {
-    let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
-    let now = b.at(3);
-    b.roster.confirm(&id("a"), now);
-    assert_eq!(b.started("a", 8, 10, 10), SightingOutcome::Known);
-    assert_eq!(b.answered("a", 11), SightingOutcome::Queued);
-    assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
-}
-
-#[test]
-fn a_server_seen_after_its_restart_serves_and_is_listed_for_a_day() {
-    let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
-    let now = b.at(3);
-    assert!(b.roster.confirm(&id("a"), now).is_some() && b.roster.sees_restarts());
-    assert_eq!(b.roster.confirm(&id("a"), now), None);
-    assert_eq!((b.pass(3600), b.state("a"), b.roster.counts().serving), (vec![], "serving", 1));
-    assert_eq!(b.pass(24 * 3600 + 3), [RosterEvent::Released(id("a"))]);
-    assert_eq!(b.state("a"), "gone");
-}
-
-#[test]
-fn a_server_not_seen_after_two_minutes_is_unconfirmed_and_serves_when_it_comes_up_later() {
-    let mut b = bench();
-    b.run("a", CycleOutcome::Provisioned, 0);
-    assert_eq!((b.pass(119), b.state("a")), (vec![], "restarting"));
-    assert_eq!(b.pass(120), [RosterEvent::Unconfirmed(id("a"))]);
-    assert_eq!((b.state("a"), b.roster.counts().unconfirmed), ("unconfirmed", 1));
-    let now = b.at(4000);
-    assert!(b.roster.confirm(&id("a"), now).is_some());
-    assert_eq!((b.state("a"), b.roster.counts().unconfirmed), ("serving", 0));
-}
-
-#[test]
-fn a_lost_restart_reply_is_made_good_by_the_servers_own_event() {
-    let mut b = bench();
-    let (step, reason) = (Step::Restart, "no reply".into());
-    let error = CycleError::Call { step, tries: 3, reason, kind: CallFailure::NoReply };
-    b.run("a", CycleOutcome::Failed(error), 0);
-    let now = b.at(5);
-    assert!(b.roster.confirm(&id("a"), now).is_some());
-    assert_eq!(b.state("a"), "serving");
-    assert_eq!(b.roster.get(&id("a")).unwrap().history.failures, 0);
+    b.run("a", failed(), 0);
+    b.answered("b", 1);
+    assert_eq!(["a", "b"].map(|host| b.roster.retried_elsewhere(&id(host), b.start)), [true, false]);
+    assert_eq!((b.state("a"), b.state("b")), ("gone", "waiting"));
 }
 
 #[test]
@@ -397,8 +311,7 @@ fn a_restarted_keeper_leaves_a_configured_host_time_to_restart() {
     b.roster.recover(now);
     assert_eq!(b.admit(2), None);
     assert_eq!(b.state("a"), "retrying");
-    let now = b.at(4);
-    assert!(b.roster.confirm(&id("a"), now).is_some());
+    assert!(b.confirm("a", 4));
 }
 
 #[test]
@@ -421,17 +334,8 @@ fn a_configured_host_whose_actor_ended_is_left_time_to_restart() {
     assert!(b.roster.commit(cycle, configure()));
     b.finish(cycle, CycleOutcome::Failed(CycleError::ActorEnded(ExitCause::Panicked)), 1);
     assert_eq!(b.state("a"), "retrying");
-    let now = b.at(4);
-    assert!(b.roster.confirm(&id("a"), now).is_some());
-    assert_eq!(b.state("a"), "serving");
-}
-
-#[test]
-fn an_updating_host_is_taken_as_soon_as_it_starts_again() {
-    let mut b = bench();
-    b.run("a", CycleOutcome::Updating, 0);
-    assert_eq!(b.answered("a", 1), SightingOutcome::Known);
-    assert_eq!(b.started("a", 9, 3, 3), SightingOutcome::Queued);
+    assert!(b.confirm("a", 4));
+    assert_eq!(b.state("a"), "left");
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use zeroize::Zeroizing;
 
-use super::tests::{MINUTE, configure, settings};
-use super::{Admission, AfterCycle, Roster, RosterEvent, Sighting, SightingOutcome};
+use super::{MINUTE, configure, settings};
+use crate::fleet::{Admission, AfterCycle, Roster, RosterEvent, Sighting, SightingOutcome, Standing};
 use crate::host::Resume;
 use crate::journal::{
     AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
@@ -71,7 +71,7 @@ impl Bench {
     }
 
     fn seen(&mut self, seconds: u64) -> SightingOutcome {
-        self.roster.notice(&id(), Sighting::Answered, self.at(seconds), 0.5)
+        self.roster.notice(&id(), Sighting::Answered, Standing::default(), self.at(seconds), 0.5)
     }
 
     fn pass(&mut self, seconds: u64) {
@@ -79,7 +79,9 @@ impl Bench {
     }
 
     fn state(&self) -> &'static str {
-        self.roster.get(&id()).map_or("gone", |entry| entry.state.name().name())
+        self.roster
+            .get(&id())
+            .map_or("gone", |entry| entry.state.name().map_or("left", crate::model::HostState::name))
     }
 }
 
@@ -168,12 +170,8 @@ fn the_wait_for_a_restarting_server_goes_on() {
         |since: i64| SavedState::Restarting { command, since_ms: since * 1000, began_ms: 980_000 };
     let mut b = Bench::restored(saved(restarting(RESTART - 5), 0, None), None);
     assert_eq!(b.seen(1), SightingOutcome::Known, "it is about to restart");
-    b.pass(114);
-    assert_eq!(b.state(), "restarting");
-    b.pass(115);
-    assert_eq!(b.state(), "unconfirmed");
-    assert!(b.roster.confirm(&id(), b.at(200)).is_some());
-    assert_eq!(b.state(), "serving");
+    assert_eq!(b.seen(114), SightingOutcome::Known);
+    assert!(matches!(b.seen(115), SightingOutcome::CameBack { .. }));
 }
 
 #[test]
@@ -182,7 +180,7 @@ fn a_host_that_updates_itself_is_left_alone_for_a_while() {
         saved(SavedState::Waiting, 0, None),
         Some(interrupted(Some(("update", RESTART - 2)))),
     );
-    assert_eq!(b.state(), "restarting");
+    assert_eq!(b.state(), "left");
     assert!(b.admit(0).is_none());
     assert_eq!(b.seen(9), SightingOutcome::Queued);
 }
@@ -193,13 +191,14 @@ fn what_is_remembered_is_restored_as_it_was() {
     let states = [
         SavedState::Retrying { since_ms, until_ms: 1_100_000, began_ms, deferred: true },
         SavedState::Restarting { command, since_ms, began_ms },
-        SavedState::Serving { since_ms, by_event: true },
-        SavedState::Unconfirmed { command, since_ms, began_ms },
+        SavedState::Serving { since_ms, by_event: false },
+        SavedState::Unconfirmed { command: LastCommand::Restart, since_ms, began_ms },
         SavedState::Failed { since_ms },
         SavedState::Waiting,
     ];
     for state in states {
-        let before = saved(state, 2, None);
+        let before =
+            saved(state, 2, matches!(state, SavedState::Unconfirmed { .. }).then_some(Unfinished::Restart));
         let b = Bench::restored(before.clone(), None);
         let clocks = Clocks { now: b.start, wall_ms: RESTART * 1000 };
         assert_eq!(b.roster.saved(&id(), clocks), Some(before));
@@ -256,7 +255,7 @@ fn a_host_that_started_anew_in_provisioning_mode_begins_anew() {
     b.roster.note_end(cycle, true, None);
     b.roster.finish(cycle, failed(Step::Configure), b.at(1), 0.5);
     let started = Sighting::Started { event: 8, stamp: 100, now: 100 };
-    b.roster.notice(&id(), started, b.at(200), 0.5);
+    b.roster.notice(&id(), started, Standing::default(), b.at(200), 0.5);
     assert_eq!(b.admit(201).unwrap().commitment.resume(), None);
 }
 
@@ -317,7 +316,7 @@ fn a_host_that_may_be_configured_is_not_forgotten_while_it_cannot_be_seen() {
         b
     };
     let mut b = gone(configure());
-    assert_eq!(b.state(), "unconfirmed");
+    assert_eq!(b.state(), "left");
     assert_eq!(b.seen(700), SightingOutcome::Queued);
     assert_eq!(b.admit(701).unwrap().commitment.resume(), Some(configure()));
     let mut b = gone(Resume::Restart { sent: true });
@@ -330,7 +329,7 @@ fn a_host_that_may_be_configured_is_not_forgotten_in_the_queue_either() {
     let restart = Resume::Restart { sent: true };
     let mut b =
         Bench::restored(saved(SavedState::Waiting, 0, Some(Unfinished::Restarted)), Some(interrupted(None)));
-    assert_eq!((b.admit(300).is_none(), b.state()), (true, "unconfirmed"));
+    assert_eq!((b.admit(300).is_none(), b.state()), (true, "left"));
     b.seen(310);
     assert_eq!(b.admit(311).unwrap().commitment.resume(), Some(restart));
 }
