@@ -1,6 +1,7 @@
 //! The actor that keeps the claims: opens and watches the bucket, renews claims, and takes over servers of other instances.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +51,8 @@ struct ClaimWorker {
     /// Revision of this instance's own `member` key.
     member_seq: Cell<u64>,
     trouble: RefCell<Option<String>>,
+    /// When each other instance last wrote its key. One that is paused does so too.
+    heard: RefCell<HashMap<String, Instant>>,
     /// Set if another instance with the same identity was seen: until when it may still be running.
     duplicate: Cell<Option<Instant>>,
 }
@@ -142,6 +145,7 @@ impl ClaimWorker {
                 }
                 Some(Subject::Member(name)) if name != *identity => {
                     self.shared.assignments().update_member(&name, &record, now);
+                    self.heard.borrow_mut().insert(name, now);
                 }
                 Some(Subject::Member(_)) | None => {}
             }
@@ -224,6 +228,11 @@ impl ClaimWorker {
                     }
                 }
             }
+            let is_silent = |_: &String, heard: &mut Instant| Some(heard.elapsed()) > self.ttl.get();
+            if self.heard.borrow_mut().extract_if(is_silent).count() > 0 {
+                // If the mailbox is full, each server is shown again with its next attempt.
+                let _ = fleet.noticed(SeenHost::InstanceGone);
+            }
             self.publish();
         }
     }
@@ -274,6 +283,7 @@ impl ClaimKeeper {
             member_seq: Cell::new(0),
             trouble: RefCell::new(Some("the bucket has not been opened yet".to_owned())),
             duplicate: Cell::new(None),
+            heard: RefCell::default(),
         };
         Self { worker: Rc::new(worker), ending: watch::Sender::new(0), _notice: notice }
     }

@@ -161,11 +161,7 @@ impl SeenPort for ClaimHandle {
                 self.shared.assignments().drop_kept(host);
                 ClaimAssignment::Ours
             }
-            SeenHost::Confirmed(_)
-            | SeenHost::Elsewhere(_)
-            | SeenHost::RetriedElsewhere(_)
-            | SeenHost::CalledBack(_)
-            | SeenHost::Returned(_) => ClaimAssignment::Ours,
+            _ => ClaimAssignment::Ours,
         };
         match assignment {
             ClaimAssignment::Ours => return self.shared.settings.fleet.noticed(seen),

@@ -37,10 +37,12 @@ pub enum SeenHost {
     Started(Identity, u64, i64),
     /// An event says that the host has started as an ordinary server.
     Serves(Identity),
-    /// The host has answered as a server, after a change or a loss.
+    /// The host's record has become `serving`.
     Confirmed(Identity),
     /// Another instance has tried the host, and will retry it.
     RetriedElsewhere(Identity),
+    /// Another instance has fallen silent, so nobody reports the hosts that it would retry.
+    InstanceGone,
     /// Another instance has provisioned the host.
     Elsewhere(Identity),
     /// The host was told to return to provisioning mode.

@@ -145,12 +145,6 @@ impl FleetKeeper {
             (identity, attempt, began, after)
         };
         self.report_to_rollout(&identity, &outcome);
-        if let AfterCycle::Done { serves } = after
-            && (serves || outcome == CycleOutcome::AlreadyServing)
-            && !self.records().ping_if_awaited(&identity)
-        {
-            self.records().seen_serving(&identity, serves);
-        }
         let clocks = self.clocks();
         let (journal, recorder) = (&self.settings.cycles.journal, &self.settings.cycles.recorder);
         let (retry_in, serves) = match after {

@@ -155,7 +155,7 @@ impl FleetKeeper {
 
     pub(super) fn host(&self, identity: &Identity) -> Option<HostView> {
         let Clocks { now, wall_ms } = self.clocks();
-        if let Some(entry) = self.roster().get(identity) {
+        if let Some(entry) = self.roster().get(identity).filter(|entry| !entry.is_hidden) {
             return Some(self.view(identity, entry, now));
         }
         let record = self.records().record(identity)?;

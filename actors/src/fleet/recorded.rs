@@ -52,29 +52,17 @@ impl FleetKeeper {
         roster: &Roster,
         mut each: impl FnMut(&Identity, HostState, Option<&str>),
     ) {
-        let (records, mut recorded) = (self.records(), 0);
-        let mut listed =
-            |host: &Identity, entry: Option<&RosterEntry>, state: Option<HostState>| match (entry, state) {
-                (Some(entry), _) => {
-                    each(host, shown_state(entry, || state), entry.failing().map(|failure| &*failure.cause))
-                }
-                (None, Some(state)) if records.knows_fleet() => each(host, state, None),
-                (None, _) => {}
-            };
-        records.read_states(|states| {
-            for (host, state) in states.iter() {
-                let entry = roster.get(host);
-                recorded += usize::from(entry.is_some());
-                listed(host, entry, Some(state));
+        let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
+        self.records().read_states(|records| {
+            for (host, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
+                let cause = entry.failing().map(|failure| &*failure.cause);
+                each(host, shown_state(entry, || records.get(host)), cause);
             }
-            // Only servers that have left are likely to have a record, so the others come first.
-            let (active, left) = (
-                roster.entries().filter(|(_, entry)| entry.state.name().is_some()),
-                roster.entries().filter(|(_, entry)| entry.state.name().is_none()),
-            );
-            let unrecorded = active.chain(left).filter(|(host, _)| !states.contains(host));
-            for (host, entry) in unrecorded.take(roster.len() - recorded) {
-                listed(host, Some(entry), None);
+            if self.records().knows_fleet() {
+                records
+                    .iter()
+                    .filter(|(host, _)| !is_listed(host))
+                    .for_each(|(host, state)| each(host, state, None));
             }
         });
     }

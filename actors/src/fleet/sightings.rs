@@ -1,4 +1,7 @@
 //! What the keeper does with news about a server.
+//!
+//! The roster never decides that a server serves. A startup event goes to the records (`Serves`), and they report back when they
+//! have confirmed the server (`Confirmed`).
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +9,7 @@ use actix::Context;
 use quartermaster_proto::choria::Identity;
 use rand::RngExt as _;
 
-use super::{FleetKeeper, ServerState, Sighting, SightingOutcome, Standing, now};
+use super::{FleetKeeper, RosterEntry, ServerState, Sighting, SightingOutcome, Standing, now};
 use crate::discovery::SeenHost;
 use crate::host::StopCycle;
 use crate::model::{CycleError, CycleOutcome, HostState};
@@ -15,7 +18,6 @@ impl FleetKeeper {
     pub(super) fn notice(&mut self, seen: SeenHost, ctx: &mut Context<Self>) {
         let now = now();
         let has_changed = match seen {
-            SeenHost::Answered(host) => self.seen_waiting(&host, Sighting::Answered, now),
             SeenHost::Started(host, event, stamp) => {
                 let wall = (self.settings.cycles.wall_ms)().div_euclid(1000);
                 self.seen_waiting(&host, Sighting::Started { event, stamp, now: wall }, now)
@@ -24,7 +26,9 @@ impl FleetKeeper {
                 self.roster().returned(&host, now);
                 true
             }
-            SeenHost::Returned(host) => self.seen_waiting(&host, Sighting::Answered, now),
+            SeenHost::Answered(host) | SeenHost::Returned(host) => {
+                self.seen_waiting(&host, Sighting::Answered, now)
+            }
             SeenHost::CalledBack(host) => {
                 if self.is_called(&host) {
                     self.roster().called_back(&host, now);
@@ -32,20 +36,17 @@ impl FleetKeeper {
                 self.save_server(&host);
                 true
             }
-            // Events can be forged. If a ping can tell, `Confirmed` follows.
-            SeenHost::Serves(host) if self.records().ping_if_awaited(&host) => false,
-            SeenHost::Serves(host) => self.started_serving(&host, now) || self.drop_if_serving(&host),
-            SeenHost::Confirmed(host) if self.has_left(&host) && !self.records().is_changed_here(&host) => {
-                false
+            SeenHost::Serves(host) => {
+                let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
+                self.records().announced(&host, may_have_left);
+                self.drop_if_serving(&host)
             }
-            SeenHost::Confirmed(host) => self.confirmed(&host, now) || self.drop_if_serving(&host),
+            SeenHost::Confirmed(host) => self.confirmed(&host, now),
             SeenHost::Elsewhere(host) => self.provisioned_elsewhere(&host),
-            SeenHost::RetriedElsewhere(host) => {
-                let is_removed = self.roster().retried_elsewhere(&host, now);
-                if is_removed {
-                    self.save_server(&host);
-                }
-                is_removed
+            SeenHost::RetriedElsewhere(host) => self.roster().retried_elsewhere(&host),
+            SeenHost::InstanceGone => {
+                self.roster().show_all();
+                true
             }
         };
         if has_changed {
@@ -56,10 +57,6 @@ impl FleetKeeper {
     fn is_called(&self, host: &Identity) -> bool {
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
         is_responsible && self.records().expects(host)
-    }
-
-    fn has_left(&self, host: &Identity) -> bool {
-        self.roster().get(host).is_some_and(|entry| entry.state.name().is_none())
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
@@ -73,9 +70,12 @@ impl FleetKeeper {
         let (served_for, sees_restarts) = (self.records().served_for(host), self.records().sees_restarts());
         let standing = Standing { served_for, sees_restarts };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
+        if outcome == SightingOutcome::Queued {
+            self.records().queued(host);
+        }
         match outcome {
             SightingOutcome::Queued if sighting == Sighting::Answered => {
-                recorder.host_discovered(host.as_str())
+                recorder.host_discovered(host.as_str());
             }
             SightingOutcome::Queued => recorder.host_announced(host.as_str()),
             SightingOutcome::QueueFull => {
@@ -99,24 +99,16 @@ impl FleetKeeper {
         true
     }
 
-    /// Handles a startup event of a running server that no ping checks. It only counts if this instance has waited for it.
-    fn started_serving(&self, host: &Identity, now: Instant) -> bool {
-        if self.has_left(host) && self.records().served_for(host).is_some() {
+    /// Handles a server whose record has become `serving`. Returns whether the roster has changed.
+    fn confirmed(&mut self, host: &Identity, now: Instant) -> bool {
+        let row = |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
+        let before = row(self);
+        if matches!(before, Some((ServerState::Left { .. }, _))) && !self.records().is_changed_here(host) {
             return false;
         }
-        let is_confirmed = self.confirmed(host, now);
-        if is_confirmed {
-            self.records().seen_serving(host, true);
-        }
-        is_confirmed
-    }
-
-    fn confirmed(&self, host: &Identity, now: Instant) -> bool {
-        let saved =
-            |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
-        let before = saved(self);
-        let Some(took) = self.roster().confirm(host, now) else { return false };
-        if saved(self) != before {
+        let took = self.roster().confirm(host, now);
+        let Some(took) = took else { return self.drop_if_serving(host) };
+        if row(self) != before {
             self.save_server(host);
         }
         self.settings.cycles.recorder.host_confirmed(host.as_str(), took);

@@ -59,7 +59,9 @@ impl Rollout {
         let is_changing = record.is_some_and(|record| match record.phase() {
             RecordPhase::Configuring => record.is_in_cycle() || is_configured,
             RecordPhase::Restarting => is_refused_restart,
-            RecordPhase::Lost => *outcome == CycleOutcome::Provisioned && !record.called_back,
+            RecordPhase::Lost | RecordPhase::Unverified => {
+                *outcome == CycleOutcome::Provisioned && !record.called_back
+            }
             _ => false,
         });
         if is_changing {
@@ -70,6 +72,9 @@ impl Rollout {
                 _ => RecordEvent::Unchanged,
             };
             self.apply(state, host, event);
+        }
+        if *outcome == CycleOutcome::AlreadyServing && !self.check_soon(state, host) {
+            self.believe_serving(state, host);
         }
         let phase = state.records.get(host).filter(|record| record.called_back).map(ServerRecord::phase);
         if let CycleOutcome::Failed(error) = outcome
@@ -103,25 +108,52 @@ impl Rollout {
         }
     }
 
-    /// Handles a server that says that it serves, in a reply or `by_event`, and that no ping checks.
-    pub(crate) fn seen_serving(&self, host: &Identity, by_event: bool) {
+    /// Handles a server in provisioning mode that has entered the queue.
+    pub(crate) fn queued(&self, host: &Identity) {
         let state = &mut *self.lock();
-        state.has_seen_restart |= by_event;
+        // No ping shows that it is back from its update.
+        if !self.sees_servers() && state.records.phase(host) == Some(RecordPhase::Called) {
+            self.apply(state, host, RecordEvent::Unseen);
+        }
+    }
+
+    /// Handles an event that says that a server is running. Events can be forged, so one is only believed if no ping can tell,
+    /// and if the server was expected: by its record, or by the roster (`may_have_left`).
+    pub(crate) fn announced(&self, host: &Identity, may_have_left: bool) {
+        let state = &mut *self.lock();
+        if self.check_soon(state, host) {
+            return;
+        }
+        let phase = state.records.phase(host);
+        let is_expected = match phase {
+            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.sees_servers() => true,
+            // Otherwise an event could end a pause.
+            Some(RecordPhase::Lost) => false,
+            _ => may_have_left,
+        };
+        if is_expected {
+            state.has_seen_restart = true;
+            self.believe_serving(state, host);
+            if matches!(phase, None | Some(RecordPhase::Serving)) {
+                self.tell_fleet(SeenHost::Confirmed(host.clone()));
+            }
+        }
+    }
+
+    fn believe_serving(&self, state: &mut RolloutState, host: &Identity) {
         match state.records.phase(host) {
             Some(RecordPhase::Serving) => {}
             None if state.records.is_full() => {}
             // The next census finds out whether it is true.
             None if self.sees_servers() => {
-                drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms()))))
+                drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms()))));
             }
             _ => self.apply(state, host, RecordEvent::Answered),
         }
     }
 
-    /// Handles an event that says that a server is running. Events can be forged, so if the server is awaited, it is pinged, and
-    /// this returns true.
-    pub(crate) fn ping_if_awaited(&self, running: &Identity) -> bool {
-        let state = &mut *self.lock();
+    /// Plans a ping if the server is awaited and can be pinged. Returns whether it is.
+    fn check_soon(&self, state: &mut RolloutState, running: &Identity) -> bool {
         let host = state.records.recorded_name(running).clone();
         let Some(record) = self.settings.servers.as_ref().and(state.records.get(&host)) else { return false };
         let (is_own, phase) = (self.is_own(record), record.phase());

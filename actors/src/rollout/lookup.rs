@@ -30,8 +30,8 @@ impl RecordedStates<'_> {
         self.0.iter().map(|(host, record)| (host, record.phase().state()))
     }
 
-    pub fn contains(&self, host: &Identity) -> bool {
-        self.0.contains_key(host)
+    pub fn get(&self, host: &Identity) -> Option<HostState> {
+        self.0.get(host).map(|record| record.phase().state())
     }
 }
 

@@ -207,11 +207,8 @@ impl Rollout {
 
     /// Changes a server's record, and stores it.
     fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
-        self.apply_at(state, host, event, self.now_ms());
-    }
-
-    fn apply_at(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent, at: i64) {
-        let mut record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, at);
+        let mut record =
+            state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
         // Without the login `fleet`, no server may ever be confirmed, so it only holds its slot while it is configured.
         if let Some(record) = record.as_mut().filter(|_| !self.sees_servers()) {
             record.slot = record.slot.filter(|_| record.phase() == RecordPhase::Configuring);
@@ -239,9 +236,7 @@ impl Rollout {
     ) -> Option<ServerRecord> {
         let old = state.records.set(host, record);
         state.silent.remove(host);
-        let was_awaited =
-            old.as_ref().is_some_and(|old| old.phase().is_pending() || old.phase().is_stranded());
-        if was_awaited && self.sees_servers() && state.records.phase(host) == Some(RecordPhase::Serving) {
+        if old.as_ref().zip(state.records.get(host)).is_some_and(|(old, new)| new.confirms(old)) {
             self.tell_fleet(SeenHost::Confirmed(host.clone()));
         }
         self.records_changed.send_replace(());
@@ -269,7 +264,7 @@ impl Rollout {
                 self.settings.journal.delete(&format!("{}{host}", store::RECORD));
             }
             Some(record) if record.phase() == RecordPhase::Serving => {
-                self.apply(state, host, RecordEvent::Unseen)
+                self.apply(state, host, RecordEvent::Unseen);
             }
             _ => {}
         }

@@ -232,6 +232,14 @@ impl ServerRecord {
         self.called_back || (is_open && self.change.as_ref().is_some_and(|change| change.is_renewal))
     }
 
+    /// Whether the server has come into service since `old`. A change that was cancelled only brings back an earlier record.
+    pub(super) fn confirms(&self, old: &Self) -> bool {
+        let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
+        was_open
+            && self.phase() == RecordPhase::Serving
+            && (self.change == old.change || self.since > old.since)
+    }
+
     /// The record after an event at this Unix time in milliseconds. `None` if nothing is left to know of the server.
     pub(super) fn after(&self, event: RecordEvent, now: i64) -> Option<Self> {
         let version = self.version.saturating_add(1);
@@ -293,7 +301,11 @@ impl ServerRecord {
                 (RecordPhase::Called, Self { credential, called_back, slot: self.slot, token: None, ..same })
             }
             RecordEvent::Configured => (RecordPhase::Restarting, Self { slot: self.slot, ..same }),
-            RecordEvent::Unseen => (RecordPhase::Unverified, same),
+            RecordEvent::Unseen => {
+                // An update says nothing about the revision.
+                let change = self.change.clone().filter(|_| self.phase() != RecordPhase::Called);
+                (RecordPhase::Unverified, Self { change, ..same })
+            }
             RecordEvent::Returned(why) => {
                 (RecordPhase::Returned, Self { failure: Some(why), seen: now, ..same })
             }

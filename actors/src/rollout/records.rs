@@ -44,7 +44,7 @@ pub(super) struct RecordTable {
 
 impl RecordTable {
     pub fn new(brakes: Brakes, schedule: RenewalSchedule, is_blind: bool) -> Self {
-        Self { brakes, schedule, is_blind, ..Self::default() }
+        Self { is_blind, brakes, schedule, ..Self::default() }
     }
 
     pub fn get(&self, host: &Identity) -> Option<&ServerRecord> {
@@ -130,7 +130,8 @@ impl RecordTable {
         let mut admission = new.as_ref().and_then(ChangeResult::of_admission);
         match new.as_ref().map(ServerRecord::phase).filter(|_| self.is_blind) {
             Some(RecordPhase::Restarting) => {
-                admission.iter_mut().for_each(|result| result.outcome = ChangeOutcome::Confirmed)
+                admission =
+                    admission.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result });
             }
             Some(RecordPhase::Called) => admission = None,
             _ => {}

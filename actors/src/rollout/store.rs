@@ -71,18 +71,19 @@ impl Rollout {
         }
         let state = &mut *self.lock();
         let phase = state.records.phase(host);
-        match row {
-            SavedState::Serving { since_ms, by_event }
-                if phase.is_none_or(|phase| phase == RecordPhase::Unverified) =>
-            {
+        let (event, at) = match (row, phase) {
+            (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
                 state.has_seen_restart |= by_event;
-                self.apply_at(state, host, RecordEvent::Answered, since_ms);
+                (RecordEvent::Answered, since_ms)
             }
-            SavedState::Restarting { command: LastCommand::Restart, since_ms, .. } if phase.is_none() => {
-                self.apply_at(state, host, RecordEvent::Configured, since_ms);
+            (SavedState::Restarting { command: LastCommand::Restart, since_ms, .. }, None) => {
+                (RecordEvent::Configured, since_ms)
             }
-            _ => {}
-        }
+            _ => return,
+        };
+        let record = state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, at);
+        let old = state.records.set(host, record);
+        self.store(state, host, old.as_ref());
     }
 
     fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {

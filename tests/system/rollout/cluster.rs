@@ -338,6 +338,9 @@ async fn instance_leaves_a_broker_without_peers() {
     member.connect_to(&[alone.url(), site.broker.url(), third.url()]);
     member.start();
     member.process().ready().await;
+    // Brokers that are killed while they create a stream may never accept a write to it again.
+    let _first = site.servers("db", 1, |_| ()).await;
+    eventually("the streams are in use", || member.process().fleet("serving") == 1).await;
     site.broker.stop();
     third.stop();
     alone.stop();

@@ -1,6 +1,7 @@
 //! Tests that the page and the HTTP API of every instance show the whole fleet of a cluster.
 
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 
 use quartermaster_lab::emulate::Fleet;
 use quartermaster_testkit::wait::eventually_equals;
@@ -93,6 +94,32 @@ async fn every_instance_shows_and_retries_all_servers() {
         "{body}"
     );
     db.wait_until_all_provisioned(crate::support::site::PATIENCE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn server_that_both_retry_counts_once() {
+    let (site, dir) = site();
+    site.helper_also("exit 3");
+    let yaml = format!("cluster: {{mode: shared, ttl: 5s}}\nretry: {{first: 10m}}\n{FLEET_LOGIN}");
+    let mut members = members(&site, &dir, 2, &yaml);
+    share(&mut members).await;
+    let _fleet = site.servers("db", 6, |settings| settings.lock_time = Duration::from_secs(1)).await;
+    // The other instance takes its turn when the claim has expired.
+    for member in &mut members {
+        eventually("each has tried all", || member.process().fleet("failed_total") == 6).await;
+    }
+    let counts = |member: &Member| {
+        json!([
+            get(member, "/api/v1/status")["fleet"]["retrying"],
+            get(member, "/api/v1/overview")["failures"][0]["hosts"],
+            get(member, "/api/v1/hosts?most=2")["total"],
+        ])
+    };
+    for member in &members {
+        eventually_equals(json!([6, 6, 6]), || async { counts(member) }).await;
+    }
+    members[1].kill();
+    eventually_equals(json!([6, 6, 6]), || async { counts(&members[0]) }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -92,20 +92,17 @@ impl Roster {
     /// or nothing that this instance has sent explains it.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
-        let (must_undo, must_continue) = (entry.must_undo(), entry.must_continue());
+        let (must_undo, may_have_left) = (entry.must_undo(), entry.may_have_left());
         let began = match &mut entry.state {
             ServerState::Left {
                 how: Departure::Told(LastCommand::ShutDown) | Departure::Reported, ..
             } => return None,
-            // Its provider steps wait for the next discovery.
-            ServerState::Left { .. } if must_undo => return None,
-            ServerState::Left { began, .. } => *began,
-            // The reply to `configure` or to the restart was lost or late, but the server has restarted.
-            ServerState::Retrying { began, .. } | ServerState::Failed { since: began } if !must_undo => {
+            // Otherwise its provider steps wait for the next discovery.
+            ServerState::Left { began, .. } if !must_undo => *began,
+            ServerState::Retrying { began, .. } | ServerState::Failed { since: began } if may_have_left => {
                 *began
             }
-            // The cycle is still waiting for the reply to the restart.
-            ServerState::Provisioning { serves, .. } if must_continue => {
+            ServerState::Provisioning { serves, .. } if may_have_left => {
                 *serves = true;
                 return None;
             }
@@ -187,6 +184,15 @@ impl Roster {
 }
 
 impl RosterEntry {
+    /// Whether it could be serving although its cycle has not said so: a reply was lost or is late, or another provisioner has it.
+    pub(crate) fn may_have_left(&self) -> bool {
+        match self.state {
+            ServerState::Provisioning { .. } => self.must_continue(),
+            ServerState::Retrying { .. } | ServerState::Failed { .. } => !self.must_undo(),
+            ServerState::Waiting { .. } | ServerState::Left { .. } => false,
+        }
+    }
+
     fn reappearance(
         &self,
         standing: Standing,
@@ -196,37 +202,36 @@ impl RosterEntry {
     ) -> Reappearance {
         use Reappearance::{CameBack, Continues, Leaving, New};
         let ServerState::Left { how, since, .. } = self.state else { return Leaving };
-        let (left_for, has_started) = (now.saturating_duration_since(since), self.announced_return.is_some());
+        let left_for = now.saturating_duration_since(since);
+        // How long after it left it has announced a start in provisioning mode.
+        let started_after = self.announced_return.map(|at| at.saturating_duration_since(since));
         let is_unfinished = self.must_continue() && unseen_for < UNFINISHED_GRACE;
-        // The record of a server that has just left may still be that of its previous life.
-        let served_for = standing.served_for.map(|time| time.min(left_for));
-        match (how, served_for) {
-            (Departure::Told(LastCommand::ShutDown), _) => Leaving,
-            (Departure::Told(LastCommand::Reprovision), _) => Continues,
-            (Departure::Told(LastCommand::Update), _) if left_for < UPDATE_GRACE => Leaving,
-            (Departure::Told(LastCommand::Update), _) => Continues,
-            (_, Some(time)) if time < RESTART_GRACE && !has_started => Leaving,
-            (_, Some(_)) | (Departure::Reported, None) => New,
-            (Departure::Vanished, None) if is_unfinished => Continues,
-            (Departure::Vanished, None) => New,
-            (Departure::Told(LastCommand::Restart), None) => {
-                // A server that stays in provisioning mode says so right after its restart. One that says so later has been
-                // serving, if this instance can't see that.
-                let has_started_late =
-                    self.announced_return >= Some(since + RESTART_GRACE.min(confirm_within));
-                if has_started_late && !standing.sees_restarts && !self.must_continue() {
-                    New
-                } else if !has_started && is_unfinished && left_for >= RESTART_GRACE {
-                    // The restart was sent without a reply, and did not reach the server.
-                    Continues
-                } else if !has_started && left_for < confirm_within.max(RESTART_GRACE) {
-                    Leaving
-                } else if left_for < confirm_within + COMES_BACK_WITHIN {
-                    CameBack
-                } else {
-                    New
-                }
+        match (how, standing.served_for, started_after) {
+            (Departure::Told(LastCommand::ShutDown), ..) => Leaving,
+            (Departure::Told(LastCommand::Update), ..) if left_for < UPDATE_GRACE => Leaving,
+            (Departure::Told(LastCommand::Update | LastCommand::Reprovision), ..) => Continues,
+
+            // It has served. The answer may have been sent before that.
+            (_, Some(served_for), None) if served_for.min(left_for) < RESTART_GRACE => Leaving,
+            (_, Some(_), _) | (Departure::Reported, ..) => New,
+
+            (Departure::Vanished, ..) if is_unfinished => Continues,
+            (Departure::Vanished, ..) => New,
+
+            // It was told to restart, and is not confirmed. One that stays in provisioning mode says so at once. One that says so
+            // later has been serving, if this instance can't see that.
+            (_, None, Some(after))
+                if after >= RESTART_GRACE.min(confirm_within)
+                    && !standing.sees_restarts
+                    && !self.must_continue() =>
+            {
+                New
             }
+            // The restart was sent without a reply, and did not reach it.
+            (_, None, None) if is_unfinished && left_for >= RESTART_GRACE => Continues,
+            (_, None, None) if left_for < confirm_within.max(RESTART_GRACE) => Leaving,
+            (_, None, _) if left_for < confirm_within + COMES_BACK_WITHIN => CameBack,
+            (_, None, _) => New,
         }
     }
 }

@@ -115,6 +115,8 @@ pub struct RosterEntry {
     pub steps: Option<StepLog>,
     /// True if `Counts::pending_undo` includes this server.
     pub(super) counted: bool,
+    /// Another instance has tried it since this one did, and reports it. See `elsewhere.rs`.
+    pub is_hidden: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,
     /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it, and anyone
@@ -136,6 +138,7 @@ impl RosterEntry {
             commitment: Commitment::default(),
             steps: None,
             counted: false,
+            is_hidden: false,
             due: None,
             answered: false,
             announced_return: None,
@@ -188,8 +191,11 @@ impl RosterEntry {
         self.history.failure.as_deref().filter(|failure| failure.cause != AttemptFailure::DEFERRED)
     }
 
-    /// Why the server is retrying or failed. `None` in other states.
+    /// Why the server is retrying or failed. `None` in other states, and if another instance reports it.
     pub fn failing(&self) -> Option<&AttemptFailure<Instant>> {
+        if self.is_hidden {
+            return None;
+        }
         self.last_failure()
             .filter(|_| matches!(self.state.name(), Some(HostState::Retrying | HostState::Failed)))
     }

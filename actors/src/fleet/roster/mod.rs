@@ -3,6 +3,7 @@
 //! A server is added before its first remote call. It has one entry and one state, so it can't be queued twice.
 
 mod departures;
+mod elsewhere;
 mod entry;
 mod operator;
 mod outcomes;
@@ -80,6 +81,8 @@ pub struct Roster {
     /// How many keepers have taken over this roster.
     keepers: u64,
     counts: Counts,
+    /// The part of `counts` that another instance reports.
+    hidden: Counts,
     /// Number of cycles that wait for the first answer of a server known only from its startup event.
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
@@ -102,6 +105,7 @@ impl Roster {
             next_cycle: 1,
             keepers: 0,
             counts: Counts::default(),
+            hidden: Counts::default(),
             first_contacts: 0,
             departed: VecDeque::new(),
             removed: Vec::new(),
@@ -117,8 +121,12 @@ impl Roster {
     }
 
     /// Number of servers per state. All that have left provisioning mode count as `restarting`.
-    pub const fn counts(&self) -> Counts {
-        self.counts
+    pub fn counts(&self) -> Counts {
+        let mut counts = self.counts;
+        for state in HostState::ALL {
+            *counts.of_mut(state) -= self.hidden.of(state);
+        }
+        counts
     }
 
     pub fn get(&self, identity: &Identity) -> Option<&RosterEntry> {
@@ -235,29 +243,17 @@ impl Roster {
     /// Removes and returns all servers that wait for an attempt. Called when this instance loses leadership.
     pub(crate) fn forget_idle(&mut self, now: Instant) -> Vec<Identity> {
         let idle = self.hosts.iter().filter(|(_, entry)| entry.is_idle());
-        let mut gone: Vec<_> = idle.map(|(identity, _)| identity.clone()).collect();
-        gone.retain(|identity| self.hand_over(identity, now));
-        gone
-    }
-
-    /// Removes a server that waits for a retry, because another instance has tried it since and will retry it.
-    pub(crate) fn retried_elsewhere(&mut self, identity: &Identity, now: Instant) -> bool {
-        let waits = |entry: &RosterEntry| {
-            matches!(entry.state, ServerState::Retrying { .. } | ServerState::Failed { .. })
-                && !entry.must_undo()
-        };
-        self.hosts.get(identity).is_some_and(waits) && self.hand_over(identity, now)
-    }
-
-    /// Leaves a server to another instance. Returns false if it stays, because this one has to undo its provider steps later.
-    fn hand_over(&mut self, identity: &Identity, now: Instant) -> bool {
-        let stays = self.resume_with_undo(identity);
-        if stays {
-            self.set_retrying(identity, now, self.settings.interval, now);
-        } else {
-            self.remove(identity);
+        let mut gone = Vec::new();
+        for identity in idle.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
+            // It stays if this instance has to undo its provider steps later.
+            if self.resume_with_undo(&identity) {
+                self.set_retrying(&identity, now, self.settings.interval, now);
+            } else {
+                self.remove(&identity);
+                gone.push(identity);
+            }
         }
-        !stays
+        gone
     }
 
     pub(crate) fn host_of(&self, cycle: u64) -> Option<&Identity> {
@@ -302,6 +298,7 @@ impl Roster {
     fn set(&mut self, identity: &Identity, state: ServerState, due: Option<Instant>) {
         self.uncount(identity);
         let Some(entry) = self.hosts.get_mut(identity) else { return };
+        entry.is_hidden &= !matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. });
         entry.state = state;
         entry.due = due;
         self.count(identity);
@@ -349,7 +346,9 @@ impl Roster {
             self.counts.pending_undo += 1;
             self.counts.undecided += usize::from(matches!(entry.state, ServerState::Failed { .. }));
         }
-        *self.counts.of_mut(entry.state.name().unwrap_or(HostState::Restarting)) += 1;
+        let state = entry.state.name().unwrap_or(HostState::Restarting);
+        *self.counts.of_mut(state) += 1;
+        *self.hidden.of_mut(state) += usize::from(entry.is_hidden);
         let (silent, first_contacts) = entry.contact_flags();
         self.counts.silent += usize::from(silent);
         self.first_contacts += usize::from(first_contacts);
@@ -368,7 +367,9 @@ impl Roster {
             self.queue.remove(position);
         }
         entry.uncount(&mut self.counts);
-        *self.counts.of_mut(entry.state.name().unwrap_or(HostState::Restarting)) -= 1;
+        let state = entry.state.name().unwrap_or(HostState::Restarting);
+        *self.counts.of_mut(state) -= 1;
+        *self.hidden.of_mut(state) -= usize::from(entry.is_hidden);
         let (silent, first_contacts) = entry.contact_flags();
         self.counts.silent -= usize::from(silent);
         self.first_contacts -= usize::from(first_contacts);

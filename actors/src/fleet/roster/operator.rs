@@ -6,7 +6,7 @@ use std::time::Instant;
 use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
-use super::{ContactPhase, Roster, RosterEntry, ServerState};
+use super::{Roster, RosterEntry, ServerState};
 use crate::fleet::ForgetOutcome;
 use crate::journal::AttemptFailure;
 
@@ -47,10 +47,6 @@ impl Roster {
         (hosts.into_iter().take(most).map(|(identity, _)| identity.clone()).collect(), undecided.len())
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.hosts.len()
-    }
-
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Identity, &RosterEntry)> {
         self.hosts.iter()
     }
@@ -73,15 +69,6 @@ impl Roster {
             self.enqueue(identity, now, Priority::Retry);
         }
         true
-    }
-
-    /// Removes a server that another instance has provisioned, unless it has answered a cycle here. Returns the cycle that has
-    /// waited in vain, which no longer belongs to the roster.
-    pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
-        let entry = self.hosts.get(identity)?;
-        let is_at_work = matches!(entry.state, ServerState::Provisioning { phase, .. }
-            if phase == ContactPhase::Talking || entry.commitment.resume().is_some());
-        if is_at_work { None } else { self.forget(identity).1 }
     }
 
     /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns the number

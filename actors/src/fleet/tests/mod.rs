@@ -210,12 +210,15 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
 }
 
 #[test]
-fn retry_by_another_instance_ends_ours() {
+fn server_retried_elsewhere_is_hidden_until_our_attempt() {
     let mut b = bench();
     b.run("a", failed(), 0);
-    b.answered("b", 1);
-    assert_eq!(["a", "b"].map(|host| b.roster.retried_elsewhere(&id(host), b.start)), [true, false]);
-    assert_eq!((b.state("a"), b.state("b")), ("gone", "waiting"));
+    assert!(b.roster.retried_elsewhere(&id("a")));
+    b.pass(60);
+    assert_eq!((b.roster.counts(), b.roster.failing().len()), (Counts::default(), 0));
+    let (_, cycle) = b.admit(60).unwrap();
+    assert_eq!(b.finish(cycle, failed(), 60), AfterCycle::Retry { retry_in: Some(2 * MINUTE) });
+    assert_eq!((b.roster.counts().retrying, b.roster.failing().len()), (1, 1));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 mod brakes;
+mod events;
 mod recovery;
 
 use futures::future::BoxFuture;
@@ -177,7 +178,7 @@ impl Site {
         if !is_broken && !self.world().bad.contains(&position) {
             self.world().serving.insert(host.clone(), token);
         }
-        rollout.ping_if_awaited(&host);
+        rollout.announced(&host, false);
     }
 
     fn retry(&self, host: Identity) {

@@ -1,0 +1,118 @@
+//! What startup events and the ends of cycles do to a record, and what the fleet is told.
+
+use super::*;
+use crate::discovery::{SeenHost, SeenPort};
+use crate::model::HostState;
+
+#[derive(Default)]
+struct Confirmations(Mutex<usize>);
+
+impl SeenPort for Confirmations {
+    fn noticed(&self, seen: SeenHost) -> Result<(), quartermaster_runtime::supervise::SendRefused> {
+        *self.0.lock().unwrap() += usize::from(matches!(seen, SeenHost::Confirmed(_)));
+        Ok(())
+    }
+}
+
+/// An instance without the login `fleet`, whose cycle is about to configure one server.
+async fn configuring() -> Site {
+    let site = Site::start(|settings| settings.servers = None);
+    let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
+    assert!(site.rollout().take_slot(&host(1), change).await);
+    site
+}
+
+fn no_reply() -> CycleOutcome {
+    let (step, kind) = (Step::Restart, CallFailure::NoReply);
+    CycleOutcome::Failed(CycleError::Call { step, tries: 3, reason: "no reply".into(), kind })
+}
+
+#[test]
+fn refused_call_is_no_confirmation() {
+    simulate(async {
+        let confirmations = Arc::new(Confirmations::default());
+        let site = Site::start(|settings| settings.fleet = confirmations.clone());
+        site.provision(0..1, MINUTE).await;
+        site.world().refusing = [host(0)].into();
+        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        sleep(MINUTE).await;
+        assert_eq!((site.world().calls.len(), *confirmations.0.lock().unwrap()), (1, 1));
+    });
+}
+
+#[test]
+fn event_before_lost_reply_keeps_the_expiry() {
+    simulate(async {
+        let site = configuring().await;
+        site.rollout().announced(&host(1), true);
+        site.rollout().cycle_ended(&host(1), &no_reply(), false);
+        let record = site.rollout().record(&host(1)).unwrap();
+        assert_eq!((record.state, record.credential.unwrap().expires), (HostState::Serving, START + YEAR));
+    });
+}
+
+#[test]
+fn late_restart_is_awaited_again() {
+    simulate(async {
+        let site = configuring().await;
+        site.rollout().cycle_ended(&host(1), &no_reply(), true);
+        sleep(3 * MINUTE).await;
+        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
+        site.rollout().cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
+    });
+}
+
+#[test]
+fn events_confirm_neither_update_nor_loss() {
+    simulate(async {
+        let site = configuring().await;
+        site.rollout().cycle_ended(&host(1), &CycleOutcome::Updating, false);
+        site.rollout().announced(&host(1), false);
+        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
+
+        let site = configuring().await;
+        site.rollout().cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().came_back(&host(1));
+        site.rollout().announced(&host(1), true);
+        assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
+    });
+}
+
+#[test]
+fn updated_server_is_not_missed_while_it_waits() {
+    for (returns, missed) in [(true, 0), (false, 1)] {
+        simulate(async {
+            let site = configuring().await;
+            site.rollout().cycle_ended(&host(1), &CycleOutcome::Updating, false);
+            if returns {
+                site.rollout().queued(&host(1));
+            }
+            sleep(3 * MINUTE).await;
+            let metrics = String::from_utf8(site.rollout().settings.recorder.render().unwrap()).unwrap();
+            let line = metrics
+                .lines()
+                .find(|line| line.starts_with("quartermaster_hosts_unconfirmed_total"))
+                .unwrap();
+            assert!(line.ends_with(&format!(" {missed}")), "{line}");
+        });
+    }
+}
+
+#[test]
+fn released_server_keeps_only_its_expiry() {
+    simulate(async {
+        let site = configuring().await;
+        assert!(site.rollout().take_slot(&host(2), PlannedChange::default()).await);
+        for host in [host(1), host(2)] {
+            site.rollout().cycle_ended(&host, &CycleOutcome::Provisioned, false);
+            site.rollout().announced(&host, false);
+            assert_eq!(site.rollout().state(&host), Some(HostState::Serving));
+            site.rollout().release(&host);
+        }
+        assert_eq!(
+            [1, 2].map(|number| site.rollout().state(&host(number))),
+            [Some(HostState::Unconfirmed), None]
+        );
+    });
+}
