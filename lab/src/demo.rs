@@ -74,6 +74,7 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
         servers: args.servers,
         workers: args.workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from)),
         connections: args.connections,
+        instances: 1,
         network: args.network.clone().unwrap_or_else(|| "plain".to_owned()),
         helper: args.helper.clone().unwrap_or_else(|| "sample".to_owned()),
         fault: args.fault.clone(),

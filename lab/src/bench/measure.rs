@@ -9,6 +9,7 @@ use tokio::process::{ChildStdout, Command};
 use tokio::time::Instant;
 
 use super::figures::{Consumption, RunFigures};
+use super::files::{filled, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
 use super::{BenchSetting, StagingMode};
 use crate::emulate::{
@@ -44,16 +45,29 @@ pub(crate) struct BenchPrograms {
 pub(crate) struct Children {
     pub(super) broker: Option<ChildProcess>,
     pub(crate) provisioner: Option<ChildProcess>,
+    /// The other instances of a cluster.
+    pub(super) peers: Vec<ChildProcess>,
     pub(super) fleet: Option<ChildProcess>,
     lone: Option<ChildProcess>,
 }
 
 impl Children {
     pub(crate) async fn stop(&mut self) {
-        let children = [&mut self.lone, &mut self.fleet, &mut self.provisioner, &mut self.broker];
-        for running in children.into_iter().flatten() {
+        let fleets = [&mut self.lone, &mut self.fleet].into_iter().flatten();
+        let others = [&mut self.provisioner, &mut self.broker].into_iter().flatten();
+        for running in fleets.chain(&mut self.peers).chain(others) {
             running.stop(GRACE).await;
         }
+    }
+
+    /// The usage of all instances together, and that of the broker.
+    fn usage(&self) -> [Usage; 2] {
+        let mut all = usage(self.provisioner.as_ref());
+        for peer in self.peers.iter().filter_map(ChildProcess::usage) {
+            (all.cpu, all.children_cpu) = (all.cpu + peer.cpu, all.children_cpu + peer.children_cpu);
+            all.peak_kib = all.peak_kib.zip(peer.peak_kib).map(|(all, peer)| all + peer);
+        }
+        [all, usage(self.broker.as_ref())]
     }
 }
 
@@ -123,7 +137,7 @@ impl BenchRun<'_> {
             self.warm_up(network).await?;
             probe.ask().await;
             probe.forget();
-            let before = [children.provisioner.as_ref(), children.broker.as_ref()].map(usage);
+            let before = children.usage();
             let fleet = self.start_fleet(network, children)?;
             self.follow(fleet, probe, before, network, children).await
         }
@@ -185,6 +199,9 @@ impl BenchRun<'_> {
         if setting.state && self.other.is_none() {
             set_key(&network.config, "state_dir", &self.dir.join("state").to_string_lossy().into())?;
         }
+        if self.instances() > 1 {
+            set_key(&network.config, "cluster", &serde_json::json!({"mode": "shared"}))?;
+        }
         match setting.staging {
             StagingMode::Off if self.other.is_none() => {
                 set_key(&network.config, "staging", &serde_json::json!({"enabled": false}))
@@ -208,6 +225,9 @@ impl BenchRun<'_> {
         } else {
             let mut command = Command::new(&self.programs.nats_server);
             command.arg("--config").arg(&prepared.broker_config);
+            if self.instances() > 1 {
+                command.args(["--jetstream", "--store_dir", "jetstream"]);
+            }
             command
         };
         command.current_dir(self.dir);
@@ -230,16 +250,14 @@ impl BenchRun<'_> {
             }
             command
         } else {
-            let mut command = Command::new(&self.programs.provisioner);
-            command.arg("run").arg("--config").arg(&network.config);
-            command.arg("--choria-config").arg(&network.choria_config);
-            command
+            self.quartermaster(&network.config, &network.choria_config)
         };
         let provisioner = children.provisioner.insert(self.start("provisioner", command, false)?);
         Samples::wait(provisioner, *monitor).await?;
+        let peers = self.start_peers(setup, children).await?;
         // Other brokers require a login.
         let has_control = self.other.is_none() && self.programs.broker.is_none();
-        Ok(Probe::new(*monitor, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
+        Ok(Probe::new(*monitor, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
     }
 
     pub(super) fn start(
@@ -358,8 +376,7 @@ impl BenchRun<'_> {
             }
         }
         self.view.clear();
-        let [provisioner, broker, of_fleet] =
-            [&children.provisioner, &children.broker, &children.fleet].map(|running| usage(running.as_ref()));
+        let ([provisioner, broker], of_fleet) = (children.usage(), usage(children.fleet.as_ref()));
         let elapsed = if self.setting.discovered() { fleet.times.served_ms } else { fleet.times.worked_ms };
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
         let configured = fleet.stats.configures.min(servers) as f64;
@@ -394,33 +411,6 @@ const FAILURES: &str = "choria_provisioner_provision_errors";
 const HELPER_RUNS: &str = "choria_provisioner_helper_time_count";
 const CONFIRMED: &str = "quartermaster_hosts_confirmed_total";
 
-/// The command of these words with the placeholders replaced.
-fn filled(words: &[String], values: &[(&str, &str)]) -> Command {
-    let mut words = words.iter().map(|word| {
-        values.iter().fold(word.clone(), |word, (placeholder, value)| word.replace(placeholder, value))
-    });
-    let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words);
-    command
-}
-
-/// Sets a top-level key of the provisioner's configuration. Its old value must be on one line.
-pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
-    let is_other = |line: &&str| line.strip_prefix(key).is_none_or(|rest| !rest.starts_with(':'));
-    let changed = std::fs::read_to_string(file).map(|text| {
-        let others: Vec<&str> = text.lines().filter(is_other).collect();
-        format!("{}\n{key}: {value}\n", others.join("\n"))
-    });
-    changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
-}
-
-pub(super) fn write_script(file: &Path, text: &str) -> Result<(), StageError> {
-    use std::os::unix::fs::PermissionsExt as _;
-    std::fs::write(file, format!("#!/bin/sh\n{text}\n"))
-        .and_then(|()| std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o755)))
-        .map_err(StageError::setup("the helper"))
-}
-
 fn usage(running: Option<&ChildProcess>) -> Usage {
     running.and_then(ChildProcess::usage).unwrap_or_default()
 }
@@ -454,31 +444,4 @@ async fn next_of(fleet: Option<&mut FleetOutput>) {
 )]
 fn to_count(value: f64) -> u64 {
     value.max(0.0) as u64
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_command_is_given_the_files() {
-        let words = ["/opt/the peer", "--config", "{config}", "--choria-config={choria_config}"];
-        let words = words.map(str::to_owned);
-        let command = filled(&words, &[("{config}", "/net/a b.yaml"), ("{choria_config}", "/net/c.cfg")]);
-        let arguments: Vec<_> =
-            command.as_std().get_args().map(|word| word.to_string_lossy().into_owned()).collect();
-        assert_eq!(command.as_std().get_program(), "/opt/the peer");
-        assert_eq!(arguments, ["--config", "/net/a b.yaml", "--choria-config=/net/c.cfg"]);
-    }
-
-    #[test]
-    fn a_key_is_replaced_or_added() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("a.yaml");
-        std::fs::write(&file, "helper: /a\nhelper_timeout: 1s\n").unwrap();
-        set_key(&file, "helper", &"/b c".into()).unwrap();
-        set_key(&file, "state_dir", &"/s".into()).unwrap();
-        let text = std::fs::read_to_string(&file).unwrap();
-        assert_eq!(text, "helper_timeout: 1s\nhelper: \"/b c\"\nstate_dir: \"/s\"\n");
-    }
 }

@@ -2,7 +2,9 @@
 //! results with another provisioner.
 
 mod chart;
+mod cluster;
 mod figures;
+mod files;
 mod helpers;
 mod measure;
 mod probe;
@@ -263,6 +265,9 @@ pub struct BenchSetting {
     /// Connections of the fleet; use the number of servers for one each
     #[arg(long, value_name = "C", default_value_t = 1)]
     pub(crate) connections: usize,
+    /// Instances of Quartermaster that share the work; the other provisioner always has one
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9), conflicts_with_all = ["soak", "broker", "network"])]
+    pub(crate) instances: u8,
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,

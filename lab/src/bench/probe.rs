@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use async_nats::Client;
+use futures::future::join_all;
 use serde::Serialize;
 
 use super::figures::ResponseTimes;
@@ -18,6 +19,8 @@ const QUESTION: &str = "quartermaster.status";
 /// Sends requests repeatedly and records their response times.
 pub(super) struct Probe {
     port: u16,
+    /// The ports of the other instances, whose samples are added.
+    peers: Vec<u16>,
     control: Option<Client>,
     metrics_taken: Vec<Option<Duration>>,
     control_taken: Vec<Option<Duration>>,
@@ -38,9 +41,10 @@ async fn answers(client: &Client) -> bool {
 
 impl Probe {
     /// Probes the provisioner's metrics port and, if `broker` is given and control answers there, control.
-    pub(super) async fn new(port: u16, broker: Option<String>) -> Self {
+    pub(super) async fn new(port: u16, peers: Vec<u16>, broker: Option<String>) -> Self {
         let mut probe = Self {
             port,
+            peers,
             control: None,
             metrics_taken: Vec::new(),
             control_taken: Vec::new(),
@@ -62,7 +66,12 @@ impl Probe {
         let begin = Instant::now();
         let samples = Samples::get(self.port).await;
         self.metrics_taken.push(samples.as_ref().map(|_| begin.elapsed()));
-        if let Some(samples) = samples {
+        let others: Option<Vec<_>> =
+            join_all(self.peers.iter().map(|port| Samples::get(*port))).await.into_iter().collect();
+        if let Some((mut samples, others)) = samples.zip(others) {
+            for other in others {
+                samples.add(other);
+            }
             self.latest = samples;
         }
         if let Some(control) = &self.control {

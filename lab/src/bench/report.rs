@@ -148,7 +148,7 @@ impl BenchReport {
 
     pub(super) fn text(&self) -> String {
         let mut text = format!(
-            "{}\n{}, {}\n{} servers over {} connections, {} workers, helper {}, {} network, {}, {}{}\n",
+            "{}\n{}, {}\n{} servers over {} connections, {} workers, helper {}, {} network, {}, {}{}{}\n",
             self.machine.line(),
             self.versions.quartermaster,
             self.versions.broker,
@@ -160,6 +160,11 @@ impl BenchReport {
             self.setting.announce,
             self.setting.staging.label(),
             if self.setting.state { ", state on disk" } else { "" },
+            if self.setting.instances > 1 {
+                format!(", {} instances", self.setting.instances)
+            } else {
+                String::new()
+            },
         );
         let _ = writeln!(text, "{}", self.figures());
         if !self.staging.is_empty() {

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use serde_json::json;
 use tokio::process::Command;
 
-use super::measure::{BenchNetwork, BenchRun, Children, set_key, write_script};
+use super::files::{set_key, write_script};
+use super::measure::{BenchNetwork, BenchRun, Children};
 use crate::emulate::NetworkFiles;
 use crate::program;
 use crate::stage::{StageError, free_port, start_broker};

@@ -8,7 +8,8 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::BenchSetting;
-use super::measure::{BenchRun, Children, GRACE, set_key};
+use super::files::set_key;
+use super::measure::{BenchRun, Children, GRACE};
 use super::report::{MachineInfo, Versions, number, row};
 use crate::stage::{ProvisioningProgress, StageError, Usage};
 

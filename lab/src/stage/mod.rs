@@ -206,6 +206,16 @@ impl Samples {
         provisioner.wait_until("the provisioner did not serve metrics", is_served).await
     }
 
+    /// Adds the values of another instance.
+    pub(crate) fn add(&mut self, other: Self) {
+        for sample in other.0 {
+            match self.0.iter_mut().find(|own| (&own.name, &own.labels) == (&sample.name, &sample.labels)) {
+                Some(own) => own.value += sample.value,
+                None => self.0.push(sample),
+            }
+        }
+    }
+
     /// Sums a metric over all its labels.
     pub(crate) fn sum(&self, name: &str) -> f64 {
         self.0.iter().filter(|sample| sample.name == name).map(|sample| sample.value).sum()

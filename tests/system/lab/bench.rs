@@ -103,6 +103,21 @@ fn the_speed_is_measured_with_and_without_staging() {
 }
 
 #[test]
+fn instances_are_measured_together() {
+    measured(
+        &["--servers", "30", "--runs", "1", "--instances", "3", "--staging", "fleet", "--on-disk"],
+        |_, report| {
+            check_run(&report["runs"][0], 30);
+            assert_eq!(
+                [&report["setting"]["instances"], &report["runs"][0]["helper_runs"]],
+                [3, 30],
+                "{report}"
+            );
+        },
+    );
+}
+
+#[test]
 fn servers_that_are_there_already_are_found_and_measured() {
     measured(
         &["--servers", "5", "--runs", "1", "--announce", "discovery", "--connections", "5"],

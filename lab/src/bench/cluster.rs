@@ -1,0 +1,57 @@
+//! `--instances`: further provisioners that share the work with the first.
+
+use std::path::Path;
+
+use tokio::process::Command;
+
+use super::files::set_key;
+use super::measure::{BenchNetwork, BenchRun, Children};
+use crate::stage::{Samples, StageError, free_port};
+
+impl BenchRun<'_> {
+    /// The number of provisioners of this run.
+    pub(super) fn instances(&self) -> u8 {
+        if self.other.is_some() { 1 } else { self.setting.instances }
+    }
+
+    /// The command that runs Quartermaster with these files.
+    pub(super) fn quartermaster(&self, config: &Path, choria_config: &Path) -> Command {
+        let mut command = Command::new(&self.programs.provisioner);
+        command.arg("run").arg("--config").arg(config).arg("--choria-config").arg(choria_config);
+        command
+    }
+
+    /// Starts all instances but the first, and waits until each knows all. Returns the ports of their metrics.
+    pub(super) async fn start_peers(
+        &self,
+        setup: &BenchNetwork,
+        children: &mut Children,
+    ) -> Result<Vec<u16>, StageError> {
+        let (network, mut ports) = (&setup.network, Vec::new());
+        for number in 2..=self.instances() {
+            let (name, port) = (format!("provisioner{number}"), free_port()?);
+            let [config, choria] = ["yaml", "cfg"].map(|ending| network.dir.join(format!("{name}.{ending}")));
+            std::fs::read_to_string(&network.choria_config)
+                .map(|text| text.replace("identity = provisioner.", &format!("identity = {name}.")))
+                .and_then(|text| std::fs::write(&choria, text))
+                .and_then(|()| std::fs::copy(&network.config, &config))
+                .map_err(StageError::setup("the configuration"))?;
+            set_key(&config, "monitor_port", &port.into())?;
+            if self.setting.state {
+                set_key(&config, "state_dir", &self.dir.join(&name).to_string_lossy().into())?;
+            }
+            children.peers.push(self.start(&name, self.quartermaster(&config, &choria), false)?);
+            ports.push(port);
+        }
+        let all = f64::from(self.instances());
+        for (peer, port) in children.peers.iter_mut().zip(&ports) {
+            let knows_all =
+                async |port| Samples::get(port).await.is_some_and(|samples| samples.sum(MEMBERS) >= all);
+            let is_sharing = async || knows_all(*port).await && knows_all(setup.monitor).await;
+            peer.wait_until("the instances did not find each other", is_sharing).await?;
+        }
+        Ok(ports)
+    }
+}
+
+const MEMBERS: &str = "quartermaster_cluster_members";

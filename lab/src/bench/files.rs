@@ -1,0 +1,61 @@
+//! The files of a run, and the commands that name them.
+
+use std::path::Path;
+
+use tokio::process::Command;
+
+use crate::stage::StageError;
+
+/// The command of these words with the placeholders replaced.
+pub(super) fn filled(words: &[String], values: &[(&str, &str)]) -> Command {
+    let mut words = words.iter().map(|word| {
+        values.iter().fold(word.clone(), |word, (placeholder, value)| word.replace(placeholder, value))
+    });
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words);
+    command
+}
+
+/// Sets a top-level key of the provisioner's configuration. Its old value must be on one line.
+pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
+    let is_other = |line: &&str| line.strip_prefix(key).is_none_or(|rest| !rest.starts_with(':'));
+    let changed = std::fs::read_to_string(file).map(|text| {
+        let others: Vec<&str> = text.lines().filter(is_other).collect();
+        format!("{}\n{key}: {value}\n", others.join("\n"))
+    });
+    changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
+}
+
+pub(super) fn write_script(file: &Path, text: &str) -> Result<(), StageError> {
+    use std::os::unix::fs::PermissionsExt as _;
+    std::fs::write(file, format!("#!/bin/sh\n{text}\n"))
+        .and_then(|()| std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o755)))
+        .map_err(StageError::setup("the helper"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_is_given_the_files() {
+        let words = ["/opt/the peer", "--config", "{config}", "--choria-config={choria_config}"];
+        let words = words.map(str::to_owned);
+        let command = filled(&words, &[("{config}", "/net/a b.yaml"), ("{choria_config}", "/net/c.cfg")]);
+        let arguments: Vec<_> =
+            command.as_std().get_args().map(|word| word.to_string_lossy().into_owned()).collect();
+        assert_eq!(command.as_std().get_program(), "/opt/the peer");
+        assert_eq!(arguments, ["--config", "/net/a b.yaml", "--choria-config=/net/c.cfg"]);
+    }
+
+    #[test]
+    fn a_key_is_replaced_or_added() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a.yaml");
+        std::fs::write(&file, "helper: /a\nhelper_timeout: 1s\n").unwrap();
+        set_key(&file, "helper", &"/b c".into()).unwrap();
+        set_key(&file, "state_dir", &"/s".into()).unwrap();
+        let text = std::fs::read_to_string(&file).unwrap();
+        assert_eq!(text, "helper_timeout: 1s\nhelper: \"/b c\"\nstate_dir: \"/s\"\n");
+    }
+}
