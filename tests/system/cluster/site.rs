@@ -66,8 +66,12 @@ impl Member {
 
     /// Starts it without debug messages, in a shell that has run this line.
     pub fn start_after(&mut self, line: &str) {
+        self.start_program(BINARY, line);
+    }
+
+    pub fn start_program(&mut self, program: &str, line: &str) {
         let (config, choria) = (self.config.display(), self.choria.display());
-        let line = format!("{line}; exec '{BINARY}' run --config '{config}' --choria-config '{choria}'");
+        let line = format!("{line}; exec '{program}' run --config '{config}' --choria-config '{choria}'");
         self.process = Some(Process::in_shell(&line, self.log.clone(), self.monitor));
     }
 

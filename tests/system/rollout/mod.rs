@@ -4,4 +4,5 @@ mod cluster;
 mod duplicates;
 mod running;
 mod staging;
+mod upgrade;
 mod whole;

@@ -12,7 +12,7 @@ use crate::support::{eventually, eventually_within, replace, sized};
 /// Time limit for a whole fleet. It only matters for failing tests.
 pub const FLEET_PATIENCE: Duration = Duration::from_mins(9);
 pub const FLEET_LOGIN: &str = "fleet: {collectives: [mcollective]}";
-const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
+pub const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
 
 /// 100, or 1,000 in `make test-long`.
 pub fn fleet_size() -> usize {
