@@ -4,6 +4,8 @@ export CARGO_TERM_COLOR ?= auto
 # Faster from nothing. While you change code, `export CARGO_INCREMENTAL=1` or use cargo directly.
 export CARGO_INCREMENTAL ?= 0
 
+SLOW_TESTS = $(if $(filter 1,$(QM_REQUIRE_ALL)),$(if $(QM_LONG),,--ignore-default-filter))
+
 .PHONY: demo demo-node bench test test-long check build package deb docs fuzz
 
 build:
@@ -45,15 +47,17 @@ docs:
 fuzz:
 	@tools/fuzz $(FUZZ)
 
-# All tests that can run on this machine. The last lines name the others; with QM_REQUIRE_ALL=1 they fail.
+# The tests that can run on this machine, without the few slow ones in .config/nextest.toml. The last lines name those that
+# can't run. With QM_REQUIRE_ALL=1 these fail, and the slow ones run too.
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
-# They start Python hundreds of times, which is slow through the wrapper of pyenv.
+# They start Python a thousand times, which is much faster in an empty environment.
 test:
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || QM_NATS_SERVER=; export QM_NATS_SERVER; \
-	  python="$$(pyenv which python3 2>/dev/null)" && case $$python in */versions/*) PATH="$${python%/*}:$$PATH" ;; esac; \
+	  export QM_PYTHON_WITH_PIP="$$(command -v python3)"; \
+	  python3 -m venv --clear --without-pip .cache/test-python 2>/dev/null && PATH="$$PWD/.cache/test-python/bin:$$PATH"; \
 	  $(CARGO) build --workspace --features quartermaster/otel --bins --examples && \
 	  $(CARGO) test --quiet --workspace --features quartermaster/otel --doc && \
-	  RUST_BACKTRACE=0 tools/run-tests --workspace --features quartermaster/otel $(TEST_ARGS)
+	  RUST_BACKTRACE=0 tools/run-tests --workspace --features quartermaster/otel $(SLOW_TESTS) $(TEST_ARGS)
 
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long:

@@ -6,9 +6,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-const POLL: Duration = Duration::from_millis(10);
 /// Much longer than needed on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The pause before the next look. It grows with the time waited, because looks of many tests add up to much processor time.
+fn pause(waited: Duration) -> Duration {
+    (waited / 8).clamp(Duration::from_millis(10), Duration::from_millis(200))
+}
 
 /// What a condition returns: `true` or `Some` when it holds.
 pub trait Found {
@@ -48,13 +52,13 @@ pub fn eventually_within<F: Found>(
 ) -> impl Future<Output = F::Value> {
     let caller = Location::caller();
     async move {
-        let end = Instant::now() + timeout;
+        let began = Instant::now();
         loop {
             if let Some(found) = condition().value() {
                 return found;
             }
-            assert!(Instant::now() < end, "{caller}: not within {timeout:?}: {what}");
-            sleep(POLL).await;
+            assert!(began.elapsed() < timeout, "{caller}: not within {timeout:?}: {what}");
+            sleep(pause(began.elapsed())).await;
         }
     }
 }
@@ -71,13 +75,13 @@ pub fn eventually_blocking_within<F: Found>(
     what: &str,
     mut condition: impl FnMut() -> F,
 ) -> F::Value {
-    let end = std::time::Instant::now() + timeout;
+    let began = std::time::Instant::now();
     loop {
         if let Some(found) = condition().value() {
             return found;
         }
-        assert!(std::time::Instant::now() < end, "not within {timeout:?}: {what}");
-        std::thread::sleep(2 * POLL);
+        assert!(began.elapsed() < timeout, "not within {timeout:?}: {what}");
+        std::thread::sleep(pause(began.elapsed()));
     }
 }
 
@@ -90,14 +94,14 @@ where
 {
     let caller = Location::caller();
     async move {
-        let end = Instant::now() + TIMEOUT;
+        let began = Instant::now();
         loop {
             let found = look().await;
             if found == wanted {
                 return;
             }
-            assert!(Instant::now() < end, "{caller}: not within {TIMEOUT:?}: {wanted:?}, but {found:?}");
-            sleep(POLL).await;
+            assert!(began.elapsed() < TIMEOUT, "{caller}: not within {TIMEOUT:?}: {wanted:?}, but {found:?}");
+            sleep(pause(began.elapsed())).await;
         }
     }
 }
@@ -107,12 +111,12 @@ where
 pub fn never(time: Duration, mut happened: impl FnMut() -> Option<String>) -> impl Future<Output = ()> {
     let caller = Location::caller();
     async move {
-        let end = Instant::now() + time;
-        while Instant::now() < end {
+        let began = Instant::now();
+        while began.elapsed() < time {
             if let Some(what) = happened() {
                 panic!("{caller}: it happened: {what}");
             }
-            sleep(POLL).await;
+            sleep(pause(Duration::ZERO)).await;
         }
     }
 }
