@@ -178,7 +178,10 @@ impl Site {
         if !is_broken && !self.world().bad.contains(&position) {
             self.world().serving.insert(host.clone(), token);
         }
-        rollout.announced(&host, false);
+        // Where a ping can tell, the event is forged for servers that stay away.
+        if rollout.sees_servers() || self.world().serving.contains_key(&host) {
+            rollout.announced(&host, false);
+        }
     }
 
     fn retry(&self, host: Identity) {
