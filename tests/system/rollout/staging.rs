@@ -26,10 +26,15 @@ fn site(max_unconfirmed: usize, lines: &str) -> Site {
         "{FLEET_LOGIN}\nstaging: {{confirm_within: 15s, max_unconfirmed: {max_unconfirmed}}}"
     ));
     site.yaml("retry: {first: 1s, cap: 2s}\nin_flight: 16");
+    set_broker(&site, lines);
+    site
+}
+
+/// Makes the helper run `lines`, which may change the `$broker` that servers get.
+pub fn set_broker(site: &Site, lines: &str) {
     let broker = format!("127.0.0.1:{}", site.broker.port());
     replace(&site.files.helper, &broker, "$broker");
     site.helper_also(&format!("broker={broker}\n{lines}"));
-    site
 }
 
 /// Waits for an automatic pause and for the results of all configured servers. Returns the servers that stay away.
