@@ -43,6 +43,7 @@ pub enum Assigned {
 /// Watches the assignments bucket.
 pub struct AssignmentWatcher {
     bucket: BucketWatcher,
+    bus: Bus,
     pins: Vec<PublicNkey>,
     seen: Seen,
 }
@@ -59,7 +60,12 @@ impl AssignmentWatcher {
             );
         }
         let keys = node.map_or_else(|| ">".to_owned(), |node| format!("{}.>", esc(node)));
-        Self { bucket: BucketWatcher::new(bus, key::ASSIGNMENTS, &keys, seen.clone()), pins, seen }
+        Self {
+            bucket: BucketWatcher::new(bus.clone(), key::ASSIGNMENTS, &keys, seen.clone()),
+            bus,
+            pins,
+            seen,
+        }
     }
 
     /// Waits for changes and returns them in order. It is cancel safe.
@@ -125,12 +131,14 @@ impl AssignmentWatcher {
         let read = value.as_deref().map(|value| read_assignment(key, value)).transpose();
         let read = read.map_err(|fault| (fault.to_string(), None))?;
         if !self.pins.is_empty() {
-            self.seen.verify_entry(&self.pins, key, entry).map_err(|error| match error {
-                EntryError::Signature(version @ (SignatureError::Outdated | SignatureError::Newer(_))) => {
-                    (error.to_string(), Some(version))
-                }
-                _ => (error.to_string(), None),
-            })?;
+            self.seen.verify_entry(&self.bus.trusted(&self.pins), key, entry).map_err(
+                |error| match error {
+                    EntryError::Signature(
+                        version @ (SignatureError::Outdated | SignatureError::Newer(_)),
+                    ) => (error.to_string(), Some(version)),
+                    _ => (error.to_string(), None),
+                },
+            )?;
         }
         let (Some(value), Some((assignment, unknown))) = (value, read) else {
             return Ok(Assigned::Gone(key.to_owned()));

@@ -64,6 +64,10 @@ pub enum MeshError {
     Newer(#[from] NewerFormat),
     #[error("{0} was changed by somebody else at the same time: check it and try again")]
     Changed(String),
+    #[error("{what} is damaged")]
+    Damaged { what: String, source: std::io::Error },
+    #[error("this mesh was set up by an earlier release: run `quartermaster-mesh init` to convert it")]
+    NotConverted,
     #[error("refused: {}", .0.join("; "))]
     Refused(Vec<String>),
     #[error(transparent)]
@@ -75,6 +79,11 @@ pub enum MeshError {
 impl MeshError {
     pub(crate) fn refused(reason: impl Into<String>) -> Self {
         Self::Refused(vec![reason.into()])
+    }
+
+    /// Whether the broker may just be failing over, so that another attempt can succeed.
+    pub(crate) const fn is_transient(&self) -> bool {
+        matches!(self, Self::NoAnswer(_) | Self::NoStream(_) | Self::Broker { .. } | Self::Changed(_))
     }
 
     pub(crate) fn connect(servers: &str, account: &Account, source: ConnectError) -> Self {

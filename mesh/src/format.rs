@@ -9,10 +9,15 @@ use std::{fs, io};
 use async_nats::HeaderMap;
 use serde_json::{Map, Value};
 
+use crate::wire::key;
+
 /// The version that this program writes.
 pub(crate) const CURRENT: u64 = 2;
 /// The version of the engine's ledger, which has the old values of managed keys since 3.
 pub(crate) const LEDGER: u64 = 3;
+/// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker has the revocations,
+/// and the declaration and the rollouts are one record with its parts.
+pub(crate) const STATE: u64 = 3;
 /// The member of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
 /// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ only in their
@@ -50,8 +55,21 @@ pub(crate) fn check_up_to(
 
 /// Checks the version in a member of a JSON file. A missing or damaged file is left to the code that reads it.
 pub(crate) fn check_file(file: &Path, member: &str) -> Result<(), NewerFormat> {
+    check_file_up_to(CURRENT, file, member)
+}
+
+pub(crate) fn check_file_up_to(known: u64, file: &Path, member: &str) -> Result<(), NewerFormat> {
     let members = fs::read(file).ok().and_then(|text| serde_json::from_slice::<Map<_, _>>(&text).ok());
-    check(file.display(), members.and_then(|members| members.get(member).and_then(Value::as_u64)))
+    check_up_to(
+        known,
+        file.display(),
+        members.and_then(|members| members.get(member).and_then(Value::as_u64)),
+    )
+}
+
+/// The version that this program writes into a bucket.
+pub(crate) fn of_bucket(bucket: &str) -> u64 {
+    if [key::DECLARED, key::ROLLOUTS].contains(&bucket) { STATE } else { CURRENT }
 }
 
 /// The version of an entry on the broker, if it has one.

@@ -13,7 +13,9 @@ use zeroize::Zeroizing;
 
 use crate::error::MeshError;
 use crate::wire::nkey::PublicNkey;
-use crate::wire::signature::{HEADER, next_serial, public_of, sign};
+use crate::wire::rollout::SignedText;
+use crate::wire::signature::{HEADER, next_serial, public_of, sign, verify};
+use serde::de::DeserializeOwned;
 
 /// A private key. It is zeroed when dropped and never printed.
 #[derive(Clone)]
@@ -104,10 +106,23 @@ impl SigningNkey {
     }
 }
 
+impl SignedText {
+    /// Signs the JSON of a record for a purpose.
+    pub(crate) fn new(signer: &SigningNkey, purpose: &str, record: &impl Serialize) -> Self {
+        let text = serde_json::to_string(record).unwrap_or_default();
+        Self { signature: signer.sign(0, purpose, text.as_bytes()), text }
+    }
+
+    /// Returns the record, or why it doesn't count.
+    pub(crate) fn open<T: DeserializeOwned>(&self, pins: &[PublicNkey], purpose: &str) -> Result<T, String> {
+        verify(Some(&self.signature), pins, purpose, self.text.as_bytes())
+            .map_err(|error| error.to_string())?;
+        serde_json::from_str(&self.text).map_err(|error| error.to_string())
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use crate::wire::signature::verify;
-
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@ use actix_web::http::header::{ALLOW, CACHE_CONTROL, HeaderValue, WWW_AUTHENTICAT
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse, HttpResponseBuilder, Resource, web};
 use maud::Markup;
+use quartermaster_runtime::page::{ICON, STYLE};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -18,9 +19,7 @@ const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Maximum size of a form or request body in bytes.
 const MAX_BODY: usize = 16 * 1024;
 
-const STYLE: &str = include_str!("assets/app.css");
 const SCRIPT: &str = include_str!("assets/app.js");
-const ICON: &str = include_str!("assets/icon.svg");
 
 pub(super) fn configure(service: &mut web::ServiceConfig) {
     service

@@ -78,6 +78,7 @@ pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Send
     let name = consumer_name(&bus, Account::follower);
     let mut failed: u32 = 0;
     loop {
+        bus.report_old_broker();
         let ended = match begin(&bus, &target, &name, DeliverPolicy::LastPerSubject).await {
             Ok((inbox, pending)) => {
                 failed = 0;
@@ -122,6 +123,7 @@ async fn begin(
         filter_subject: filter.clone(),
         idle_heartbeat: HEARTBEAT,
         inactive_threshold: INACTIVE,
+        flow_control: bus.paces(target),
         max_deliver: 1,
         memory_storage: true,
         num_replicas: 1,
@@ -163,7 +165,7 @@ async fn listen(
             () = out.closed() => return Ok(()),
         };
         let Ok(Some(message)) = next else { return out.send(StreamEvent::Lost).await };
-        match delivered(bus, message) {
+        match delivered(bus, message).await {
             Delivered::Entry { sequence, entry } if sequence == last + 1 => {
                 last = sequence;
                 if target.is_bucket && is_misdirected(&entry) {
@@ -174,7 +176,9 @@ async fn listen(
             }
             Delivered::Alive(delivered) if delivered == last => {}
             Delivered::Other => {}
-            Delivered::Entry { .. } | Delivered::Alive(_) => return out.send(StreamEvent::Lost).await,
+            Delivered::Entry { .. } | Delivered::Alive(_) | Delivered::Stuck => {
+                return out.send(StreamEvent::Lost).await;
+            }
         }
     }
 }
@@ -198,10 +202,13 @@ pub(crate) async fn read_all(
         let entry = loop {
             let next =
                 timeout(NEXT_LIMIT, inbox.next()).await.ok().flatten().ok_or(ConsumerError::Unreadable)?;
-            match delivered(bus, next) {
+            match delivered(bus, next).await {
                 Delivered::Entry { sequence, entry } if sequence == number => break entry,
+                Delivered::Stuck => return Box::pin(read_all(bus, target, policy, most, limit)).await,
                 Delivered::Entry { .. } => return Err(ConsumerError::Unreadable),
-                Delivered::Alive(_) | Delivered::Other => {}
+                // An entry was lost, or the rest of the snapshot was deleted before it was sent.
+                Delivered::Alive(_) => return Err(ConsumerError::Unreadable),
+                Delivered::Other => {}
             }
         };
         length += entry.body.as_ref().map_or(0, Bytes::len);
@@ -243,6 +250,8 @@ enum Delivered {
     },
     /// A heartbeat, with the sequence number of the last delivery.
     Alive(u64),
+    /// The broker waits for a reply that this login may not send. The next consumer has no flow control.
+    Stuck,
     Other,
 }
 
@@ -275,7 +284,7 @@ impl From<ConsumerCreateStrictErrorKind> for ConsumerError {
     }
 }
 
-fn delivered(bus: &Bus, message: Message) -> Delivered {
+async fn delivered(bus: &Bus, message: Message) -> Delivered {
     let message = jetstream::Message { message, context: bus.jetstream().clone() };
     let numbers = message.info().ok().and_then(|info| {
         let time = u64::try_from(info.published.unix_timestamp_nanos()).ok()?;
@@ -284,6 +293,15 @@ fn delivered(bus: &Bus, message: Message) -> Delivered {
     let message = message.message;
     let headers = message.headers.unwrap_or_default();
     if message.status.is_some_and(|status| status.as_u16() == 100) {
+        let stalled = headers.get("Nats-Consumer-Stalled").map(|subject| subject.as_str().into());
+        if stalled.is_some() && bus.gives_up_pacing() {
+            return Delivered::Stuck;
+        }
+        if let Some(subject) = message.reply.or(stalled) {
+            // Flow control. If the reply is lost, the next heartbeat asks again.
+            let _ = bus.client().publish(subject, Bytes::new()).await;
+            return Delivered::Other;
+        }
         let sequence = headers.get("Nats-Last-Consumer").and_then(|value| value.as_str().parse().ok());
         return sequence.map_or(Delivered::Other, Delivered::Alive);
     }

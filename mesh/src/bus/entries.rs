@@ -1,5 +1,7 @@
 //! Reads and writes bucket entries with the rights of an operator or a service. Writes are acknowledged and, if requested, signed.
 
+use std::io::Read as _;
+
 use async_nats::HeaderMap;
 use async_nats::jetstream::ErrorCode;
 use async_nats::jetstream::context::PublishErrorKind;
@@ -22,6 +24,11 @@ use crate::wire::signature::{HEADER, SignatureError, next_serial, verify};
 /// Most data that is read from a bucket, in bytes.
 const MAX_READ: usize = 1024 * 1024 * 1024;
 
+/// Largest record that is unpacked, in bytes.
+const MAX_UNPACKED: u64 = 256 * 1024 * 1024;
+/// The header of [`EntryWrite::mark`].
+const MARK: &str = "Mesh-Declared";
+
 /// An entry of a bucket. A deleted key has a marker without a value.
 #[derive(Debug, Clone)]
 pub struct BucketEntry {
@@ -33,10 +40,20 @@ pub struct BucketEntry {
     /// When the broker stored the entry, in nanoseconds since 1970.
     pub(crate) time: u64,
     subject: String,
-    signature: Option<String>,
+    pub(crate) signature: Option<String>,
+    /// See [`EntryWrite::mark`].
+    pub(crate) mark: Option<u64>,
 }
 
 impl BucketEntry {
+    fn read(bucket: &str, entry: StreamEntry) -> Option<Self> {
+        let key = entry.subject.strip_prefix(&key::kv_subject(bucket, ""))?.to_owned();
+        let header = |name| entry.headers.get(name).map(|value| value.as_str().to_owned());
+        let (signature, mark) = (header(HEADER), header(MARK).and_then(|mark| mark.parse().ok()));
+        let StreamEntry { revision, body: value, subject, time, .. } = entry;
+        Some(Self { key, revision, value, time, subject, signature, mark })
+    }
+
     /// Verifies the signature of the controller and returns its serial number.
     pub fn serial(&self, key: &PublicNkey) -> Result<u64, SignatureError> {
         let body = self.value.as_deref().unwrap_or_default();
@@ -57,8 +74,10 @@ pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Buc
             MeshError::Broker { what: format!("reading {bucket}"), why: error.to_string() }
         }
     })?;
-    let check =
-        |entry: &StreamEntry| format::check(entry.subject.escape_debug(), format::of_entry(&entry.headers));
+    let check = |entry: &StreamEntry| {
+        let found = format::of_entry(&entry.headers);
+        format::check_up_to(format::of_bucket(bucket), entry.subject.escape_debug(), found)
+    };
     if WRITTEN_BY_CLIENTS.contains(&bucket) {
         found.retain(|entry| {
             check(entry)
@@ -68,14 +87,7 @@ pub async fn read_entries(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Buc
     } else {
         found.iter().try_for_each(check)?;
     }
-    let prefix = key::kv_subject(bucket, "");
-    let row = |entry: StreamEntry| {
-        let key = entry.subject.strip_prefix(&prefix)?.to_owned();
-        let signature = entry.headers.get(HEADER).map(|value| value.as_str().to_owned());
-        let StreamEntry { revision, body: value, subject, time, .. } = entry;
-        Some(BucketEntry { key, revision, value, time, subject, signature })
-    };
-    Ok(found.into_iter().filter_map(row).collect())
+    Ok(found.into_iter().filter_map(|entry| BucketEntry::read(bucket, entry)).collect())
 }
 
 /// The signer and the serial number for a signature.
@@ -88,16 +100,25 @@ pub(crate) fn serial_after(last: u64) -> u64 {
 
 /// Returns the value and the revision of a key. The revision is 0 if there never was one.
 pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Vec<u8>>, u64), MeshError> {
+    let entry = get_entry(bus, bucket, key).await?;
+    Ok(entry.map_or((None, 0), |entry| (entry.value.map(Vec::from), entry.revision)))
+}
+
+/// Reads an entry from the leader of its bucket, so it is never out of date.
+pub(crate) async fn get_entry(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, MeshError> {
     let subject = key::kv_subject(bucket, key);
     match stream(bus, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
         Ok(entry) => {
-            format::check(subject, format::of_entry(&entry.headers))?;
-            Ok(((!entry.payload.is_empty()).then(|| entry.payload.into()), entry.sequence))
+            format::check_up_to(format::of_bucket(bucket), &subject, format::of_entry(&entry.headers))?;
+            let time = u64::try_from(entry.time.unix_timestamp_nanos()).unwrap_or_default();
+            let body = Some(entry.payload).filter(|body| !body.is_empty());
+            let entry = StreamEntry { subject, revision: entry.sequence, time, headers: entry.headers, body };
+            Ok(BucketEntry::read(bucket, entry))
         }
         Err(error) => match error.kind() {
-            LastRawMessageErrorKind::NoMessageFound => Ok((None, 0)),
+            LastRawMessageErrorKind::NoMessageFound => Ok(None),
             LastRawMessageErrorKind::JetStream(why) if why.error_code() == ErrorCode::STREAM_NOT_FOUND => {
-                Ok((None, 0))
+                Ok(None)
             }
             LastRawMessageErrorKind::JetStream(why) => {
                 Err(failed(format!("reading {key} in {bucket}"), Some(why)))
@@ -138,6 +159,23 @@ pub(crate) async fn save(
     put(bus, bucket, key, encode(record), None, last).await
 }
 
+/// Encodes a large record as compressed JSON.
+pub(crate) fn pack(record: &impl Serialize) -> Vec<u8> {
+    let (text, mut packed) = (serde_json::to_vec(record).unwrap_or_default(), Vec::new());
+    // Reading from memory can't fail.
+    let _ =
+        flate2::read::GzEncoder::new(text.as_slice(), flate2::Compression::fast()).read_to_end(&mut packed);
+    packed
+}
+
+/// Decodes the result of [`pack`]. `what` names it in the error.
+pub(crate) fn unpack<T: DeserializeOwned>(packed: &[u8], what: &str) -> Result<T, MeshError> {
+    let damaged = |source| MeshError::Damaged { what: what.to_owned(), source };
+    let mut text = Vec::new();
+    flate2::read::GzDecoder::new(packed).take(MAX_UNPACKED).read_to_end(&mut text).map_err(damaged)?;
+    serde_json::from_slice(&text).map_err(|error| damaged(error.into()))
+}
+
 /// A change of an entry that can be signed now and written later, without the key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EntryWrite {
@@ -145,7 +183,10 @@ pub(crate) struct EntryWrite {
     pub(crate) key: String,
     /// `None` deletes the entry.
     pub(crate) value: Option<String>,
-    signature: Option<String>,
+    pub(crate) signature: Option<String>,
+    /// Set on the entries of machines that follow from the declaration. It changes when the broker has lost data.
+    #[serde(default)]
+    pub(crate) mark: Option<u64>,
 }
 
 impl EntryWrite {
@@ -153,13 +194,18 @@ impl EntryWrite {
         let body = value.as_deref().unwrap_or_default().as_bytes();
         let signature =
             signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), body));
-        Self { bucket: bucket.to_owned(), key: key.to_owned(), value, signature }
+        Self { bucket: bucket.to_owned(), key: key.to_owned(), value, signature, mark: None }
+    }
+
+    pub(crate) fn is_signed_by(&self, pin: PublicNkey) -> bool {
+        let body = self.value.as_deref().unwrap_or_default().as_bytes();
+        verify(self.signature.as_deref(), &[pin], &key::kv_subject(&self.bucket, &self.key), body).is_ok()
     }
 
     /// See [`put`].
     pub(crate) async fn write(&self, bus: &Bus, last: Option<u64>) -> Result<u64, MeshError> {
-        let Self { bucket, key, value, signature } = self;
-        write(bus, bucket, key, value.clone().map(String::into_bytes), signature.clone(), last).await
+        let Self { bucket, key, value, signature, mark } = self;
+        write(bus, bucket, key, value.clone().map(String::into_bytes), (signature.clone(), *mark), last).await
     }
 }
 
@@ -176,7 +222,7 @@ pub(crate) async fn put(
 ) -> Result<u64, MeshError> {
     let signature =
         signing.map(|(signer, serial)| signer.sign(serial, &key::kv_subject(bucket, key), &value));
-    write(bus, bucket, key, Some(value), signature, last).await
+    write(bus, bucket, key, Some(value), (signature, None), last).await
 }
 
 async fn write(
@@ -184,11 +230,14 @@ async fn write(
     bucket: &str,
     key: &str,
     value: Option<Vec<u8>>,
-    signature: Option<String>,
+    (signature, mark): (Option<String>, Option<u64>),
     last: Option<u64>,
 ) -> Result<u64, MeshError> {
     let mut headers = HeaderMap::new();
-    headers.insert(format::HEADER, format::CURRENT.to_string());
+    headers.insert(format::HEADER, format::of_bucket(bucket).to_string());
+    if let Some(mark) = mark {
+        headers.insert(MARK, mark.to_string());
+    }
     if value.is_none() {
         headers.insert("KV-Operation", "DEL");
     }

@@ -11,9 +11,10 @@ use super::{Bus, Credentials};
 use crate::error::MeshError;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
+use crate::wire::join::{JoinReply, RenewRequest};
 use crate::wire::key;
 use crate::wire::message::decode;
-use crate::wire::rollout::{ServiceReply, ServiceRequest};
+use crate::wire::rollout::{ServiceReply, ServiceRequest, VaultStatus};
 
 named_enum! {
     /// The scoped signing keys.
@@ -61,17 +62,9 @@ pub(crate) async fn connect(
     recent_enough(connected.map_err(|source| MeshError::connect(servers, &account, source))?)
 }
 
-/// Refuses a broker below 2.11, which can't put a name inside of a subject token and so denies every machine its files. A broker
-/// that is not connected yet is not checked.
+/// Refuses a broker that is too old. One that is not connected yet is not checked.
 pub(crate) fn recent_enough(bus: Bus) -> Result<Bus, MeshError> {
-    if !bus.is_connected() || bus.client().is_server_compatible(2, 11, 0) {
-        return Ok(bus);
-    }
-    let version = bus.client().server_info().version;
-    Err(MeshError::refused(format!(
-        "the broker is nats-server {}, but a mesh with its own broker needs 2.11 or later",
-        version.escape_debug()
-    )))
+    bus.too_old().map_or(Ok(bus), |why| Err(MeshError::refused(why)))
 }
 
 /// Connects with the login that all machines share.
@@ -89,6 +82,21 @@ pub struct Connections {
 }
 
 impl Connections {
+    /// Whether a `quartermaster-mesh serve` responds. It first writes back what the broker has lost.
+    pub(crate) async fn has_service(&self) -> bool {
+        request::<JoinReply>(&self.mesh, key::RENEW, &RenewRequest { node: String::new(), provider: None })
+            .await
+            .is_ok()
+    }
+
+    pub(crate) async fn vault_status(&self) -> Option<VaultStatus> {
+        if let Ok(ServiceReply::Status(status)) = self.ask_vault(ServiceRequest::Status).await {
+            Some(status)
+        } else {
+            None
+        }
+    }
+
     pub async fn ask_vault(&self, asked: ServiceRequest) -> Result<ServiceReply, MeshError> {
         request(&self.mesh, key::VAULT_SERVICE, &asked).await.map_err(|_| MeshError::NoVault)
     }

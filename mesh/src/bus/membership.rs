@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quartermaster_runtime::clock::now;
 use quartermaster_runtime::text::causes;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -14,11 +15,13 @@ use crate::bus::login::{LoginClaims, connect_to_join};
 use crate::bus::request::request;
 use crate::bus::{Bus, BusError, BusSettings, Credentials, MachineFeed};
 use crate::error::MeshError;
-use crate::files;
 use crate::tasks::Tasks;
 use crate::wire::accounts::Account;
-use crate::wire::join::{JoinReply, RenewRequest};
+use crate::wire::join::{JoinReply, KeySuccession, RenewRequest};
 use crate::wire::key;
+use crate::wire::message::{decode, encode};
+use crate::wire::nkey::PublicNkey;
+use crate::{files, lock};
 
 /// How often it is checked whether the login has to be renewed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -29,9 +32,23 @@ pub(crate) struct Membership {
     /// The latest JWT. The credentials file is read-only.
     file: PathBuf,
     login: watch::Sender<Credentials>,
+    /// The controller's keys in the settings.
+    pins: Vec<PublicNkey>,
     /// A provider on this machine. While there is one, the client needs a login that may read all assignments.
     pub(crate) provider: watch::Sender<Option<String>>,
 }
+
+/// What a machine has learned about a new key of the controller.
+#[derive(Serialize, Deserialize)]
+struct LearnedPins {
+    /// The keys in the settings at that time. With other settings, this no longer applies.
+    configured: Vec<PublicNkey>,
+    pins: Vec<PublicNkey>,
+    login: String,
+}
+
+/// The file with the [`LearnedPins`], beside the latest JWT.
+const PINS: &str = "pins.json";
 
 fn claims(credentials: &Credentials) -> LoginClaims {
     LoginClaims::read(credentials.jwt.as_deref().unwrap_or_default())
@@ -41,6 +58,7 @@ impl Membership {
     /// Starts to connect. If the credentials were written by `join`, adds the task that follows the machine's stream and renews them.
     pub(crate) async fn connect(
         settings: BusSettings,
+        pins: &[PublicNkey],
         state: &Path,
         tasks: &mut Tasks,
     ) -> Result<(Bus, Option<Arc<Self>>), BusError> {
@@ -56,11 +74,24 @@ impl Membership {
         if sub == credentials.public_key() && iat >= claims(&credentials).iat {
             credentials.jwt = Some(saved);
         }
+        let learned = std::fs::read(state.join(PINS)).ok().and_then(|text| decode::<LearnedPins>(&text).ok());
+        let learned = learned.filter(|learned| learned.configured == pins);
+        if let Some(learned) = &learned {
+            credentials.join_login = Some(learned.login.clone());
+        }
         let (login, servers, feed) =
             (watch::Sender::new(credentials), settings.servers.clone(), Arc::new(MachineFeed::new(&node)));
         let mut bus = Bus::start(settings, Some(login.subscribe()), true).await.map_err(BusError::Connect)?;
         bus.feed = Some(Arc::clone(&feed));
-        let membership = Arc::new(Self { node, servers, file, login, provider: watch::Sender::new(None) });
+        *lock(&bus.pins) = learned.map(|learned| learned.pins);
+        let membership = Arc::new(Self {
+            node,
+            servers,
+            file,
+            login,
+            pins: pins.to_vec(),
+            provider: watch::Sender::new(None),
+        });
         let shared = (Arc::clone(&membership), feed, bus.clone());
         tasks.add("membership", &shared, async |(membership, feed, bus)| {
             tokio::join!(feed.run(&bus), membership.keep_valid(&bus));
@@ -102,6 +133,20 @@ impl Membership {
         }
     }
 
+    /// Trusts the controller's new key, if a trusted one has signed it.
+    fn learn(&self, bus: &Bus, succession: &KeySuccession, login: &mut Credentials) -> Result<(), MeshError> {
+        let trusted = bus.trusted(&self.pins);
+        let Some(pins) = succession.pins_after(&trusted).filter(|pins| *pins != trusted) else {
+            return Ok(());
+        };
+        let learned = LearnedPins { configured: self.pins.clone(), pins, login: succession.login.clone() };
+        let file = self.file.with_file_name(PINS);
+        files::replace(&file, &encode(&learned)).map_err(MeshError::write(file))?;
+        tracing::info!(component = "join", pin = %succession.pin, "the controller has a new key");
+        (*lock(&bus.pins), login.join_login) = (Some(learned.pins), Some(learned.login));
+        Ok(())
+    }
+
     async fn renew(&self, bus: &Bus) -> Result<LoginClaims, MeshError> {
         let mut login = self.login.borrow().clone();
         let asked = RenewRequest { node: self.node.clone(), provider: self.provider.borrow().clone() };
@@ -111,7 +156,12 @@ impl Membership {
             connect_to_join(&self.servers, login.join_login.as_deref().unwrap_or_default()).await?
         };
         let jwts = match request(&connection, key::RENEW, &asked).await.map_err(|_| MeshError::NoService)? {
-            JoinReply::Logins { client, engine } => vec![client, engine],
+            JoinReply::Logins { client, engine, succession } => {
+                if let Some(succession) = succession {
+                    self.learn(bus, &succession, &mut login)?;
+                }
+                vec![client, engine]
+            }
             _ => Vec::new(),
         };
         let jwt = jwts.into_iter().find(|jwt| LoginClaims::read(jwt).sub == login.public_key());

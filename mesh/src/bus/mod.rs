@@ -32,6 +32,8 @@ use tokio::sync::watch;
 
 use crate::lock;
 use crate::wire::accounts::Account;
+use crate::wire::key;
+use crate::wire::nkey::PublicNkey;
 
 /// Timeout of a request to JetStream.
 const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,6 +44,8 @@ const RECONNECT_CAP: Duration = Duration::from_secs(2);
 /// Interval of pings. A connection is closed if it doesn't respond for twice this long.
 const PING_EVERY: Duration = Duration::from_secs(5);
 
+/// Messages that may wait in a subscription. Flow control lets the broker send 32 MB at a time.
+const MAX_WAITING: usize = 256 * 1024;
 /// Maximum length of a reported refusal, in characters.
 const MAX_REFUSAL: usize = 300;
 /// Maximum number of different refusals logged per connection. Further ones appear only in the status.
@@ -74,6 +78,14 @@ pub struct Bus {
     refused: watch::Receiver<Option<String>>,
     /// Set on a machine that has joined.
     pub(crate) feed: Option<Arc<MachineFeed>>,
+    /// On such a machine: the controller's keys, if they are no longer those that it has joined with.
+    pub(crate) pins: Arc<Mutex<Option<Vec<PublicNkey>>>>,
+    /// The login is a JWT, so the mesh has its own broker.
+    has_jwt: bool,
+    /// The login was made by an earlier release, and may not reply to flow control.
+    is_unpaced: Arc<AtomicBool>,
+    /// The last version of a broker that was logged as too old.
+    old_broker: Arc<Mutex<String>>,
 }
 
 /// Publishes the state of the connection.
@@ -157,6 +169,8 @@ impl Bus {
         }
         let ((count, connects), (refusal, refused)) = (watch::channel(0), watch::channel(None));
         let (servers, account) = (settings.servers.clone(), settings.account.clone());
+        let stored = settings.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
+        let has_jwt = login.is_some() || stored.is_some_and(|credentials| credentials.jwt.is_some());
         let state = ConnectionState { connects: count, refused: refusal, logged: Mutex::default() };
         let mut options = options(settings, login, state);
         if is_retried {
@@ -164,7 +178,64 @@ impl Bus {
         }
         let client = options.connect(addresses(&servers).as_slice()).await?;
         let jetstream = ContextBuilder::new().timeout(JETSTREAM_TIMEOUT).build(client.clone());
-        Ok(Self { client, jetstream, account, connects, refused, feed: None })
+        Ok(Self {
+            client,
+            jetstream,
+            account,
+            connects,
+            refused,
+            feed: None,
+            pins: Arc::default(),
+            has_jwt,
+            is_unpaced: Arc::default(),
+            old_broker: Arc::default(),
+        })
+    }
+
+    /// The keys whose signatures count: those in the settings, unless the controller's key was replaced.
+    pub(crate) fn trusted(&self, configured: &[PublicNkey]) -> Vec<PublicNkey> {
+        lock(&self.pins).clone().unwrap_or_else(|| configured.to_vec())
+    }
+
+    /// Says why the connected broker is too old. Below 2.11, it can't put a name inside of a subject token, and so denies every
+    /// machine that has joined its files. Below 2.10, it can't tell a consumer that exists from a new one.
+    pub(crate) fn too_old(&self) -> Option<String> {
+        let (minor, mesh) = if self.has_jwt { (11, "a mesh with its own broker") } else { (10, "a mesh") };
+        (self.is_connected() && !self.client.is_server_compatible(2, minor, 0)).then(|| {
+            let version = escape_bounded(&self.client.server_info().version, 40);
+            format!("the broker is nats-server {version}, but {mesh} needs 2.{minor} or later")
+        })
+    }
+
+    /// Logs once for each version that is too old.
+    fn report_old_broker(&self) {
+        if let Some(error) = self.too_old()
+            && std::mem::replace(&mut *lock(&self.old_broker), error.clone()) != error
+        {
+            tracing::error!(component = "client", error, "upgrade the broker");
+        }
+    }
+
+    /// Whether a consumer gets flow control. A single machine's part of a bucket is too small to need it.
+    fn paces(&self, target: &StreamFilter) -> bool {
+        let is_large = match self.account {
+            Account::Controller | Account::Service | Account::State => true,
+            _ => target.filter == key::kv_subject(key::ASSIGNMENTS, ">"),
+        };
+        is_large && !self.is_unpaced.load(Ordering::Relaxed)
+    }
+
+    /// Turns flow control off if the broker has refused a reply to it, and returns true then.
+    fn gives_up_pacing(&self) -> bool {
+        let is_refused =
+            self.refused.borrow().as_ref().is_some_and(|why| why.to_lowercase().contains("$js.fc."));
+        if is_refused && !self.is_unpaced.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                component = "client",
+                "reading without flow control: run `quartermaster-mesh init` to add the permission"
+            );
+        }
+        is_refused
     }
 
     /// The async-nats client, for publishing and requests.
@@ -180,6 +251,14 @@ impl Bus {
         self.client.connection_state() == State::Connected
     }
 
+    /// Keeps a gauge at 1 while there is a connection. Never ends.
+    pub(crate) async fn export_connection(self, gauge: prometheus::IntGauge) -> Result<(), String> {
+        loop {
+            gauge.set(self.is_connected().into());
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
     pub const fn account(&self) -> &Account {
         &self.account
     }
@@ -187,7 +266,7 @@ impl Bus {
     /// Returns the broker's last refusal since the connection was established, or the reason why there is no connection. The text
     /// comes from the broker and names the subject if a permission is missing.
     pub fn refused(&self) -> Option<String> {
-        self.refused.borrow().clone()
+        self.too_old().or_else(|| self.refused.borrow().clone())
     }
 
     /// Counts the established connections. A change means that messages may have been missed.
@@ -238,6 +317,7 @@ fn options(
         .require_tls(wants_tls(&servers))
         .name(format!("quartermaster {}", account.name()))
         .custom_inbox_prefix(account.inbox_prefix())
+        .subscription_capacity(MAX_WAITING)
         .connection_timeout(CONNECT_LIMIT)
         .ping_interval(PING_EVERY)
         .reconnect_delay_callback(move |tries| {

@@ -251,22 +251,24 @@ impl NodeState {
 
 /// Mirrors the registry. If keys are pinned, only entries and removals signed with one of them count.
 pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicNkey>) -> Result<(), String> {
-    let mut watcher = BucketWatcher::new(bus, key::REGISTRY, ">", node.seen.clone());
+    let mut watcher = BucketWatcher::new(bus.clone(), key::REGISTRY, ">", node.seen.clone());
     let mut entries: BTreeMap<Kind, RegistryEntry> = BTreeMap::new();
     // An incomplete registry doesn't reliably name the owners.
     let mut is_complete = false;
     loop {
         for event in watcher.next().await {
             match event {
-                BucketEvent::Put { key, entry, .. } => match registered(&node.seen, &pins, &key, entry) {
-                    Ok(Some(entry)) => drop(entries.insert(entry.kind, entry)),
-                    Ok(None) => drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind))),
-                    Err(why) => tracing::warn!(
-                        key,
-                        why,
-                        "ignoring an invalid entry of the registry; the earlier one stays in use"
-                    ),
-                },
+                BucketEvent::Put { key, entry, .. } => {
+                    match registered(&node.seen, &bus.trusted(&pins), &key, entry) {
+                        Ok(Some(entry)) => drop(entries.insert(entry.kind, entry)),
+                        Ok(None) => drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind))),
+                        Err(why) => tracing::warn!(
+                            key,
+                            why,
+                            "ignoring an invalid entry of the registry; the earlier one stays in use"
+                        ),
+                    }
+                }
                 BucketEvent::Deleted(key) if pins.is_empty() => {
                     drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind)));
                 }

@@ -113,12 +113,23 @@ struct ModuleSignals {
     changes: AtomicU64,
     /// The number of changes that the last report takes into account.
     reconciled: AtomicU64,
+    /// Set while a rollout changes several inputs, which the module must use together.
+    held_until: watch::Sender<Option<Instant>>,
 }
 
 impl ModuleSignals {
     fn wake(&self, is_list: bool) {
         self.changes.fetch_add(1, Ordering::SeqCst);
         if is_list { self.list.notify_one() } else { self.value.notify_one() }
+    }
+
+    /// Waits until no rollout holds the module back.
+    async fn released(&self) {
+        let mut held = self.held_until.subscribe();
+        let until = *held.borrow();
+        if let Some(until) = until {
+            let _ = tokio::time::timeout_at(until, held.wait_for(Option::is_none)).await;
+        }
     }
 
     /// Waits until a value that the module reads has changed. Returns true for a list to which many modules contribute.

@@ -83,6 +83,8 @@ struct RequestState {
     again: bool,
     /// Version that the vault announced while a request was running. If the response is older, the value is requested again.
     changed: Option<u64>,
+    /// The highest version that the vault has announced.
+    announced: Option<u64>,
     due: Option<Duration>,
     failed: u32,
 }
@@ -115,7 +117,7 @@ impl SecretRequests {
             SecretEvent::Changed(name, version) => {
                 let is_news = |entry: &&mut RequestState| entry.version.is_none_or(|held| version > held);
                 if let Some(entry) = self.entries.get_mut(&name).filter(is_news) {
-                    entry.failed = 0;
+                    (entry.failed, entry.announced) = (0, entry.announced.max(Some(version)));
                     if entry.open {
                         entry.changed = entry.changed.max(Some(version));
                     } else if entry.wanted {
@@ -224,6 +226,10 @@ impl SecretRequests {
                 let delay = RetryDelays::REFUSED.delay(0);
                 let retry_at = Some(now.wall_at(now.mono + delay));
                 (Some(ValueState::Refused { reason, retry_at }), Some(RetryDelays::REFUSED))
+            }
+            // The held value is known to be out of date, so the module must not look applied.
+            VaultReply::Unproven(reason) if entry.version.is_some() && entry.announced > entry.version => {
+                (Some(ValueState::Refused { reason, retry_at: None }), Some(RetryDelays::ABSENT))
             }
             VaultReply::Unproven(reason) => {
                 let found = earlier.or_else(|| (!is_held).then_some(ValueState::Unproven(reason)));

@@ -60,6 +60,10 @@ impl Secrets {
         self.values.get(name).cloned().unwrap_or(ValueState::Missing(MissingReason::NotLoaded))
     }
 
+    pub(super) fn has(&self, name: &SecretName) -> bool {
+        matches!(self.values.get(name), Some(ValueState::Here(_)))
+    }
+
     /// Changes what a module wants.
     pub(super) fn want(
         &mut self,

@@ -83,6 +83,15 @@ pub(super) fn misconfigured(error: &dyn std::error::Error) -> Exit {
     Exit::Config
 }
 
+/// Binds an address. The error is the exit code, and has already been printed.
+pub(super) fn listen(address: &str) -> Result<TcpListener, Exit> {
+    TcpListener::bind(address).map_err(|error| {
+        say(&format!("error: cannot listen on {address}: {error}\n"));
+        // A port in use may be free later, so a restart can help.
+        if error.kind() == ErrorKind::AddrInUse { Exit::Failure } else { Exit::Config }
+    })
+}
+
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// A bound listener that doesn't accept requests yet.
@@ -105,12 +114,7 @@ impl MetricsServer {
             say(&format!("error: could not serve the metrics: {error}\n"));
             Exit::Config
         })?;
-        let listener = TcpListener::bind(address).map_err(|error| {
-            say(&format!("error: cannot listen on {address}: {error}\n"));
-            // A port in use may be free later, so a restart can help.
-            if error.kind() == ErrorKind::AddrInUse { Exit::Failure } else { Exit::Config }
-        })?;
-        Ok((Self { registry, listener }, metrics))
+        Ok((Self { registry, listener: listen(address)? }, metrics))
     }
 
     /// Serves the metrics on the current actix system until it stops. `refresh` is called before each response.

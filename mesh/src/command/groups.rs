@@ -1,13 +1,18 @@
 //! `quartermaster-mesh group …`, and how other commands change what is declared for groups and machines.
 
+use std::collections::BTreeMap;
+
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::exit::Exit;
-use serde_json::json;
+use quartermaster_runtime::suggest::{hint, near};
+use serde_json::{Map, Value, json};
 
-use super::site::{CommandResult, SiteArgs, counted, escaped, print};
+use super::rollout::follow_active;
+use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::error::MeshError;
-use crate::operator::{DeclaredState, Edit, ModuleSetting, Site, declare};
+use crate::operator::{Change, Declared, Operator, StartedRollout, check_names, unused_values};
+use crate::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::wire::is_bucket_name;
 use crate::wire::join::NamePattern;
 
@@ -47,7 +52,10 @@ pub struct GroupArgs {
 pub struct ChangeArgs {
     /// Change all machines at once, without a rollout
     #[arg(long)]
-    now: bool,
+    pub now: bool,
+    /// Follow the rollouts that this starts; the exit code is 1 unless all of them succeed
+    #[arg(long)]
+    pub wait: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -63,8 +71,8 @@ pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mu
         GroupCommand::Add { args, .. } | GroupCommand::Remove(args) => args,
         GroupCommand::List { json } => return list_groups(site_args, *json, out).await,
     };
-    let edit = |declared: &DeclaredState| {
-        let mut group = declared.groups.get(&args.group).cloned().unwrap_or_default();
+    let edit = |mut after: DeclaredState| {
+        let mut group = after.groups.remove(&args.group).unwrap_or_default();
         let nodes = args.nodes.iter().flat_map(NamePattern::names);
         if let GroupCommand::Add { priority, .. } = command {
             group.priority = priority.unwrap_or(group.priority);
@@ -72,14 +80,33 @@ pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mu
         } else if nodes.filter(|node| group.machines.remove(node)).count() == 0 {
             return Err(MeshError::refused(format!("none of these machines is in {}", args.group)));
         }
-        Ok(Edit::Group(group))
+        if !group.machines.is_empty() || after.values.values().any(|values| values.contains_key(&args.group))
+        {
+            after.groups.insert(args.group.clone(), group);
+        }
+        Ok(Change {
+            after,
+            at_once: args.change.now,
+            what: format!("members of {}", args.group),
+            ..Change::default()
+        })
     };
-    change(site_args, &args.group, &edit, &args.change, out).await
+    let operator = site_args.operator().await?;
+    let done = operator.declare(edit, |_| Ok(())).await?;
+    let size = done.after.groups.get(&args.group).map_or(0, |group| group.machines.len());
+    finish(
+        &operator,
+        &args.group,
+        &format!("{} has {}\n", args.group, counted(size, "machine")),
+        &done,
+        &args.change,
+        out,
+    )
+    .await
 }
 
 async fn list_groups(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
-    let (broker, connections) = site_args.connect_service().await?;
-    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
+    let declared = site_args.operator().await?.store.load().await?.declared();
     let (mut table, mut rows) = (table(&["group", "priority", "machines", "modules"]), Vec::new());
     let groups = declared.ordered_groups().into_iter().filter(|(name, _)| *name != "@all");
     for (name, priority) in
@@ -113,59 +140,96 @@ pub(super) fn is_declared(site_args: &SiteArgs, target: &str) -> Result<bool, Me
 
 /// Sets or removes an assignment or a config value.
 pub(super) async fn change_value(
-    site_args: &SiteArgs,
+    operator: &Operator,
     target: &str,
     setting: ModuleSetting,
     value: Option<String>,
     args: &ChangeArgs,
     out: &mut Out,
 ) -> CommandResult {
-    let edit = |declared: &DeclaredState| {
-        let name = setting.config.as_ref().unwrap_or(&setting.module);
-        match declared.sources(&declared.targets(target), &setting).next() {
-            Some((source, _)) if value.is_none() && source != target => Err(MeshError::refused(format!(
-                "{target} has {name} from {source}: change the group instead"
-            ))),
-            // With --now, the removal is written anyway, for a broker that was restored from a backup.
-            None if value.is_none() && !args.now => {
-                Err(MeshError::refused(format!("{target} does not have {name}")))
+    check_names(target, &setting.module)?;
+    setting.key(target)?;
+    let name = setting.config.as_ref().unwrap_or(&setting.module);
+    let edit = |mut after: DeclaredState| {
+        let source =
+            after.sources(&after.targets(target), &setting).next().map(|(source, _)| source.to_owned());
+        let refusal = match source {
+            Some(source) if value.is_none() && source != target => {
+                format!("{target} has {name} from {source}: change the group instead")
             }
-            _ => Ok(Edit::Value(setting.clone(), value.clone())),
-        }
+            // With --now, the removal is written anyway, for machines that have missed it.
+            None if value.is_none() && !args.now => format!("{target} does not have {name}"),
+            _ if value.is_some()
+                && target.starts_with('@')
+                && target != ALL
+                && !after.groups.contains_key(target) =>
+            {
+                let like = hint(near(target, after.groups.keys().map(String::as_str)));
+                format!("there is no group {target}: create it with `quartermaster-mesh group add`{like}")
+            }
+            _ => {
+                after.set(&setting, target, value.as_deref());
+                let what = setting.config.as_ref().map_or_else(
+                    || format!("assignment of {target}"),
+                    |name| format!("config {name} of {target}"),
+                );
+                let named = [(setting.clone(), target.to_owned())].into();
+                return Ok(Change { after, named, at_once: args.now, what, ..Change::default() });
+            }
+        };
+        Err(MeshError::refused(refusal))
     };
-    change(site_args, target, &edit, args, out).await
+    let done = operator.declare(edit, |_| Ok(())).await?;
+    warn(
+        unused_values(
+            &operator.connections.mesh,
+            &done.after,
+            value.as_ref().map(|_| &setting),
+            &BTreeMap::new(),
+        )
+        .await,
+    );
+    finish(operator, target, "", &done, args, out).await
 }
 
-async fn change(
-    site_args: &SiteArgs,
+/// What a change has done, as text and as the members `updated` and `rollouts`.
+pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<String, Value>) {
+    let (mut lines, mut rollouts) = (Vec::new(), Vec::new());
+    if !done.updated.is_empty() || !has_heading && done.rollouts.is_empty() {
+        lines.push(format!("updated {}\n", counted(done.updated.len(), "machine")));
+    }
+    for StartedRollout { module, rollout, machines, limit } in &done.rollouts {
+        let (count, name, id) = (counted(*machines, "machine"), escaped(module), &rollout.id);
+        lines.push(if rollout.state == ModuleRolloutState::Paused {
+            format!("the rollout to {count} is paused, like the one that it replaces: run `quartermaster-mesh rollout resume {name}`\n")
+        } else {
+            format!("rolling out to {count}, {limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n")
+        });
+        rollouts.push(json!({"module": module, "machines": machines, "id": id}));
+    }
+    (
+        lines.concat(),
+        Map::from_iter([
+            ("updated".to_owned(), json!(done.updated)),
+            ("rollouts".to_owned(), rollouts.into()),
+        ]),
+    )
+}
+
+async fn finish(
+    operator: &Operator,
     target: &str,
-    edit: &dyn Fn(&DeclaredState) -> Result<Edit, MeshError>,
+    heading: &str,
+    done: &Declared,
     args: &ChangeArgs,
     out: &mut Out,
 ) -> CommandResult {
-    let _lock = Site::open(&site_args.site)?.lock()?;
-    let (broker, connections) = site_args.connect_service().await?;
-    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
-    let versions = site_args.site.join("versions.json");
-    declared.check_versions(&versions)?;
-    let edit = edit(&declared)?;
-    let done = declare(&connections, &broker.controller, &declared, target, &edit, args.now).await?;
-    DeclaredState::load(&connections.state, &broker.controller.public()).await?.check_versions(&versions)?;
-    let mut lines = Vec::new();
-    if let Edit::Group(group) = &edit {
-        lines.push(format!("{target} has {}\n", counted(group.machines.len(), "machine")));
+    let (text, mut value) = describe(done, !heading.is_empty());
+    value.insert("target".to_owned(), target.into());
+    print(out, args.json, &value.into(), &format!("{heading}{text}"));
+    if !args.wait {
+        return Ok(Exit::Success);
     }
-    if !done.changed.is_empty() || lines.is_empty() && done.rollouts.is_empty() {
-        lines.push(format!("updated {}\n", counted(done.changed.len(), "machine")));
-    }
-    let mut rollouts = Vec::new();
-    for rollout in &done.rollouts {
-        let (machines, limit) = (counted(rollout.machines, "machine"), rollout.limit());
-        let watch = format!("quartermaster-mesh rollout status {} --watch", escaped(&rollout.module));
-        lines.push(format!("rolling out to {machines}, {limit} at a time: see `{watch}`\n"));
-        rollouts.push(json!({"module": rollout.module, "machines": rollout.machines}));
-    }
-    let value = json!({"target": target, "updated": done.changed, "rollouts": rollouts});
-    print(out, args.json, &value, &lines.concat());
-    Ok(Exit::Success)
+    // A command that is repeated waits for the rollout that the first one has started.
+    follow_active(operator, done, done.changed.keys(), args.json, out).await
 }

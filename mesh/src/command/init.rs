@@ -9,14 +9,15 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, print};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
-    BrokerSettings, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service,
-    register, sign_again,
+    OwnBroker, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service, register,
+    restore_kept, sign_again,
 };
+use crate::state::{Scope, deliver};
 use crate::wire::accounts::Account;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
-    /// Give the mesh its own broker, which machines reach at this address, and write its nats.conf. Needed for joining, groups and rollouts
+    /// Give the mesh its own broker, which machines reach at this address, and write its configuration; three addresses make a cluster
     #[arg(long, value_name = "[tls://]HOST:PORT,...")]
     broker: Option<String>,
     #[command(flatten)]
@@ -27,9 +28,18 @@ pub struct InitArgs {
     /// Public key for deposits into the vault, as printed by `quartermaster-mesh vault init`
     #[arg(long, value_name = "BASE64")]
     box_key: Option<String>,
-    /// Replicas of each bucket in a cluster of brokers
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5))]
-    replicas: u8,
+    /// Create a new key for the controller, and tell the machines about it
+    #[arg(long, conflicts_with_all = ["broker", "replace_service_keys"])]
+    replace_controller_key: bool,
+    /// Switch to that key once all machines have it; the old one then opens nothing
+    #[arg(long, conflicts_with_all = ["broker", "replace_service_keys", "replace_controller_key"])]
+    retire_controller_key: bool,
+    /// Switch even if some machines don't have it; they have to join again
+    #[arg(long, requires = "retire_controller_key")]
+    force: bool,
+    /// Replicas of each bucket in a cluster of brokers [default: 3 if --broker names at least three, otherwise 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
+    replicas: Option<u8>,
     /// Reset all entries of the registry, including changed ones, to their defaults
     #[arg(long)]
     anew: bool,
@@ -38,37 +48,92 @@ pub struct InitArgs {
     json: bool,
 }
 
-pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
-    let site = Site::create(&site_args.site)?;
-    let _lock = site.lock()?;
+/// Saves the options in the folder. Returns true if the mesh's own brokers are new or have other addresses.
+fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, MeshError> {
     let mut settings = site.settings()?;
-    let is_first = args.broker.is_some() && settings.broker.is_none();
-    if is_first {
-        settings.broker = Some(BrokerSettings::default());
+    let has_moved = args.broker.is_some() && (settings.broker.is_none() || args.broker != settings.servers);
+    if has_moved {
+        settings.broker.get_or_insert_default();
     }
     if let Some(own) = &mut settings.broker {
         settings.servers = args.broker.clone().or(settings.servers);
-        own.replicas = own.replicas.max(args.replicas.into());
+        let is_cluster = has_moved
+            && settings.servers.as_deref().is_some_and(|servers| OwnBroker::broker_count(servers) >= 3);
+        own.replicas = own.replicas.max(args.replicas.map_or(if is_cluster { 3 } else { 1 }, usize::from));
         if args.trust != JoinTrust::default() {
             own.trust = args.trust.clone();
         }
-    } else if args.trust != JoinTrust::default() || args.replace_service_keys {
+    } else if args.trust != JoinTrust::default()
+        || args.replace_service_keys
+        || args.replace_controller_key
+        || args.retire_controller_key
+    {
         return Err(MeshError::NoOwnBroker);
     } else {
         settings.servers = site_args.servers.clone().or(settings.servers);
     }
     settings.box_key = args.box_key.clone().or(settings.box_key);
-    site.remember(&settings)?;
-    let broker = site.write_broker()?;
+    site.remember(&settings).map(|()| has_moved)
+}
+
+async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
+    let mut operator = site_args.operator().await?;
+    let (pin, next) = if args.replace_controller_key {
+        (operator.announce_key().await?, "machines are learning it; run `quartermaster-mesh init --retire-controller-key` with this folder".to_owned())
+    } else {
+        let files: Vec<_> =
+            operator.broker.configurations().iter().map(|path| path.display().to_string()).collect();
+        let steps = "run `quartermaster-mesh init`, and start `serve` and the vault with their new files and this pin";
+        (
+            operator.retire_key(args.force).await?,
+            format!("stop `serve` and the vault, restart the brokers with {}, {steps}", files.join(" ")),
+        )
+    };
+    print(
+        out,
+        args.json,
+        &json!({"site": site_args.site, "pin": pin}),
+        &format!("new public key of the controller: {pin}\nnext: {next}\n"),
+    );
+    Ok(Exit::Success)
+}
+
+/// Brings the mesh's own broker up to date. Returns its buckets.
+async fn update_own_broker(site_args: &SiteArgs, args: &InitArgs) -> Result<Vec<PreparedStore>, MeshError> {
+    let mut operator = site_args.operator().await?;
+    operator.catch_up().await?;
+    let stores = prepare_service(&operator.connections, operator.broker.settings.replicas).await?;
+    restore_kept(&operator.connections.mesh, &operator.store).await?;
+    for module in operator.store.load().await?.modules.keys() {
+        deliver(&operator.connections, &operator.store, module, &Scope::default()).await?;
+    }
+    operator
+        .broker
+        .update(&operator.connections.state, |list| list.generation += u32::from(args.replace_service_keys))
+        .await?;
+    Ok(stores)
+}
+
+pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
+    let site = Site::create(&site_args.site)?;
+    let _lock = site.lock()?;
+    let has_moved = remember(&site, site_args, args)?;
+    if args.replace_controller_key || args.retire_controller_key {
+        return change_controller_key(site_args, args, out).await;
+    }
+    let (settings, broker, own) = (site.settings()?, site.write_broker()?, OwnBroker::open(&site)?);
     let signer = site.signer()?;
     let pin = signer.public().to_string();
     let keys = format!(
         "the keys of the mesh are in {}\npublic key of the controller, for --pin: {pin}\n",
         site_args.site.display()
     );
-    if settings.servers.is_none() || is_first {
-        let next = if is_first {
-            format!("next: start `nats-server -c {}` and `quartermaster-mesh serve`\n", broker.display())
+    if settings.servers.is_none() || has_moved {
+        let files = own.map(|own| own.configurations()).unwrap_or_default();
+        let commands: Vec<_> =
+            files.iter().map(|file| format!("`nats-server -c {}`", file.display())).collect();
+        let next = if has_moved {
+            format!("next: start {} and `quartermaster-mesh serve`\n", commands.join(", "))
         } else {
             format!(
                 "next: include {} in the broker's configuration, then run `quartermaster-mesh init --server \
@@ -76,20 +141,12 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
                 broker.display()
             )
         };
-        let value = json!({"site": site_args.site, "pin": pin, "broker": broker});
+        let value = json!({"site": site_args.site, "pin": pin, "broker": broker, "brokers": files});
         print(out, args.json, &value, &(keys + &next));
         return Ok(Exit::Success);
     }
-    if let Some(mut own) = site_args.own_broker()? {
-        own.update().await?;
-        // After the first update, which adopts keys that another copy of the folder has replaced.
-        if args.replace_service_keys {
-            own.settings.generation += 1;
-            own.update().await?;
-            site.write_broker()?;
-        }
-        prepare_service(&own.service().connect(false).await?, own.settings.replicas).await?;
-    }
+    let own_stores =
+        if own.is_some() { Some(Box::pin(update_own_broker(site_args, args)).await?) } else { None };
     let (_, bus) = site_args.connect(&Account::Controller).await.inspect_err(|error| {
         // On the first run, the broker's configuration doesn't include the new keys yet.
         if matches!(error, MeshError::Away { .. } | MeshError::Login { .. }) {
@@ -97,7 +154,10 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
             say(&format!("the keys were created; include {broker} in the broker's configuration\n"));
         }
     })?;
-    let stores = prepare(&bus, args.replicas.into()).await?;
+    let stores = match own_stores {
+        Some(stores) => stores,
+        None => prepare(&bus, args.replicas.map_or(1, usize::from)).await?,
+    };
     let upgrade = sign_again(&bus, &signer).await?;
     for (key, why) in &upgrade.refused {
         let (key, why) = (escaped(key), escaped(why));

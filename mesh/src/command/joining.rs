@@ -39,8 +39,11 @@ pub struct InviteArgs {
     /// How long it can be used
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_cfg_duration)]
     valid_for: Duration,
+    /// For machines that come and go: a name can be used again after ten minutes offline, and machines that stay away are forgotten
+    #[arg(long)]
+    ephemeral: bool,
     /// Print the three settings for the `configuration` in a helper's reply instead
-    #[arg(long, conflicts_with_all = ["names", "valid_for"])]
+    #[arg(long, conflicts_with_all = ["names", "valid_for", "ephemeral"])]
     choria: bool,
 }
 
@@ -57,6 +60,7 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
     let invitation = Invitation {
         names,
         key: key.public(),
+        ephemeral: args.ephemeral,
         expires: now().seconds().saturating_add_unsigned(args.valid_for.as_secs()),
     };
     let signature = broker.controller.sign(0, purpose::INVITE, &encode(&invitation));
@@ -132,8 +136,7 @@ pub struct AcceptArgs {
 
 pub(super) async fn accept(site_args: &SiteArgs, args: &AcceptArgs, out: &mut Out) -> CommandResult {
     let _lock = Site::open(&site_args.site)?.lock()?;
-    let (mut broker, connections) = site_args.connect_service().await?;
-    let key = crate::operator::accept(&mut broker, &connections.state, &args.node, args.key).await?;
+    let key = site_args.operator().await?.accept(&args.node, args.key).await?;
     out.text(&format!("accepted {} with the key {key}\n", escaped(&args.node)));
     Ok(Exit::Success)
 }

@@ -10,11 +10,15 @@ use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, escaped, fail, print, print_json};
 use crate::error::MeshError;
-use crate::operator::{DeclaredState, Site, members, remove_member};
+use crate::operator::{Site, members};
+use crate::state::ALL;
+use crate::survey::{last_seen, online};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminClient, AdminReply, AdminRequest};
 use crate::wire::accounts::Account;
+use crate::wire::join::NamePattern;
 use crate::wire::{is_bucket_name, is_name};
+use quartermaster_runtime::clock::rfc3339;
 
 /// The module that owns the clients' NATS credentials in the vault.
 const CLIENT_MODULE: &str = "mesh-provisioner-client";
@@ -35,7 +39,7 @@ pub enum MachineCommand {
     Rotate(MachineArgs),
     /// Delete every key of a machine, so that the broker refuses its logins
     Remove(MachineArgs),
-    /// List the machines that have joined, wait to be accepted, or are only named in a group
+    /// List the machines that have joined, wait to be accepted, or are only named in a group, and whether they are online
     List {
         /// Print JSON
         #[arg(long)]
@@ -45,7 +49,7 @@ pub enum MachineCommand {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct MachineArgs {
-    /// The machine
+    /// The machine; `remove` also takes a range, such as `web[001-250]`
     #[arg(value_name = "NODE")]
     node: String,
     /// Socket of a running vault, in which the client's credential is stored or deleted
@@ -69,25 +73,30 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
     }
     let site = Site::open(&site_args.site)?;
     let _lock = site.lock()?;
-    let changed = change_accounts(&site, &args.node, command)?;
+    let is_removal = matches!(command, MachineCommand::Remove(_));
+    let range = args.node.parse::<NamePattern>().ok().filter(|_| is_removal);
+    let nodes: Vec<String> = range.map_or_else(|| vec![args.node.clone()], |range| range.names().collect());
+    let (mut changed, mut owners) = (Vec::new(), Vec::new());
+    let known = site.accounts()?;
+    for node in
+        nodes.iter().filter(|node| !is_removal || known.iter().any(|account| account.node() == Some(node)))
+    {
+        changed.extend(change_accounts(&site, node, command)?);
+        owners.push(node);
+    }
     let broker = site.write_broker()?;
-    let (is_own, mut was_member) = (site_args.own_broker()?.is_some(), false);
+    let (is_own, mut removed) = (site_args.own_broker()?.is_some(), Vec::new());
     if is_own && !matches!(command, MachineCommand::Add { .. }) {
-        let (mut own, connections) = site_args.connect_service().await?;
-        was_member = matches!(command, MachineCommand::Remove(_))
-            && remove_member(&mut own, &connections, &args.node).await?;
-        if !was_member {
-            own.update().await?;
-        }
+        removed = site_args.operator().await?.remove(if is_removal { &nodes } else { &[] }).await?;
     }
-    if was_member && !args.json {
-        out.text(&format!("{} was removed from the mesh and disconnected\n", args.node));
+    for node in removed.iter().filter(|_| !args.json) {
+        out.text(&format!("{node} was removed from the mesh and disconnected\n"));
     }
-    if changed.is_empty() && !was_member {
+    if changed.is_empty() && removed.is_empty() {
         return Ok(fail(&format!("{} has no accounts", escaped(&args.node))));
     }
-    let stored = store_credentials(&site, args, command);
-    show(&site, args, &changed, &broker, out);
+    let stored = owners.into_iter().try_for_each(|node| store_credentials(&site, args, node, command));
+    show(&site, args, &changed, &removed, &broker, out);
     if !is_own && !args.json {
         out.text(&format!("next: reload {} in the broker (nats-server --signal reload)\n", broker.display()));
     }
@@ -140,14 +149,18 @@ fn change_accounts(
 }
 
 /// Stores the client's NATS credentials in the vault, if one is given. `machine remove` deletes them.
-fn store_credentials(site: &Site, args: &MachineArgs, command: &MachineCommand) -> Result<(), String> {
+fn store_credentials(
+    site: &Site,
+    args: &MachineArgs,
+    node: &str,
+    command: &MachineCommand,
+) -> Result<(), String> {
     let Some(socket) = &args.vault else { return Ok(()) };
-    let node = &args.node;
     let name = format!("own/{CLIENT_MODULE}/{CREDENTIAL}/{node}");
     let request = if matches!(command, MachineCommand::Remove(_)) {
         AdminRequest::Delete { name }
     } else {
-        let path = site.path_of(&Account::Provisioner { node: node.clone() });
+        let path = site.path_of(&Account::Provisioner { node: node.to_owned() });
         let seed =
             std::fs::read(&path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
         AdminRequest::Set { name, value: SecretValue::new(seed), at_once: true }
@@ -161,7 +174,14 @@ fn store_credentials(site: &Site, args: &MachineArgs, command: &MachineCommand) 
     }
 }
 
-fn show(site: &Site, args: &MachineArgs, changed: &[(Account, &str)], broker: &Path, out: &mut Out) {
+fn show(
+    site: &Site,
+    args: &MachineArgs,
+    changed: &[(Account, &str)],
+    removed: &[String],
+    broker: &Path,
+    out: &mut Out,
+) {
     let pin = site.signer().map(|signer| signer.public().to_string()).unwrap_or_default();
     if args.json {
         let accounts: Vec<Value> = changed
@@ -170,7 +190,10 @@ fn show(site: &Site, args: &MachineArgs, changed: &[(Account, &str)], broker: &P
                 json!({"account": account.name(), "credentials": site.path_of(account), "what": what})
             })
             .collect();
-        print_json(out, &json!({"node": args.node, "accounts": accounts, "pin": pin, "broker": broker}));
+        print_json(
+            out,
+            &json!({"node": args.node, "accounts": accounts, "removed": removed, "pin": pin, "broker": broker}),
+        );
         return;
     }
     for (account, what) in changed {
@@ -182,22 +205,40 @@ fn show(site: &Site, args: &MachineArgs, changed: &[(Account, &str)], broker: &P
 }
 
 async fn list_machines(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
-    let (broker, connections) = site_args.connect_service().await?;
-    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
+    let operator = site_args.operator().await?;
+    let (connections, declared) = (&operator.connections, operator.store.load().await?.declared());
     let (members, pending) = members(&connections.state).await?;
     let mut machines: BTreeMap<_, _> =
-        declared.machines("@all").into_iter().map(|node| (node, ("not-joined", None))).collect();
-    let members = members
-        .into_iter()
-        .map(|member| (if member.removed.is_some() { "removed" } else { "joined" }, member.request));
-    for (state, request) in members.chain(pending.into_iter().map(|request| ("pending", request))) {
-        machines.insert(request.keys.node, (state, Some(request.keys.client.to_string())));
+        declared.machines(ALL).into_iter().map(|node| (node, ("not-joined", None, false))).collect();
+    let members = members.into_iter().map(|member| {
+        (if member.removed.is_some() { "removed" } else { "joined" }, member.is_ephemeral(), member.request)
+    });
+    for (state, is_ephemeral, request) in
+        members.chain(pending.into_iter().map(|request| ("pending", false, request)))
+    {
+        machines.insert(request.keys.node, (state, Some(request.keys.client.to_string()), is_ephemeral));
     }
-    let (mut table, mut rows) = (table(&["machine", "state", "groups", "key"]), Vec::new());
-    for (node, (state, key)) in &machines {
+    let (online, seen) =
+        (online(&connections.mesh, machines.keys()).await?, last_seen(&connections.state).await?);
+    let (mut table, mut rows) = (table(&["machine", "state", "groups", "key", "seen"]), Vec::new());
+    for (node, (state, key, is_ephemeral)) in &machines {
         let groups: Vec<_> = declared.targets(node).into_iter().skip(1).collect();
-        table.add_row([&escaped(node), *state, &groups.join(" "), key.as_deref().unwrap_or_default()]);
-        rows.push(json!({"node": node, "state": state, "groups": groups, "key": key}));
+        let (is_online, last_seen) = (online.contains(node), seen.get(node).copied().map(rfc3339));
+        let shown = match &last_seen {
+            _ if is_online => "online".to_owned(),
+            Some(at) => format!("offline, last seen {at}"),
+            None => if *state == "joined" { "offline" } else { "" }.to_owned(),
+        };
+        table.add_row([
+            &escaped(node),
+            *state,
+            &groups.join(" "),
+            key.as_deref().unwrap_or_default(),
+            &shown,
+        ]);
+        rows.push(json!({
+            "node": node, "state": state, "groups": groups, "key": key, "online": is_online, "last_seen": last_seen, "ephemeral": is_ephemeral,
+        }));
     }
     print(out, json, &rows.into(), &list(table));
     Ok(Exit::Success)

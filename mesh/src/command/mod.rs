@@ -3,6 +3,8 @@
 //! [`MeshCommand`] lists the commands. `client`, `engine` and `vault` are the services; all others are for operators and use
 //! [`crate::operator`].
 
+mod apply;
+mod bind;
 mod client;
 mod daemon;
 mod engine;
@@ -13,9 +15,11 @@ mod machines;
 mod modules;
 mod reports;
 mod rollout;
+mod secrets;
 mod service;
 mod show;
 mod site;
+mod status;
 mod values;
 mod vault;
 
@@ -28,6 +32,8 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, definition, log_to_stderr};
 use quartermaster_runtime::exit::Exit;
 
+use self::apply::{ApplyArgs, DiffArgs, ExportArgs, apply, diff, export};
+use self::bind::{BindArgs, bind};
 use self::client::{NodeArgs, node};
 use self::engine::{EngineArgs, engine};
 use self::groups::{GroupCommand, group};
@@ -42,7 +48,8 @@ use self::rollout::{RolloutCommand, rollout};
 use self::service::{ServeArgs, run_service};
 use self::show::{ShowArgs, show};
 use self::site::{Subcommands, WithSite, block_on, exit_code};
-use self::values::{BindArgs, ConfigCommand, bind, config};
+use self::status::{StatusArgs, status};
+use self::values::{ConfigCommand, config};
 use self::vault::{VaultArgs, vault};
 use crate::compat::{Translated, translate};
 
@@ -54,8 +61,8 @@ pub enum MeshCommand {
     Engine(Box<EngineArgs>),
     /// Store the mesh's secrets and give each to the machines that need it
     Vault(Box<VaultArgs>),
-    /// Let machines join, and run rollouts
-    Serve(WithSite<ServeArgs>),
+    /// Let machines join, run rollouts, and watch the mesh
+    Serve(Box<WithSite<ServeArgs>>),
     /// Make this machine a member of a mesh
     Join(JoinArgs),
     #[command(flatten)]
@@ -72,6 +79,14 @@ pub enum OperatorCommand {
     Accept(WithSite<AcceptArgs>),
     /// Disconnect a machine and revoke its keys; the same as `machine remove`
     Remove(WithSite<MachineArgs>),
+    /// Show what `apply` would change
+    Diff(WithSite<DiffArgs>),
+    /// Make the mesh equal to a folder with mesh.yaml and modules/
+    Apply(WithSite<ApplyArgs>),
+    /// Write such a folder from the mesh, with its members
+    Export(WithSite<ExportArgs>),
+    /// Ask all machines, and say whether the mesh is all right
+    Status(WithSite<StatusArgs>),
     /// Manage groups of machines
     Group(Subcommands<GroupCommand>),
     /// Show, pause and undo rollouts
@@ -84,7 +99,7 @@ pub enum OperatorCommand {
     Assign(WithSite<AssignArgs>),
     /// Remove a module from a machine or a group
     Unassign(WithSite<UnassignArgs>),
-    /// Set, remove and explain config values
+    /// Set, remove, list and explain config values
     Config(Subcommands<ConfigCommand>),
     /// Answer a module's provision request in place of the provider's helper
     Bind(WithSite<BindArgs>),
@@ -113,7 +128,7 @@ impl Program for MeshCommand {
             Self::Node(args) => node(args, log, &mut out),
             Self::Engine(args) => engine(args, log, &mut out),
             Self::Vault(args) => vault(args, log, &mut out),
-            Self::Serve(WithSite { site, args }) => run_service(site, args, log),
+            Self::Serve(serve) => run_service(&serve.site, &serve.args, log),
             Self::Join(args) => block_on(join(args, log, &mut out)),
             Self::Operator(command) => {
                 log_to_stderr(log);
@@ -149,6 +164,10 @@ impl OperatorCommand {
             Self::Remove(WithSite { site, args }) => {
                 block_on(machine(site, &MachineCommand::Remove(args.clone()), out))
             }
+            Self::Diff(WithSite { site, args }) => block_on(diff(site, args, out)),
+            Self::Apply(WithSite { site, args }) => block_on(apply(site, args, out)),
+            Self::Export(WithSite { site, args }) => block_on(export(site, args, out)),
+            Self::Status(WithSite { site, args }) => block_on(status(site, args, out)),
             Self::Group(Subcommands { site, command }) => block_on(group(site, command, out)),
             Self::Rollout(Subcommands { site, command }) => block_on(rollout(site, command, out)),
             Self::Machine(Subcommands { site, command }) => block_on(machine(site, command, out)),

@@ -16,9 +16,10 @@ use crate::offline::{
 };
 use crate::operator;
 use crate::operator::{
-    AssignResult, ModuleSetting, NewAssignment, Published, bundle, check_assignment, object_name,
-    prepare_service, publish_archive, register,
+    AssignResult, NewAssignment, Operator, Published, bundle, check_assignment, object_name, prepare_service,
+    publish_archive, register,
 };
+use crate::state::{ANY_NODE, ModuleSetting, with_node};
 use crate::wire::accounts::Account;
 use crate::wire::plan::{Digest, ModuleFile, Placement, Reference, read_module_file};
 use crate::wire::value::Json;
@@ -123,8 +124,7 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     let folder = args.templates.as_deref().filter(|_| reference.is_none());
     let packed = folder.map(|folder| pack_checked(args, file.as_ref(), &placement, Path::new(folder)));
     let packed = packed.transpose()?;
-    let service =
-        if is_declared(site_args, &args.node)? { Some(site_args.connect_service().await?) } else { None };
+    let service = if is_declared(site_args, &args.node)? { Some(site_args.operator().await?) } else { None };
     if service.is_none() && file.as_ref().is_some_and(|file| file.contents.rollout.is_some()) {
         return Err(MeshError::NoOwnBroker);
     }
@@ -134,14 +134,15 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
     }
     let (node, module) = (args.node.clone(), args.module.clone());
     let order = NewAssignment { node, module, file, placement, reference };
-    if let Some((broker, connections)) = service {
+    if let Some(operator) = service {
+        let Operator { broker, connections, .. } = &operator;
         let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
         warn(&checked);
         register(&bus, &broker.controller, site.settings()?.box_key.as_deref(), false).await?;
-        prepare_service(&connections, broker.settings.replicas).await?;
+        prepare_service(connections, broker.settings.replicas).await?;
         let setting = ModuleSetting { module: order.module, config: None };
-        let value = String::from_utf8_lossy(&value).into_owned();
-        return change_value(site_args, &args.node, setting, Some(value), &args.change, out).await;
+        let value = with_node(&String::from_utf8_lossy(&value), ANY_NODE);
+        return change_value(&operator, &args.node, setting, Some(value), &args.change, out).await;
     }
     let done = operator::assign(&bus, &site.signer()?, &order).await?;
     warn(&done);
@@ -209,7 +210,8 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
 pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mut Out) -> CommandResult {
     if is_declared(site_args, &args.node)? {
         let setting = ModuleSetting { module: args.module.clone(), config: None };
-        return change_value(site_args, &args.node, setting, None, &args.change, out).await;
+        return change_value(&site_args.operator().await?, &args.node, setting, None, &args.change, out)
+            .await;
     }
     let (site, bus) = site_args.connect(&Account::Controller).await?;
     let revision = operator::unassign(&bus, &site.signer()?, &args.node, &args.module).await?;

@@ -7,12 +7,14 @@ use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::exit::Exit;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::site::{CommandResult, SiteArgs, counted, escaped, print_json};
+use super::status::{Findings, present};
 use crate::bus::Bus;
 use crate::error::MeshError;
 use crate::operator::{Selection, needs as read_needs, reports};
+use crate::survey::{Condition, Finding};
 use crate::wire::accounts::Account;
 use crate::wire::report::{MissingValue, Outcome, ProgramResult, Report};
 
@@ -26,8 +28,8 @@ pub struct ReportArgs {
     /// Show new reports until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// Exit with 1 if a module is in one of these states; with --watch, as soon as one is
-    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["applied", "waiting", "failed", "removed"])]
+    /// Exit with 1 if a module is in one of these states; with --watch, as soon as a report says so
+    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["applied", "waiting", "failed", "removed", "behind", "offline", "unknown"])]
     fail_on: Vec<String>,
     /// JSON output: one list, or with --watch a line for each report
     #[arg(long)]
@@ -49,25 +51,58 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         return watch(&bus, args, out).await;
     }
     let found = reports(&bus, &args.selection).await?;
+    let present =
+        present(site_args, &args.selection, found.iter().map(|report| report.node.clone()).collect(), true)
+            .await?;
+    let current = |report: &Report| present.get(&(report.node.clone(), report.module.clone()));
     if args.json {
-        print_json(out, &json!(found));
+        let row = |report| match (json!(report), current(report)) {
+            (Value::Object(mut members), Some(current)) => {
+                members.insert("current".to_owned(), json!(current));
+                members.into()
+            }
+            (value, _) => value,
+        };
+        print_json(out, &found.iter().map(row).collect());
     } else {
-        out.text(&overview(&found));
+        out.text(&overview(&found, &present));
     }
-    let is_bad = found.iter().any(|report| is_one_of(report, &args.fail_on));
-    Ok(if is_bad { Exit::Failure } else { Exit::Success })
+    let is_reported = |report: &Report| {
+        is_one_of(report, &args.fail_on)
+            && (current(report).is_none() || !matches!(report.outcome, Outcome::Applied { .. }))
+    };
+    let is_present = |found: &Finding| {
+        args.fail_on.iter().any(|state| state == found.state.name())
+            && !(found.is_expected && found.state == Condition::Offline)
+    };
+    Ok(if found.iter().any(is_reported) || present.values().any(is_present) {
+        Exit::Failure
+    } else {
+        Exit::Success
+    })
 }
 
 fn is_one_of(report: &Report, states: &[String]) -> bool {
     states.iter().any(|state| state == report.outcome.as_str())
 }
 
-fn overview(reports: &[Report]) -> String {
+/// The state and its explanation. What the machine says now goes before its last report, which has more details if they agree.
+pub(super) fn state_now(report: Option<&Report>, present: &Finding) -> (String, String) {
+    let report = report.filter(|report| report.outcome.as_str() == present.state.name());
+    (present.state.name().to_owned(), report.map_or_else(|| escaped(&present.reason), summarize))
+}
+
+fn overview(reports: &[Report], present: &Findings) -> String {
+    let mut rows: BTreeMap<_, _> = present.keys().map(|place| (place.clone(), None)).collect();
+    rows.extend(reports.iter().map(|report| ((report.node.clone(), report.module.clone()), Some(report))));
     let mut table = table(&["machine", "module", "state", "at", "what"]);
-    for report in reports {
-        let at = rfc3339(report.at.seconds());
-        let state = report.outcome.as_str().to_owned();
-        table.add_row([escaped(&report.node), escaped(&report.module), state, at, summarize(report)]);
+    for (place, report) in rows {
+        let reported = || {
+            report.map(|report| (report.outcome.as_str().to_owned(), summarize(report))).unwrap_or_default()
+        };
+        let (state, what) = present.get(&place).map_or_else(reported, |present| state_now(report, present));
+        let at = report.map(|report| rfc3339(report.at.seconds())).unwrap_or_default();
+        table.add_row([escaped(&place.0), escaped(&place.1), state, at, what]);
     }
     list(table)
 }

@@ -1,23 +1,21 @@
 //! `quartermaster-mesh rollout …`: shows and controls rollouts.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, escaped, print};
-use crate::bus::Bus;
-use crate::bus::request::request;
 use crate::error::MeshError;
-use crate::rollout::{MachineState, ModuleRollout, ModuleRolloutState, start_staged_secrets};
-use crate::wire::join::{JoinReply, RenewRequest};
-use crate::wire::key;
+use crate::operator::{Declared, Operator};
+use crate::rollout::start_staged_secrets;
+use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView};
 use crate::wire::rollout::MaxParallel;
 
-/// Number of machines that are named in the text.
-const MAX_NAMED: usize = 10;
+/// How long a command that waits tolerates a broker that doesn't respond.
+const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum RolloutCommand {
@@ -25,7 +23,10 @@ pub enum RolloutCommand {
     Status {
         /// Only this module
         module: Option<String>,
-        /// Follow it to its end; the exit code is 1 if it was rolled back
+        /// This rollout instead of the last one
+        #[arg(long, value_name = "ID", requires = "module")]
+        id: Option<String>,
+        /// Follow it to its end; the exit code is 1 if it was rolled back or replaced
         #[arg(long, requires = "module")]
         watch: bool,
         /// Print JSON, one line for each rollout
@@ -56,41 +57,75 @@ pub struct RolloutArgs {
 
 pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out: &mut Out) -> CommandResult {
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
-    let (_, connections) = site_args.connect_service().await?;
+    let operator = site_args.operator().await?;
+    let store = &operator.store;
     // The service may not have noticed a secret that was just set. It retries if this fails.
-    let _ = start_staged_secrets(&connections).await;
-    let probe = RenewRequest { node: String::new(), provider: None };
-    if request::<JoinReply>(&connections.mesh, key::RENEW, &probe).await.is_err() {
-        say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
-    }
+    let _ = start_staged_secrets(&operator.connections, store).await;
+    warn_without_service(&operator).await;
     match command {
-        Status { module: Some(module), watch, json } => {
-            return status(&connections.state, module, *watch, *json, out).await;
+        Status { module: Some(module), id, watch, json } => {
+            let snapshot = patiently(*watch, async || store.load().await).await?;
+            let last = snapshot.rollouts(module).last;
+            let Some(wanted) = id.as_ref().or(last.as_ref().map(|last| &last.id)) else {
+                say(&format!(
+                    "{} has had no rollout; `quartermaster-mesh report` shows its state\n",
+                    escaped(module)
+                ));
+                return Ok(Exit::Success);
+            };
+            let exit = follow(&operator, module, wanted, *watch, *json, out).await?;
+            if *watch && id.is_none() && last.as_ref().is_some_and(|last| last.is_superseded) {
+                say("the module was changed after this rollout, without another one\n");
+                return Ok(Exit::Success);
+            }
+            return Ok(exit);
         }
         Status { module: None, json, .. } => {
-            let all = ModuleRollout::all(&connections.state).await?;
-            if all.is_empty() {
-                say("there are no rollouts\n");
+            let (snapshot, mut is_empty) = (store.load().await?, true);
+            for module in snapshot.modules.keys() {
+                if let Some(view) = RolloutView::load(store, &snapshot, module, None).await? {
+                    print(out, *json, &json!(view), &text(&view));
+                    is_empty = false;
+                }
             }
-            for rollout in all {
-                let (value, text) = describe(&connections.state, &rollout).await?;
-                print(out, *json, &value, &text);
+            if is_empty {
+                say("there are no rollouts\n");
             }
         }
         Pause(args) | Resume { args, .. } | Undo(args) | Finish(args) => {
-            let change = |rollout: &mut ModuleRollout| control(command, rollout);
-            let changed = ModuleRollout::update(&connections.state, &args.module, change).await?;
-            let changed =
-                changed.ok_or_else(|| MeshError::refused(format!("{} has no rollout", args.module)))?;
-            out.text(&describe(&connections.state, &changed).await?.1);
+            let snapshot = store
+                .update_rollouts(&args.module, |rollouts, module| {
+                    control(command, &args.module, rollouts, module)
+                })
+                .await?;
+            out.text(
+                &RolloutView::load(store, &snapshot, &args.module, None)
+                    .await?
+                    .as_ref()
+                    .map(text)
+                    .unwrap_or_default(),
+            );
         }
     }
     Ok(Exit::Success)
 }
 
-fn control(command: &RolloutCommand, rollout: &mut ModuleRollout) -> Result<(), MeshError> {
+async fn warn_without_service(operator: &Operator) {
+    if !operator.connections.has_service().await {
+        say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
+    }
+}
+
+fn control(
+    command: &RolloutCommand,
+    name: &str,
+    rollouts: &mut ModuleRollouts,
+    module: &ModuleRevisions,
+) -> Result<(), MeshError> {
     use ModuleRolloutState::{Done, Paused, RollingBack, Running};
     use RolloutCommand::{Finish, Pause, Resume, Undo};
+    let rollout =
+        rollouts.last.as_mut().ok_or_else(|| MeshError::refused(format!("{name} has no rollout")))?;
     match (command, rollout.state.phase()) {
         (Pause(_), Running) => rollout.state = Paused,
         (Resume { max_parallel, .. }, phase @ (Running | RollingBack)) => {
@@ -98,71 +133,100 @@ fn control(command: &RolloutCommand, rollout: &mut ModuleRollout) -> Result<(), 
             rollout.policy.max_parallel = max_parallel.unwrap_or(rollout.policy.max_parallel);
         }
         (Finish(_), Running) => rollout.skips_offline = true,
-        (Undo(_), Done) if rollout.secret.is_some() => {
+        (Undo(_), Done) if !rollout.secrets.is_empty() => {
             return Err(MeshError::refused("the vault no longer has the old value: set it again"));
         }
-        (Undo(_), Done) if rollout.is_superseded => {
+        (Undo(_), Done) if rollout.is_superseded || module.base.is_none() => {
             return Err(MeshError::refused(
                 "the module was changed after this rollout: assign or set the old state again",
             ));
         }
-        (Undo(_), Running | Done) => {
-            (rollout.state, rollout.reason) = (RollingBack, Some("undone by an operator".to_owned()));
-        }
+        (Undo(_), Running | Done) => rollouts.roll_back("undone by an operator".to_owned(), Some(module)),
         (_, state) => return Err(MeshError::refused(format!("the rollout is already {}", state.name()))),
     }
     Ok(())
 }
 
-async fn status(bus: &Bus, module: &str, watch: bool, json: bool, out: &mut Out) -> CommandResult {
-    let mut last = String::new();
+pub(super) fn text(view: &RolloutView) -> String {
+    view.lines().iter().map(|line| escaped(line) + "\n").collect()
+}
+
+/// Repeats an attempt while the broker may be failing over, if `is_patient`.
+pub(super) async fn patiently<T>(
+    is_patient: bool,
+    attempt: impl AsyncFn() -> Result<T, MeshError>,
+) -> Result<T, MeshError> {
+    let began = Instant::now();
     loop {
-        let Some(rollout) = ModuleRollout::load(bus, module).await? else {
-            let module = escaped(module);
-            say(&format!("{module} has had no rollout; `quartermaster-mesh report` shows its state\n"));
-            return Ok(Exit::Success);
-        };
-        let (value, text) = describe(bus, &rollout).await?;
-        if text != last {
-            print(out, json, &value, &text);
+        match attempt().await {
+            Err(error) if is_patient && error.is_transient() && began.elapsed() < OUTAGE_LIMIT => {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+            result => return result,
         }
-        if !watch || !rollout.state.is_active() {
-            let has_failed = watch && rollout.state == ModuleRolloutState::RolledBack;
-            return Ok(if has_failed { Exit::Failure } else { Exit::Success });
-        }
-        last = text;
-        tokio::time::sleep(Duration::from_millis(250 + rollout.machines as u64 / 2)).await;
     }
 }
 
-async fn describe(bus: &Bus, rollout: &ModuleRollout) -> Result<(Value, String), MeshError> {
-    let ModuleRollout { module, what, state, reason, .. } = rollout;
-    let machines = rollout.progress(bus).await?;
-    let mut by_state: BTreeMap<MachineState, Vec<&str>> = BTreeMap::new();
-    for machine in &machines {
-        by_state.entry(machine.state).or_default().push(&machine.node);
+/// Shows a rollout, and with `watch` each change of it until its end.
+pub(super) async fn follow(
+    operator: &Operator,
+    module: &str,
+    id: &str,
+    watch: bool,
+    json: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let mut last = String::new();
+    loop {
+        let load = async || {
+            RolloutView::load(&operator.store, &*operator.store.load().await?, module, Some(id)).await
+        };
+        let unknown = || MeshError::refused(format!("{id} is not one of the last rollouts of {module}"));
+        let view = patiently(watch, load).await?.ok_or_else(unknown)?;
+        let text = text(&view);
+        if text != last {
+            print(out, json, &json!(view), &text);
+        }
+        if !watch || !view.state.is_active() {
+            return Ok(if watch && view.state != ModuleRolloutState::Done {
+                Exit::Failure
+            } else {
+                Exit::Success
+            });
+        }
+        last = text;
+        tokio::time::sleep(Duration::from_millis(
+            250 + view.machines.values().map(Vec::len).sum::<usize>() as u64 / 2,
+        ))
+        .await;
     }
-    let failures: BTreeMap<_, _> =
-        machines.iter().filter_map(|machine| Some((&machine.node, machine.reason.as_ref()?))).collect();
-    let label = |of: MachineState| {
-        if of == MachineState::Waiting && reason.is_some() { "untouched" } else { of.name() }
+}
+
+/// Follows the rollouts that a change has started, and those that these modules had then.
+pub(super) async fn follow_active<'a>(
+    operator: &Operator,
+    done: &Declared,
+    modules: impl IntoIterator<Item = &'a String>,
+    json: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let snapshot = operator.store.latest();
+    let active = |module: &String| {
+        Some((
+            module.clone(),
+            snapshot.rollouts(module).active().filter(|one| !one.state.is_undone())?.id.clone(),
+        ))
     };
-    let counts: Vec<_> =
-        by_state.iter().map(|(state, nodes)| format!("{} {}", nodes.len(), label(*state))).collect();
-    let mut lines = vec![format!("{module} ({what}): {}; {}", state.name(), counts.join(", "))];
-    lines.extend(failures.iter().take(MAX_NAMED).map(|(node, reason)| format!("  {node}: {reason}")));
-    lines.extend(reason.iter().filter(|_| failures.is_empty()).map(|reason| format!("  {reason}")));
-    if let Some(offline) =
-        by_state.get(&MachineState::Offline).filter(|_| *state == ModuleRolloutState::Running)
-    {
-        let names = offline.get(..MAX_NAMED).unwrap_or(offline).join(" ");
-        lines.push(format!(
-            "  offline: {names}; to stop waiting, run `quartermaster-mesh rollout finish {module}`"
-        ));
+    let mut ids: BTreeMap<_, _> = modules.into_iter().filter_map(active).collect();
+    ids.extend(done.rollouts.iter().map(|started| (started.module.clone(), started.rollout.id.clone())));
+    if !ids.is_empty() {
+        warn_without_service(operator).await;
     }
-    let value = json!({
-        "module": module, "what": what, "state": state, "reason": reason, "max_parallel": rollout.limit(),
-        "machines": by_state, "failures": failures,
-    });
-    Ok((value, lines.iter().map(|line| escaped(line) + "\n").collect()))
+    let mut exit = Exit::Success;
+    for (module, id) in ids {
+        if follow(operator, &module, &id, true, json, out).await? != Exit::Success {
+            exit = Exit::Failure;
+        }
+    }
+    Ok(exit)
 }

@@ -1,25 +1,58 @@
 //! `quartermaster-mesh serve`.
 
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
 use quartermaster_runtime::cli::LogArgs;
+use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
+use quartermaster_runtime::http::serve_http;
 
-use super::daemon::{failed, serve, systemd_credential, watched};
+use super::daemon::{MetricsServer, listen, misconfigured, serve, systemd_credential, watched};
 use super::site::SiteArgs;
-use crate::bus::Bus;
 use crate::error::MeshError;
 use crate::operator::{MAX_LOGIN_SECONDS, ServeSettings};
-use crate::service;
+use crate::service::{self, RunningService, ServeMetrics, ServeOptions, page_routes};
+use crate::state::StateCopy;
 use crate::wire::message::decode;
+use crate::wire::plan::Digest;
+
+/// Shortest token for the page, in bytes.
+const MIN_TOKEN: usize = 16;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ServeArgs {
     /// Seconds for which the logins of machines are valid; they are renewed after half of that
     #[arg(long, value_name = "SECONDS", default_value_t = MAX_LOGIN_SECONDS, value_parser = 5..=MAX_LOGIN_SECONDS)]
     login_lifetime: i64,
+    /// Folder for the copies from which a broker is repaired [default: systemd's StateDirectory, or `copy` in --site]
+    #[arg(long = "state-dir", value_name = "DIR", env = "STATE_DIRECTORY")]
+    state: Option<PathBuf>,
+    /// How long an ephemeral machine must stay away before it is forgotten; at least ten minutes
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_cfg_duration)]
+    forget_after: Duration,
+    /// How long an ephemeral machine must be offline before another can have its name, for tests
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_cfg_duration, hide = true)]
+    reuse_after: Duration,
+    /// Address for Prometheus metrics (path /metrics) [default: none]
+    #[arg(long, value_name = "HOST:PORT")]
+    metrics: Option<String>,
+    /// Address for a read-only page with the status [default: none]
+    #[arg(long, value_name = "HOST:PORT")]
+    page: Option<String>,
+    /// File with the password for the page; needed unless only this machine can reach it
+    #[arg(long, value_name = "FILE", requires = "page")]
+    page_token_file: Option<PathBuf>,
 }
 
 pub(super) fn run_service(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Exit {
+    start(site_args, args, log).unwrap_or_else(|exit| exit)
+}
+
+fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, Exit> {
     let path =
         systemd_credential(ServeSettings::FILE).unwrap_or_else(|| site_args.site.join(ServeSettings::FILE));
     let settings = match read_bytes(&path, SMALL_FILE) {
@@ -27,13 +60,62 @@ pub(super) fn run_service(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs)
         Err(_) if matches!(site_args.own_broker(), Ok(None)) => Err(MeshError::NoOwnBroker),
         Err(source) => Err(MeshError::Read { path, source }),
     };
-    let Ok(mut settings) = settings.map_err(|error| failed(&error)) else { return Exit::Config };
+    let mut settings = settings.map_err(|error| misconfigured(&error))?;
     settings.servers = site_args.servers.clone().unwrap_or(settings.servers);
-    let mut reporter = None;
-    let begun = |heartbeat, bus: Bus| {
-        reporter = watched(heartbeat, move || {
-            if bus.is_connected() { "connected" } else { "waiting for the broker" }.to_owned()
-        });
+    let options = ServeOptions {
+        login_seconds: args.login_lifetime,
+        state: args.state.clone().unwrap_or_else(|| site_args.site.join(StateCopy::FOLDER)),
+        reuse_after: args.reuse_after,
+        forget_after: args.forget_after.max(args.reuse_after),
     };
-    serve(log, None, |stop| service::run(settings, args.login_lifetime, begun, stop), |_| Exit::Failure)
+    let metrics =
+        args.metrics.as_deref().map(|address| MetricsServer::bind(address, ServeMetrics::new)).transpose()?;
+    let page = args.page.as_deref().map(listen).transpose()?;
+    let token = page
+        .as_ref()
+        .map(|page| page_token(args, page))
+        .transpose()
+        .map_err(|error| misconfigured(&error))?
+        .flatten();
+    let mut reporter = None;
+    let begun = |running: RunningService| {
+        let (bus, running) = (running.bus.clone(), Arc::new(running));
+        if let Some((server, metrics)) = metrics {
+            let running = Arc::clone(&running);
+            server.serve(move || metrics.refresh(&running));
+        }
+        reporter = watched(running.heartbeat.clone(), move || {
+            bus.too_old().unwrap_or_else(|| {
+                if bus.is_connected() { "connected" } else { "waiting for the broker" }.to_owned()
+            })
+        });
+        let Some(page) = page else { return };
+        if let Ok(address) = page.local_addr() {
+            tracing::info!(%address, "serving the page");
+        }
+        if let Err(error) = serve_http(vec![page], None, move |routes| page_routes(routes, running, token)) {
+            tracing::warn!(%error, "could not start the listener for the page");
+        }
+    };
+    Ok(serve(log, None, |stop| service::run(settings, options, begun, stop), |_| Exit::Failure))
+}
+
+/// The digest of the page's password.
+fn page_token(args: &ServeArgs, page: &TcpListener) -> Result<Option<Digest>, MeshError> {
+    let Some(path) = &args.page_token_file else {
+        let is_local = page.local_addr().is_ok_and(|address| address.ip().is_loopback());
+        return if is_local {
+            Ok(None)
+        } else {
+            Err(MeshError::refused("a page that other machines can reach needs --page-token-file"))
+        };
+    };
+    let token = read_bytes(path, SMALL_FILE).map_err(MeshError::read(path))?;
+    if token.trim_ascii().len() < MIN_TOKEN {
+        return Err(MeshError::refused(format!(
+            "the token in {} must have at least {MIN_TOKEN} characters",
+            path.display()
+        )));
+    }
+    Ok(Some(Digest::of(token.trim_ascii())))
 }

@@ -7,8 +7,9 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::{Value, json};
 
-use super::reports::summarize;
+use super::reports::{state_now, summarize};
 use super::site::{CommandResult, SiteArgs, escaped, print_json};
+use super::status::present;
 use crate::compat::ShowCompat;
 use crate::operator::{AssignedModule, Selection, modules, needs, registry_faults};
 use crate::wire::accounts::Account;
@@ -32,7 +33,13 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
     let (site, bus) = site_args.connect(&Account::Controller).await?;
     let pin = site.signer()?.public();
     let selection = &args.selection;
-    let found = modules(&bus, &pin, selection).await?;
+    let mut found = modules(&bus, &pin, selection).await?;
+    let mut present =
+        present(site_args, selection, found.iter().map(|one| one.assignment.node.clone()).collect(), false)
+            .await?;
+    for one in &mut found {
+        one.present = present.remove(&(one.assignment.node.clone(), one.assignment.module.clone()));
+    }
     let registry = registry_faults(&bus, &pin).await?;
     let is_one = selection.node.is_some() && selection.module.is_some();
     if found.is_empty() && selection.node.is_some() {
@@ -124,10 +131,17 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
     if assigned.assignment.plan().is_none() {
         return ("unplanned".to_owned(), "it has no plan".to_owned());
     }
+    if let Some(present) = &assigned.present {
+        return state_now(assigned.report.as_ref(), present);
+    }
     match &assigned.report {
         None => ("unknown".to_owned(), "no report from its client yet".to_owned()),
         Some(report) if report.revision != assigned.revision => {
-            let state = report.outcome.as_str();
+            let state = if matches!(report.outcome, Outcome::Applied { .. }) {
+                "behind"
+            } else {
+                report.outcome.as_str()
+            };
             (state.to_owned(), format!("revision {}, not yet {}", report.revision, assigned.revision))
         }
         Some(report) => (report.outcome.as_str().to_owned(), summarize(report)),
@@ -199,7 +213,14 @@ mod tests {
     fn assigned(provisioning: &str) -> AssignedModule {
         let text = format!(r#"{{"node":"web1","module":"forge"{provisioning}}}"#);
         let (assignment, _) = read_assignment("web1.forge", text.as_bytes()).unwrap();
-        AssignedModule { assignment, revision: 7, serial: 3, signature_error: None, report: None }
+        AssignedModule {
+            assignment,
+            revision: 7,
+            serial: 3,
+            signature_error: None,
+            report: None,
+            present: None,
+        }
     }
 
     fn with_plan() -> AssignedModule {

@@ -1,7 +1,6 @@
 //! Options and helpers shared by the operator commands: the folder with the mesh's keys, the NATS server, and output.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use quartermaster_runtime::cli::out::{Out, say};
@@ -10,13 +9,11 @@ use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use crate::bus::Bus;
-use crate::bus::login::Connections;
-use crate::bus::request::stream_config;
+use crate::bus::login::recent_enough;
 use crate::command::daemon::failed;
 use crate::error::MeshError;
-use crate::operator::{OwnBroker, Site, prepare_service};
+use crate::operator::{Operator, OwnBroker, Site};
 use crate::wire::accounts::Account;
-use crate::wire::key;
 
 /// Default of `--site`.
 pub(super) const SITE: &str = "/etc/quartermaster/mesh";
@@ -58,7 +55,7 @@ impl SiteArgs {
         let login = site.login(account, &servers)?;
         let bus =
             Bus::connect_once(login).await.map_err(|source| MeshError::connect(&servers, account, source))?;
-        Ok((site, bus))
+        Ok((site, recent_enough(bus)?))
     }
 
     /// Returns `None` if the mesh uses a broker with a fixed list of users.
@@ -69,21 +66,8 @@ impl SiteArgs {
     }
 
     /// Connects to the mesh's own broker, which may have just been started for the first time.
-    pub(super) async fn connect_service(&self) -> Result<(OwnBroker, Connections), MeshError> {
-        let broker = self.own_broker()?.ok_or(MeshError::NoOwnBroker)?;
-        let (service, began) = (broker.service(), Instant::now());
-        let connections = loop {
-            match service.connect(false).await {
-                Err(MeshError::Away { .. }) if began.elapsed() < Duration::from_secs(3) => {
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-                connected => break connected?,
-            }
-        };
-        if stream_config(&connections.mesh, key::MACHINES).await?.is_none() {
-            prepare_service(&connections, service.replicas).await?;
-        }
-        Ok((broker, connections))
+    pub(super) async fn operator(&self) -> Result<Operator, MeshError> {
+        Box::pin(Operator::connect(self.own_broker()?.ok_or(MeshError::NoOwnBroker)?)).await
     }
 }
 
@@ -109,6 +93,10 @@ pub(super) fn exit_code(result: CommandResult) -> Exit {
         }
         Err(error) => failed(&error),
     }
+}
+
+pub(super) fn warn(warnings: impl IntoIterator<Item = impl AsRef<str>>) {
+    warnings.into_iter().for_each(|warning| say(&format!("warning: {}\n", escaped(warning.as_ref()))));
 }
 
 /// Prints an error message, which must already be escaped.

@@ -1,23 +1,22 @@
-//! `quartermaster-mesh config …` and `bind`: set config values, and the values of a provider that has no helper.
+//! `quartermaster-mesh config …`: sets and shows config values.
+
+use std::path::PathBuf;
 
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::near;
 use serde_json::json;
 
 use super::groups::{ChangeArgs, change_value, is_declared};
-use super::site::{CommandResult, SiteArgs, escaped, print};
-use crate::bus::entries::get;
+use super::site::{CommandResult, SiteArgs, escaped, fail, print};
+use crate::bus::entries::{get, read_entries};
 use crate::error::MeshError;
-use crate::operator;
-use crate::operator::{
-    DeclaredState, ModuleSetting, Selection, Site, modules, needs, set_config, unbind, unset_config,
-};
+use crate::operator::{Selection, needs, set_config, unset_config};
+use crate::state::{DeclaredState, ModuleSetting};
 use crate::wire::accounts::Account;
-use crate::wire::plan::ProvisionPlan;
-use crate::wire::records::Bound;
+use crate::wire::key::{CONFIG, ConfigKey};
 use crate::wire::value::Json;
-use crate::wire::vault::Binding;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum ConfigCommand {
@@ -26,8 +25,38 @@ pub enum ConfigCommand {
         #[command(flatten)]
         args: ConfigArgs,
         /// The value as JSON; anything else is a string
-        #[arg(value_name = "JSON", allow_hyphen_values = true)]
-        value: String,
+        #[arg(value_name = "JSON", allow_hyphen_values = true, required_unless_present_any = ["file", "json_file"])]
+        value: Option<String>,
+        /// Take the text of this file as a string
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["value", "json_file"])]
+        file: Option<PathBuf>,
+        /// Take the JSON in this file
+        #[arg(long, value_name = "FILE", conflicts_with = "value")]
+        json_file: Option<PathBuf>,
+    },
+    /// List the declared values; for a machine, those that apply to it
+    List {
+        /// Only this machine or group
+        #[arg(value_name = "NODE|@GROUP")]
+        target: Option<String>,
+        /// Only this module
+        module: Option<String>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Print a declared value as JSON
+    Get {
+        /// The machine or the group
+        #[arg(value_name = "NODE|@GROUP")]
+        target: String,
+        /// The module
+        module: String,
+        /// The key
+        key: String,
+        /// Print a string without quotes and escapes
+        #[arg(long)]
+        raw: bool,
     },
     /// Remove a value
     Unset(ConfigArgs),
@@ -87,8 +116,22 @@ struct ChangedConfig<'a> {
 
 pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &mut Out) -> CommandResult {
     let (args, value) = match command {
-        ConfigCommand::Set { args, value } => {
+        ConfigCommand::Set { args, value: Some(value), .. } => {
             (args, Some(Json::read(value.trim()).unwrap_or_else(|| Json::string(value))))
+        }
+        ConfigCommand::Set { args, file, json_file, .. } => (
+            args,
+            file.as_ref()
+                .or(json_file.as_ref())
+                .map(|path| Json::from_file(path, json_file.is_some()))
+                .transpose()?,
+        ),
+        ConfigCommand::List { target, module, json } => {
+            return list_values(site_args, target.as_deref(), module.as_deref(), *json, out).await;
+        }
+        ConfigCommand::Get { target, module, key, raw } => {
+            let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
+            return get_value(site_args, target, &setting, *raw, out).await;
         }
         ConfigCommand::Unset(args) => (args, None),
         ConfigCommand::Why { node, module, key, json } => {
@@ -101,17 +144,16 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
         let help = "to remove a value, run `quartermaster-mesh config unset`";
         return Err(MeshError::refused(format!("null is not a valid value; {help}")));
     }
+    if is_declared(site_args, node)? {
+        let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
+        let value = value.map(|value| value.get().to_owned());
+        return change_value(&site_args.operator().await?, node, setting, value, change, out).await;
+    }
     if value.is_some()
-        && !node.starts_with('@')
         && let Some(needed) = similar_key(site_args, args).await
     {
         let [module, node, needed, key] = [module, node, &needed, key].map(|name| escaped(name));
         say(&format!("warning: {module} on {node} needs `{needed}`, but not `{key}`\n"));
-    }
-    if is_declared(site_args, node)? {
-        let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
-        let value = value.map(|value| value.get().to_owned());
-        return change_value(site_args, node, setting, value, change, out).await;
     }
     let (_, bus) = site_args.connect(&Account::Config).await?;
     let revision = match &value {
@@ -128,6 +170,76 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
     Ok(Exit::Success)
 }
 
+/// On a broker with a fixed list of users, the values in the bucket count as declared for their machines.
+async fn declared_values(site_args: &SiteArgs, target: Option<&str>) -> Result<DeclaredState, MeshError> {
+    if is_declared(site_args, target.unwrap_or_default())? {
+        return Ok(site_args.operator().await?.store.load().await?.declared());
+    }
+    let ((_, bus), mut declared) = (site_args.connect(&Account::Controller).await?, DeclaredState::default());
+    for row in read_entries(&bus, CONFIG, ">").await? {
+        if let (Some(ConfigKey { node, module, name, .. }), Some(value)) =
+            (ConfigKey::read(&row.key), row.value)
+        {
+            declared.set(
+                &ModuleSetting { module, config: Some(name) },
+                &node,
+                Some(&String::from_utf8_lossy(&value)),
+            );
+        }
+    }
+    Ok(declared)
+}
+
+async fn list_values(
+    site_args: &SiteArgs,
+    target: Option<&str>,
+    module: Option<&str>,
+    json: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let declared = declared_values(site_args, target).await?;
+    let targets =
+        target.map(|target| if target.starts_with('@') { vec![target] } else { declared.targets(target) });
+    let (mut table, mut rows) = (table(&["target", "module", "key", "value"]), Vec::new());
+    for (setting, values) in declared.values.iter().filter(|(setting, _)| {
+        setting.config.is_some() && module.is_none_or(|module| module == setting.module)
+    }) {
+        let found: Vec<(&str, &str)> = match &targets {
+            Some(targets) => declared.sources(targets, setting).take(1).collect(),
+            None => values.iter().map(|(target, value)| (target.as_str(), value.as_str())).collect(),
+        };
+        for (target, value) in found {
+            table.add_row([target, &setting.module, setting.name(), value].map(escaped));
+            rows.push(json!({"target": target, "module": setting.module, "key": setting.config, "value": Json::read(value)}));
+        }
+    }
+    print(out, json, &rows.into(), &list(table));
+    Ok(Exit::Success)
+}
+
+async fn get_value(
+    site_args: &SiteArgs,
+    target: &str,
+    setting: &ModuleSetting,
+    raw: bool,
+    out: &mut Out,
+) -> CommandResult {
+    let declared = declared_values(site_args, Some(target)).await?;
+    let targets = if target.starts_with('@') { vec![target] } else { declared.targets(target) };
+    let Some((_, value)) = declared.sources(&targets, setting).next() else {
+        return Ok(fail(&escaped(&format!(
+            "{} of {} is not set for {}",
+            setting.name(),
+            setting.module,
+            targets.join(", ")
+        ))));
+    };
+    out.text(
+        &serde_json::from_str::<String>(value).ok().filter(|_| raw).unwrap_or_else(|| format!("{value}\n")),
+    );
+    Ok(Exit::Success)
+}
+
 async fn why(
     site_args: &SiteArgs,
     node: &str,
@@ -135,8 +247,8 @@ async fn why(
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let (broker, connections) = site_args.connect_service().await?;
-    let declared = DeclaredState::load(&connections.state, &broker.controller.public()).await?;
+    let operator = site_args.operator().await?;
+    let (connections, declared) = (&operator.connections, operator.store.load().await?.declared());
     let targets = declared.targets(node);
     let sources: Vec<_> = declared.sources(&targets, &setting).collect();
     let (current, _) = get(&connections.mesh, setting.bucket(), &setting.key(node)?).await?;
@@ -155,116 +267,4 @@ async fn why(
     let value = json!({"sources": listed, "current": current.as_deref().and_then(Json::read)});
     print(out, json, &value, &lines.iter().map(|line| escaped(line) + "\n").collect::<String>());
     Ok(if sources.is_empty() { Exit::Failure } else { Exit::Success })
-}
-
-#[derive(Debug, Clone, clap::Args)]
-pub struct BindArgs {
-    /// The consumer's machine
-    #[arg(value_name = "NODE")]
-    node: String,
-    /// The consumer
-    #[arg(value_name = "MODULE")]
-    module: String,
-    /// The provision
-    #[arg(value_name = "PROVISION")]
-    provision: String,
-    /// The entry: {"state":"bound","as":..,"user":..,"values":{..}}
-    #[arg(value_name = "JSON", required_unless_present_any = ["refuse", "remove"], conflicts_with_all = ["refuse", "remove"])]
-    entry: Option<String>,
-    /// The local name, if the module has the provision more than once
-    #[arg(long, value_name = "NAME")]
-    local: Option<String>,
-    /// Refuse the provision, for this reason
-    #[arg(long, value_name = "REASON", conflicts_with = "remove")]
-    refuse: Option<String>,
-    /// Remove the entry
-    #[arg(long)]
-    remove: bool,
-    /// The provider [default: the one in the consumer's plan]
-    #[arg(long, value_name = "MODULE")]
-    provider: Option<String>,
-    /// The provider's machine [default: the one in the plan, or the only one with an account of the provider]
-    #[arg(long, value_name = "NODE")]
-    at: Option<String>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -> CommandResult {
-    let entry = match &args.refuse {
-        Some(reason) => Some(Bound::Refused { reason: reason.clone() }),
-        None => args.entry.as_ref().map(|text| Bound::read(text.as_bytes())).transpose()?,
-    };
-    let (provider, at) = if let Some(provider) = &args.provider {
-        (provider.clone(), args.at.clone())
-    } else {
-        let planned = planned_provision(site_args, args).await?;
-        (planned.provider, args.at.clone().or(planned.at))
-    };
-    let account = provider_account(&Site::open(&site_args.site)?, &provider, at)?;
-    let (_, bus) = site_args.connect(&account).await?;
-    let binding = Binding {
-        provider,
-        provision: args.provision.clone(),
-        node: args.node.clone(),
-        module: args.module.clone(),
-        local: args.local.clone(),
-    };
-    let (what, revision) = match &entry {
-        Some(entry @ Bound::Refused { .. }) => ("refused", operator::bind(&bus, &binding, entry).await?),
-        Some(entry) => ("bound", operator::bind(&bus, &binding, entry).await?),
-        None => ("unbound", unbind(&bus, &binding).await?),
-    };
-    let Binding { provider, provision, node, module, local } = &binding;
-    let account = account.name();
-    let value = json!({
-        "node": node, "module": module, "provision": provision, "local": local, "state": what,
-        "provider": provider, "account": account, "revision": revision,
-    });
-    let [provision, module, node] = [provision, module, node].map(|name| escaped(name));
-    let text = format!("{provision} of {module} on {node} is {what}, as {account}\n");
-    print(out, args.json, &value, &text);
-    Ok(Exit::Success)
-}
-
-/// Returns the provision's entry in the consumer's plan.
-async fn planned_provision(site_args: &SiteArgs, args: &BindArgs) -> Result<ProvisionPlan, MeshError> {
-    let (site, bus) = site_args.connect(&Account::Controller).await?;
-    let selection = Selection { node: Some(args.node.clone()), module: Some(args.module.clone()) };
-    let found = modules(&bus, &site.signer()?.public(), &selection).await?;
-    let plan = found.first().and_then(|assigned| assigned.assignment.plan());
-    let named = plan.and_then(|plan| {
-        let is_meant =
-            |entry: &&ProvisionPlan| entry.provision == args.provision && entry.local == args.local;
-        plan.contents.provisions.iter().find(is_meant).cloned()
-    });
-    let asked =
-        args.local.as_ref().map_or_else(String::new, |local| format!(" with the local name `{local}`"));
-    named.ok_or_else(|| {
-        MeshError::refused(format!(
-            "the plan of {} on {} has no provision `{}`{asked}; to bind it nevertheless, add --provider",
-            args.module, args.node, args.provision
-        ))
-    })
-}
-
-/// Returns the account of the provider's helper on machine `at`. Without `at`, the provider must have exactly one account.
-fn provider_account(site: &Site, provider: &str, at: Option<String>) -> Result<Account, MeshError> {
-    let module = provider.to_owned();
-    if let Some(node) = at {
-        return Ok(Account::Provider { node, module });
-    }
-    let has = |account: &Account| matches!(account, Account::Provider { module, .. } if module == provider);
-    let mut found = site.accounts()?.into_iter().filter(has);
-    match (found.next(), found.next()) {
-        (Some(one), None) => Ok(one),
-        (None, _) => Err(MeshError::NoAccount {
-            account: format!("provider.<node>.{provider}"),
-            help: "create them with `quartermaster-mesh machine add NODE --provider MODULE`",
-        }),
-        (Some(_), Some(_)) => {
-            Err(MeshError::refused(format!("{provider} is on several machines: choose one with --at")))
-        }
-    }
 }

@@ -1,17 +1,15 @@
 //! `quartermaster-mesh vault`: runs the vault. Its subcommands send requests to a running vault, and never print secret values.
 
 use std::io;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_runtime::cli::LogArgs;
 use quartermaster_runtime::cli::out::Out;
-use quartermaster_runtime::cli::{LogArgs, list, table};
 use quartermaster_runtime::exit::Exit;
-use serde_json::json;
-use zeroize::Zeroizing;
 
-use super::site::{SITE, fail};
+use super::secrets::{SecretFile, SocketArgs, read_secret, read_secret_files, secret_file};
+use super::site::{SITE, block_on, exit_code, fail};
 use crate::bus::BusSettings;
 use crate::command::daemon::{MetricsServer, failed, misconfigured, serve, systemd_credential, watched};
 use crate::error::MeshError;
@@ -19,13 +17,10 @@ use crate::join::JoinTrust;
 use crate::operator::{OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
 use crate::vault::service::{
-    AdminClient, AdminReply, AdminRequest, ExternalStore, RunningVault, SOCKET, ServiceError, VaultConfig,
-    VaultMetrics, VaultOptions,
+    AdminRequest, ExternalStore, RunningVault, ServiceError, VaultConfig, VaultMetrics, VaultOptions,
 };
-use crate::vault::{SecretValue, StoreKey, service};
+use crate::vault::{StoreKey, service};
 use crate::wire::accounts::Account;
-use crate::wire::vault::MAX_VALUE;
-use quartermaster_runtime::cli::out::say;
 
 const STORE: &str = "/var/lib/quartermaster-vault/store";
 /// Name of the systemd credential with the token for an external store.
@@ -72,24 +67,6 @@ pub struct StoreArgs {
     pub key_file: Option<PathBuf>,
 }
 
-/// How a running vault is reached.
-#[derive(Debug, Clone, clap::Args)]
-pub struct SocketArgs {
-    /// Socket of the running vault [default: vault/admin.sock in --site if it exists, or /run/quartermaster-vault/admin.sock]
-    #[arg(long, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    /// The operator's folder
-    #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
-    site: PathBuf,
-}
-
-impl SocketArgs {
-    fn path(&self) -> PathBuf {
-        let in_site = Some(self.site.join("vault/admin.sock")).filter(|path| path.exists());
-        self.socket.clone().or(in_site).unwrap_or_else(|| SOCKET.into())
-    }
-}
-
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum VaultCommand {
     /// Create the store and print the public key for deposits
@@ -102,10 +79,17 @@ pub enum VaultCommand {
         #[arg(long, value_name = "FILE")]
         new_key_file: PathBuf,
     },
-    /// Store a value from standard input
+    /// Store a value from standard input, or several from files as one change
     Set {
         /// Its name: own/MODULE/NAME[/MACHINE], provision/... or pair/...
-        name: String,
+        #[arg(required_unless_present = "files")]
+        name: Option<String>,
+        /// A name and the file with its value; may be given more than once. Values that are the same as before are left alone
+        #[arg(long = "file", value_name = "NAME=FILE", value_parser = secret_file, conflicts_with = "name")]
+        files: Vec<SecretFile>,
+        /// Follow the rollouts that this starts; the exit code is 1 unless all of them succeed
+        #[arg(long)]
+        wait: bool,
         /// Give it to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
@@ -122,6 +106,9 @@ pub enum VaultCommand {
         /// How many random bytes
         #[arg(long, value_name = "BYTES", default_value_t = 32)]
         random: usize,
+        /// Follow the rollout that this starts; the exit code is 1 unless it succeeds
+        #[arg(long)]
+        wait: bool,
         /// Give it to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
@@ -234,17 +221,17 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
                 Ok("encrypted with the new key\n".to_owned())
             });
         }
-        Some(VaultCommand::Set { name, now, trim, socket }) => match read_value(io::stdin().lock()) {
-            Ok(value) => {
-                let value = if *trim { SecretValue::new(trimmed(value.expose()).to_vec()) } else { value };
-                if let Some(doubt) = doubt(value.expose()) {
-                    say(&format!("warning: {doubt}\n"));
-                }
-                (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false)
+        Some(VaultCommand::Set { name: Some(name), now, trim, socket, .. }) => {
+            match read_secret(io::stdin().lock(), *trim, "") {
+                Ok(value) => (socket, AdminRequest::Set { name: name.clone(), value, at_once: *now }, false),
+                Err(error) => return fail(&error),
             }
-            Err(error) => return fail(&error),
+        }
+        Some(VaultCommand::Set { files, now, trim, socket, .. }) => match read_secret_files(files, *trim) {
+            Ok(values) => (socket, AdminRequest::SetAll { values, at_once: *now, is_held: false }, false),
+            Err(error) => return exit_code(Err(error)),
         },
-        Some(VaultCommand::Rotate { name, random, now, socket }) => {
+        Some(VaultCommand::Rotate { name, random, now, socket, .. }) => {
             (socket, AdminRequest::Rotate { name: name.clone(), random: *random, at_once: *now }, false)
         }
         Some(VaultCommand::Delete { name, socket }) => {
@@ -259,13 +246,11 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Keys { json, socket }) => (socket, AdminRequest::Keys, *json),
         Some(VaultCommand::List { json, socket }) => (socket, AdminRequest::List, *json),
     };
-    match ask(&socket.path(), &request) {
-        Ok(reply) => {
-            out.text(&reply_text(reply, json));
-            Exit::Success
-        }
-        Err(error) => fail(&error),
-    }
+    let wait = matches!(
+        args.command,
+        Some(VaultCommand::Set { wait: true, .. } | VaultCommand::Rotate { wait: true, .. })
+    );
+    block_on(socket.ask(request, json, wait, out))
 }
 
 /// Completes the arguments from the operator's folder.
@@ -340,75 +325,4 @@ fn offline(
         }
         Err(error) => failed(&error),
     }
-}
-
-/// Reads a value. It reads up to one byte more than allowed, to detect values that are too long.
-fn read_value(input: impl Read) -> Result<SecretValue, String> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(MAX_VALUE + 1));
-    let read = input.take(MAX_VALUE as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|error| format!("could not read the value: {error}"))?;
-    if bytes.len() > MAX_VALUE {
-        return Err(format!("a value can have at most {MAX_VALUE} bytes"));
-    }
-    Ok(SecretValue::new(bytes))
-}
-
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-
-fn trimmed(value: &[u8]) -> &[u8] {
-    value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value).trim_ascii()
-}
-
-/// What `echo` and editors add to a value. Several lines, such as PEM, usually end with a newline.
-fn doubt(value: &[u8]) -> Option<&'static str> {
-    if value.trim_ascii().is_empty() {
-        Some("the value is empty or only white space")
-    } else if value.starts_with(BYTE_ORDER_MARK) {
-        Some("the value begins with a byte order mark, which is stored too; --trim removes it")
-    } else if value.ends_with(b"\n") && !value.trim_ascii_end().contains(&b'\n') {
-        Some("the value ends with a newline, which is stored too; --trim removes it")
-    } else {
-        None
-    }
-}
-
-/// Sends a request to a running vault.
-fn ask(socket: &Path, request: &AdminRequest) -> Result<AdminReply, String> {
-    let path = socket.display();
-    let client = AdminClient::connect(socket);
-    let client = client.map_err(|error| format!("could not connect to the vault on {path}: {error}"))?;
-    match client.ask(request) {
-        Ok(AdminReply::Error(reason)) => Err(reason),
-        Ok(reply) => Ok(reply),
-        Err(error) => Err(format!("the vault on {path} did not reply: {error}")),
-    }
-}
-
-fn reply_text(reply: AdminReply, json: bool) -> String {
-    match reply {
-        AdminReply::Version(version) => format!("version {version}\n"),
-        AdminReply::Staged(name) => format!(
-            "rolling out: see `quartermaster-mesh rollout status {} --watch`\n",
-            name.split('/').nth(1).unwrap_or_default()
-        ),
-        AdminReply::Deleted(name) => format!("{name} was deleted\n"),
-        AdminReply::BoxKey(key) => format!("{key}\n"),
-        AdminReply::Registered(account) => format!("the key of {account} was registered\n"),
-        AdminReply::Unregistered(account) => format!("the key of {account} was deleted\n"),
-        AdminReply::Error(reason) => format!("{reason}\n"),
-        AdminReply::Keys(keys) => rows(["account", "key"], keys, json),
-        AdminReply::Values(values) => rows(["name", "version"], values, json),
-    }
-}
-
-/// Shows rows with these column names.
-fn rows<T: ToString + serde::Serialize>(names: [&str; 2], rows: Vec<(String, T)>, json: bool) -> String {
-    if json {
-        let [first, second] = names;
-        let row = |(name, value): (String, T)| json!({ first: name, second: value });
-        return format!("{}\n", rows.into_iter().map(row).collect::<serde_json::Value>());
-    }
-    let mut table = table(&names);
-    table.add_rows(rows.into_iter().map(|(name, value)| [name, value.to_string()]));
-    list(table)
 }

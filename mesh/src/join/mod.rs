@@ -163,7 +163,7 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
         let asked = settings.request(&keys)?;
         let reply = async { request(&connect_to_join(servers, login).await?, key::JOIN, &asked).await };
         let error = match reply.await {
-            Ok(JoinReply::Logins { client, engine }) => {
+            Ok(JoinReply::Logins { client, engine, .. }) => {
                 let [client_key, engine_key, vault_key] = keys;
                 write(ENVIRONMENT, &format!("NODE={node}\nSERVERS={servers}\nPIN={pin}\n"))?;
                 for (file, key, jwt, vault_key) in [

@@ -101,7 +101,7 @@ impl JoinTrust {
         let is_signed = match &proof.document {
             IdentityDocument::Token(jwt) => is_signed_by(&self.token_key(jwt, &keys.node, now)?),
             IdentityDocument::Invitation { invitation, signature } => {
-                let Invitation { names, key, expires } = invitation;
+                let Invitation { names, key, expires, .. } = invitation;
                 let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
                 ensure(is_ours, "the invitation is not signed by this mesh")?;
                 let reason = "the invitation has expired: create another with `quartermaster-mesh invite`";

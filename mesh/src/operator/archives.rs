@@ -82,7 +82,7 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
     }
     let digest = Digest::of(&bytes);
     let as_stored = format!("SHA-256={}", URL_SAFE.encode(Sha256::digest(&bytes)));
-    let info_subject = format!("$O.{bucket}.M.{}", URL_SAFE.encode(name));
+    let info_subject = info_subject(name);
     let before = info(bus, &info_subject).await?;
     if before.as_ref().is_some_and(|before| !before.deleted && before.digest == as_stored) {
         return Ok(Published { reference, digest, is_new: false });
@@ -109,6 +109,14 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
         delete_chunks(bus, &before.nuid).await;
     }
     Ok(Published { reference, digest, is_new: true })
+}
+
+pub(super) async fn has_archive(bus: &Bus, name: &str) -> Result<bool, MeshError> {
+    Ok(info(bus, &info_subject(name)).await?.is_some_and(|info| !info.deleted))
+}
+
+fn info_subject(name: &str) -> String {
+    format!("$O.{}.M.{}", key::TEMPLATES, URL_SAFE.encode(name))
 }
 
 async fn info(bus: &Bus, info_subject: &str) -> Result<Option<ObjectInfo>, MeshError> {

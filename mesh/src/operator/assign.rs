@@ -171,7 +171,7 @@ async fn checked_plan(
 }
 
 /// Checks the names of a node and a module.
-pub(super) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
+pub(crate) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
     for (what, name) in [("the machine's name", node), ("the module's name", module)] {
         if !is_name(name) {
             return Err(FieldError::new(what, "must be 1 to 255 bytes without `/` and control characters"));
@@ -181,7 +181,7 @@ pub(super) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
 }
 
 /// Encodes an assignment. Fails if readers couldn't parse it.
-pub(super) fn encode_assignment(node: &str, module: &str, plan: Option<Plan>) -> Result<Vec<u8>, FieldError> {
+pub(crate) fn encode_assignment(node: &str, module: &str, plan: Option<Plan>) -> Result<Vec<u8>, FieldError> {
     let planned = plan.map_or(Planned::Nothing, |plan| Planned::Plan(Box::new(plan)));
     let assignment = Assignment { node: node.to_owned(), module: module.to_owned(), planned };
     let bytes = assignment.encode();

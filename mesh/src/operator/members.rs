@@ -1,107 +1,210 @@
 //! The operator's decisions about machines that have joined.
 
-use quartermaster_runtime::clock::now;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
-use super::OwnBroker;
-use crate::bus::Bus;
-use crate::bus::entries::{delete, load, load_all, save};
-use crate::bus::login::Connections;
-use crate::bus::request::purge;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quartermaster_runtime::clock::now;
+use quartermaster_runtime::file::read_bytes;
+
+use super::{MAX_LOGIN_SECONDS, Operator};
+use crate::bus::entries::{load, read_entries, serial_after};
 use crate::error::MeshError;
-use crate::operator::MAX_LOGIN_SECONDS;
-use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
-use crate::wire::esc;
+use crate::members::{
+    ACCESS, Access, MemberRoll, delete_records, erase, member_key, members, pending_key, restore_member,
+    save_member,
+};
+use crate::state::{Scope, deliver};
 use crate::wire::join::{JoinRequest, MeshMember, purpose};
-use crate::wire::key::{self, MEMBERS};
-use crate::wire::message::encode;
+use crate::wire::key::MEMBERS;
+use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::ServiceRequest;
+use crate::wire::signature::verify;
 
-/// The key of a [`MeshMember`].
-pub(crate) fn member_key(node: &str) -> String {
-    format!("member.{}", esc(node))
-}
+/// Number of machines that are handled at once.
+const AT_ONCE: usize = 16;
+/// Largest file of members, in bytes.
+const MAX_ROLL: u64 = 512 * 1024 * 1024;
 
-/// The key of a [`JoinRequest`] that waits for [`accept`].
-pub(crate) fn pending_key(node: &str) -> String {
-    format!("pending.{}", esc(node))
-}
-
-/// Returns all members, including removed ones, and the requests that wait for [`accept`].
-pub async fn members(state: &Bus) -> Result<(Vec<MeshMember>, Vec<JoinRequest>), MeshError> {
-    Ok((load_all(state, MEMBERS, "member.*").await?, load_all(state, MEMBERS, "pending.*").await?))
-}
-
-/// Replaces a machine's keys with those that it has asked for, and returns the client's. With `key`, only that one is accepted, even
-/// if its proof has expired or it is already in use.
-pub async fn accept(
-    broker: &mut OwnBroker,
-    state: &Bus,
-    node: &str,
-    key: Option<PublicNkey>,
-) -> Result<PublicNkey, MeshError> {
-    let (pending, _) = load::<JoinRequest>(state, MEMBERS, &pending_key(node)).await?;
-    let (member, revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?;
-    let current = member.filter(|member| member.removed.is_none()).map(|member| member.request);
-    let mut candidates = pending.into_iter().chain(key.and(current.clone()));
-    let request = candidates.find(|request| {
-        request.keys.node == node
-            && key.is_none_or(|key| key == request.keys.client && request.has_its_keys())
-    });
-    let request = request.ok_or_else(|| {
-        MeshError::refused(format!(
-            "there is no such request of {node}: see `quartermaster-mesh machine list`"
-        ))
-    })?;
-    if key.is_none() {
-        let pins = [broker.controller.public()];
-        broker.settings.trust.verify(&request, &pins, now()).map_err(MeshError::refused)?;
+impl Operator {
+    /// Signs a decision about a machine's keys, with a higher serial number than the one about its `last` record.
+    pub(super) fn decide(&self, purpose: &str, request: &JoinRequest, last: Option<&MeshMember>) -> String {
+        let serial = |last: &MeshMember| {
+            let signed = [(&last.accepted, purpose::ACCEPT), (&last.removed, purpose::REMOVE)].into_iter();
+            let keys = encode(&last.request.keys);
+            signed
+                .filter_map(|(signature, purpose)| {
+                    verify(signature.as_deref(), &[self.store.pin], purpose, &keys).ok()
+                })
+                .max()
+        };
+        self.broker.controller.sign(
+            serial_after(last.and_then(serial).unwrap_or_default()),
+            purpose,
+            &encode(&request.keys),
+        )
     }
-    if let Some(old) = current.filter(|old| old.keys != request.keys) {
-        revoke(broker, node, &old).await?;
-    }
-    let (accepted, key) =
-        (Some(broker.controller.sign(0, purpose::ACCEPT, &encode(&request.keys))), request.keys.client);
-    save(state, MEMBERS, &member_key(node), &MeshMember { request, accepted, removed: None }, Some(revision))
+
+    /// Replaces a machine's keys with those that it has asked for, and returns the client's. With `key`, only that one is accepted,
+    /// even if its proof has expired or it is already in use.
+    pub async fn accept(&mut self, node: &str, key: Option<PublicNkey>) -> Result<PublicNkey, MeshError> {
+        self.catch_up().await?;
+        let state = self.connections.state.clone();
+        let (pending, _) = load::<JoinRequest>(&state, MEMBERS, &pending_key(node)).await?;
+        let (member, revision) = load::<MeshMember>(&state, MEMBERS, &member_key(node)).await?;
+        let current = member.clone().filter(|member| member.removed.is_none()).map(|member| member.request);
+        let mut candidates = pending.into_iter().chain(key.and(current.clone()));
+        let request = candidates.find(|request| {
+            request.keys.node == node
+                && key.is_none_or(|key| key == request.keys.client && request.has_its_keys())
+        });
+        let request = request.ok_or_else(|| {
+            MeshError::refused(format!(
+                "there is no such request of {node}: see `quartermaster-mesh machine list`"
+            ))
+        })?;
+        if key.is_none() {
+            self.broker
+                .settings
+                .trust
+                .verify(&request, &[self.store.pin], now())
+                .map_err(MeshError::refused)?;
+        }
+        // Also those of a removed machine, in case `remove` was interrupted.
+        if let Some(old) = member.as_ref().filter(|old| old.request.keys != request.keys) {
+            check_record(node, old)?;
+            self.revoke(std::slice::from_ref(old)).await?;
+        }
+        let (accepted, key) =
+            (Some(self.decide(purpose::ACCEPT, &request, member.as_ref())), request.keys.client);
+        save_member(
+            &state,
+            &MeshMember { request, accepted, removed: None, joined: Some(now().seconds()) },
+            revision,
+        )
         .await?;
-    delete(state, MEMBERS, &pending_key(node), None).await.map(|_| key)
-}
-
-/// Disconnects a machine, deletes its records and removes its key from the vault. Returns false if it has never joined.
-pub(crate) async fn remove_member(
-    broker: &mut OwnBroker,
-    connections: &Connections,
-    node: &str,
-) -> Result<bool, MeshError> {
-    let Connections { mesh, state } = connections;
-    let (Some(mut member), revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await? else {
-        return Ok(false);
-    };
-    // First, because it works even if the machine has filled the broker's store.
-    revoke(broker, node, &member.request).await?;
-    let own = WRITTEN_BY_CLIENTS
-        .map(|bucket| (kv_stream(bucket), key::kv_subject(bucket, &format!("{}.>", esc(node)))));
-    let copies = (key::MACHINES.to_owned(), format!("{}.{}.{}.>", key::MACHINES, esc(node), key::COLLECT));
-    for (stream, filter) in own.into_iter().chain([copies]) {
-        purge(mesh, &stream, filter).await?;
+        erase(&state, &pending_key(node)).await?;
+        // It got nothing new while it was removed.
+        let node = node.to_owned();
+        for (name, module) in
+            self.store.load().await?.modules.iter().filter(|(_, module)| module.machines().contains(&node))
+        {
+            deliver(&self.connections, &self.store, name, &Scope::machines(module, [&node])).await?;
+        }
+        Ok(key)
     }
-    member.removed = Some(broker.controller.sign(0, purpose::REMOVE, &encode(&member.request.keys)));
-    save(state, MEMBERS, &member_key(node), &member, Some(revision)).await?;
-    if connections.ask_vault(ServiceRequest::Member(Box::new(member))).await.is_err() {
-        tracing::warn!(
-            component = "mesh",
-            "the vault does not respond; the machine's key will be removed from it when it runs again"
+
+    /// Disconnects machines, deletes their records and removes their keys from the vault. Returns those that had joined.
+    pub async fn remove(&mut self, nodes: &[String]) -> Result<Vec<String>, MeshError> {
+        self.catch_up().await?;
+        let connections = self.connections.clone();
+        let state = &connections.state;
+        let mark = async |node: &String| loop {
+            let (Some(mut member), revision) = load::<MeshMember>(state, MEMBERS, &member_key(node)).await?
+            else {
+                return Ok::<_, MeshError>(None);
+            };
+            check_record(node, &member)?;
+            member.removed = Some(self.decide(purpose::REMOVE, &member.request, Some(&member)));
+            match save_member(state, &member, revision).await {
+                Err(MeshError::Changed(_)) => {}
+                saved => return Ok(Some((member, saved))),
+            }
+        };
+        let marked: Vec<_> = stream::iter(nodes).map(mark).buffered(AT_ONCE).collect().await;
+        let members: Vec<_> = marked.iter().flatten().flatten().map(|(member, _)| member.clone()).collect();
+        // Whatever has failed so far, because a machine may have filled the broker's store.
+        self.revoke(&members).await?;
+        stream::iter(&members)
+            .map(|member| delete_records(&connections, member.node()))
+            .buffered(AT_ONCE)
+            .try_collect::<()>()
+            .await?;
+        marked.into_iter().try_for_each(|marked| marked?.map_or(Ok(()), |(_, saved)| saved))?;
+        for member in &members {
+            if connections.ask_vault(ServiceRequest::Member(Box::new(member.clone()))).await.is_err() {
+                tracing::warn!(
+                    component = "mesh",
+                    "the vault does not respond; the machine's key will be removed from it when it runs again"
+                );
+                break;
+            }
+        }
+        Ok(members.into_iter().map(|member| member.request.keys.node).collect())
+    }
+
+    /// Writes back the members and revocations in a folder of `export` that the broker has lost. Returns the number of members.
+    pub async fn restore_members(&self, dir: &Path) -> Result<usize, MeshError> {
+        let (state, path) = (&self.connections.state, dir.join(MemberRoll::FILE));
+        if !path.exists() {
+            return Ok(0);
+        }
+        let mut roll = MemberRoll::parse(
+            &read_bytes(&path, MAX_ROLL).map_err(MeshError::read(&path))?,
+            &[self.store.pin],
         );
+        let stored: BTreeMap<_, _> =
+            members(state).await?.0.into_iter().map(|member| (member.node().to_owned(), member)).collect();
+        let is_lost = |member: &&MeshMember| {
+            stored.get(member.node()).is_none_or(|stored| roll.decided(member) > roll.decided(stored))
+                && roll.is_proven(member, &self.broker.settings.trust)
+        };
+        let restoring = stream::iter(roll.members.values().filter(is_lost))
+            .map(|member| restore_member(state, self.store.pin, member));
+        let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
+        let kept: Vec<_> = roll.access.drain(..).map(|(access, _)| access.list).collect();
+        let current =
+            load(state, MEMBERS, ACCESS).await?.0.and_then(|signed| Access::open(&signed, &[self.store.pin]));
+        if !kept
+            .iter()
+            .all(|list| current.as_ref().is_some_and(|current| current.list.covers(list, now().seconds())))
+        {
+            self.broker.clone().update(state, |list| kept.iter().for_each(|kept| list.merge(kept))).await?;
+        }
+        Ok(restored.into_iter().filter(|is| *is).count())
     }
-    delete(state, MEMBERS, &pending_key(node), None).await.map(|_| true)
+
+    /// Returns the file with the members and revocations, and its name. An earlier one in `dir` is written back first.
+    pub async fn export_members(&mut self, dir: &Path) -> Result<(PathBuf, Vec<u8>), MeshError> {
+        self.restore_members(dir).await?;
+        let state = &self.connections.state;
+        self.broker.update(state, |_| {}).await?;
+        let mut roll = MemberRoll::parse(b"", &[self.store.pin]);
+        load(state, MEMBERS, ACCESS).await?.0.into_iter().for_each(|signed| roll.offer_access(&signed));
+        for row in read_entries(state, MEMBERS, "member.*").await? {
+            let Some(member) = row
+                .value
+                .as_deref()
+                .map(decode::<MeshMember>)
+                .transpose()?
+                .filter(|member| !member.is_ephemeral())
+            else {
+                continue;
+            };
+            roll.offer(&MeshMember {
+                joined: member.joined.or((row.time / 1_000_000_000).try_into().ok()),
+                ..member
+            });
+        }
+        Ok((MemberRoll::FILE.into(), roll.text()))
+    }
+
+    async fn revoke(&mut self, members: &[MeshMember]) -> Result<(), MeshError> {
+        // One more day, for a renewal at this moment and for clocks that differ.
+        let until = now().seconds() + MAX_LOGIN_SECONDS + 86_400;
+        let keys =
+            || members.iter().flat_map(|member| [member.request.keys.client, member.request.keys.engine]);
+        self.broker
+            .update(&self.connections.state, |list| keys().for_each(|key| list.revoke(key, until)))
+            .await
+    }
 }
 
-async fn revoke(broker: &mut OwnBroker, node: &str, request: &JoinRequest) -> Result<(), MeshError> {
-    if request.keys.node != node || !request.has_its_keys() {
+/// Otherwise, removing a machine could revoke the keys of somebody else.
+fn check_record(node: &str, member: &MeshMember) -> Result<(), MeshError> {
+    if member.node() != node || !member.request.has_its_keys() {
         return Err(MeshError::refused(format!("the record of {node} was modified on the broker")));
     }
-    // One more day, for a renewal at this moment and for clocks that differ.
-    broker
-        .revoke(&[request.keys.client, request.keys.engine], now().seconds() + MAX_LOGIN_SECONDS + 86_400)?;
-    broker.update().await
+    Ok(())
 }

@@ -13,7 +13,7 @@ use crate::error::MeshError;
 use crate::signer::SigningNkey;
 use crate::wire::key;
 use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::{Credential, Plan, read_assignment};
+use crate::wire::plan::{Plan, read_assignment};
 use crate::wire::signature::{SignatureError, serial_in_assignment};
 
 /// Longest time between the signing of an assignment and its arrival at the broker, including the difference of the clocks.
@@ -66,7 +66,7 @@ pub(crate) async fn sign_again(bus: &Bus, signer: &SigningNkey) -> Result<Signed
                 write(key::ASSIGNMENTS, entry, serial).await?;
                 done.assignments.push(entry.key.clone());
                 if let Ok((assignment, _)) = read_assignment(&entry.key, value)
-                    && assignment.plan().is_some_and(needs_vault)
+                    && assignment.plan().is_some_and(Plan::needs_vault)
                 {
                     done.vault_users.insert(assignment.node);
                 }
@@ -94,11 +94,4 @@ fn serial_to_sign(entry: &BucketEntry, value: &[u8], public: &PublicNkey) -> Res
         ));
     }
     Ok(Some(serial))
-}
-
-fn needs_vault(plan: &Plan) -> bool {
-    let contents = &plan.contents;
-    !contents.secrets.is_empty()
-        || !contents.provides.is_empty()
-        || contents.provisions.iter().any(|provision| provision.credential != Credential::None)
 }

@@ -25,15 +25,26 @@ pub struct ServeSettings {
     pub account: String,
     /// The scoped signing keys are derived from this one.
     pub signer: SigningNkey,
-    /// The key of both logins.
+    /// The key of all logins.
     pub key: SigningNkey,
     pub mesh_login: String,
     pub state_login: String,
+    /// For sending revocations to brokers that lack them. Earlier releases wrote none.
+    #[serde(default)]
+    pub system_login: Option<String>,
 }
 
 impl ServeSettings {
     /// The name of the file in the operator's folder.
     pub const FILE: &str = "service.json";
+
+    /// Starts to connect with the system's login, if there is one.
+    pub(crate) async fn connect_system(&self) -> Result<Option<Bus>, MeshError> {
+        let Some(login) = self.system_login.clone() else { return Ok(None) };
+        let connected =
+            Bus::connect_as(&self.servers, Account::System, Credentials::new(&self.key, login), true).await;
+        connected.map(Some).map_err(|source| MeshError::connect(&self.servers, &Account::System, source))
+    }
 
     pub async fn connect(&self, is_retried: bool) -> Result<Connections, MeshError> {
         let connect = async |account: Account, login: &String| {

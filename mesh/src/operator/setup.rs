@@ -70,8 +70,8 @@ pub async fn prepare(bus: &Bus, replicas: usize) -> Result<Vec<PreparedStore>, M
 pub(crate) async fn prepare_service(
     Connections { mesh, state }: &Connections,
     replicas: usize,
-) -> Result<(), MeshError> {
-    prepare(mesh, replicas).await?;
+) -> Result<Vec<PreparedStore>, MeshError> {
+    let mut stores = prepare(mesh, replicas).await?;
     for bucket in WRITTEN_BY_CLIENTS {
         if let Some(config) =
             stream_config(mesh, &kv_stream(bucket)).await?.filter(|config| config.max_bytes <= 0)
@@ -82,22 +82,9 @@ pub(crate) async fn prepare_service(
         }
     }
     for bucket in [key::DECLARED, key::MEMBERS, key::ROLLOUTS] {
-        make_bucket(state, bucket, replicas).await?;
+        stores.push(make_bucket(state, bucket, replicas).await?);
     }
-    let queue = stream::Config {
-        name: key::ROLLOUT_QUEUE.to_owned(),
-        subjects: vec![format!("{}.>", key::ROLLOUT_QUEUE)],
-        retention: stream::RetentionPolicy::WorkQueue,
-        // A machine is in the queue only once, even if several workers add it.
-        max_messages_per_subject: 1,
-        discard: stream::DiscardPolicy::New,
-        discard_new_per_subject: true,
-        num_replicas: replicas,
-        ..stream::Config::default()
-    };
-    make(state, key::ROLLOUT_QUEUE, queue, |_| None).await?;
-
-    prepare_machines_stream(mesh, replicas).await
+    prepare_machines_stream(mesh, replicas).await.map(|()| stores)
 }
 
 /// Creates or updates the stream into which the broker copies everything that machines follow.

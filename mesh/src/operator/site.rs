@@ -16,17 +16,18 @@ use super::broker::{BrokerSettings, OwnBroker};
 use crate::bus::{BusSettings, Credentials};
 use crate::error::MeshError;
 use crate::format;
+use crate::members::FOREVER;
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
 use crate::wire::nkey::PublicNkey;
 
-const CONTROLLER: &str = "controller.nk";
+pub(super) const CONTROLLER: &str = "controller.nk";
 const ACCOUNTS: &str = "accounts";
 const SETTINGS: &str = "site.json";
 const BROKER: &str = "broker.conf";
 
 /// Accounts that every mesh has.
-const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
+pub(super) const ALWAYS: [Account; 3] = [Account::Controller, Account::Vault, Account::Config];
 
 /// The operator's folder. Only the owner can read the keys in it.
 #[derive(Debug, Clone)]
@@ -82,7 +83,12 @@ impl Site {
 
     /// The version in the settings is that of the whole folder. Earlier releases wrote none, and their folders need no conversion.
     fn check_format(&self) -> Result<(), MeshError> {
-        Ok(format::check_file(&self.dir.join(SETTINGS), format::MEMBER)?)
+        let known = if self.settings().is_ok_and(|settings| settings.broker.is_some()) {
+            format::STATE
+        } else {
+            format::CURRENT
+        };
+        Ok(format::check_file_up_to(known, &self.dir.join(SETTINGS), format::MEMBER)?)
     }
 
     pub fn signer(&self) -> Result<SigningNkey, MeshError> {
@@ -100,7 +106,8 @@ impl Site {
     }
 
     pub fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
-        let file = SettingsFile { format: format::CURRENT, settings };
+        let format = if settings.broker.is_some() { format::STATE } else { format::CURRENT };
+        let file = SettingsFile { format, settings };
         let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
     }
@@ -166,14 +173,7 @@ impl Site {
 
     /// Returns the accounts of a node: its client, its engine, its tool runner and the providers on it.
     pub(crate) fn of_machine(&self, machine: &str) -> Result<Vec<Account>, MeshError> {
-        let is_its = |account: &Account| match account {
-            Account::Provisioner { node }
-            | Account::Engine { node }
-            | Account::ToolRunner { node }
-            | Account::Provider { node, .. } => node == machine,
-            _ => false,
-        };
-        Ok(self.accounts()?.into_iter().filter(is_its).collect())
+        Ok(self.accounts()?.into_iter().filter(|account| account.node() == Some(machine)).collect())
     }
 
     /// Writes the broker's configuration and returns its path.
@@ -204,12 +204,15 @@ impl Site {
     /// Records that the key of an account is revoked. Its JWT never expires.
     fn revoke(&self, account: &Account) -> Result<(), MeshError> {
         match (OwnBroker::open(self)?, SigningNkey::read(&self.path_of(account))) {
-            (Some(mut broker), Ok(key)) => broker.revoke(&[key.public()], i64::from(u32::MAX)),
+            (Some(mut broker), Ok(key)) => {
+                broker.settings.access.revoke(key.public(), FOREVER);
+                broker.save()
+            }
             _ => Ok(()),
         }
     }
 
-    fn new_key(&self, path: &Path) -> Result<(), MeshError> {
+    pub(super) fn new_key(&self, path: &Path) -> Result<(), MeshError> {
         let seed = KeyPair::new_user().seed().map(Zeroizing::new);
         let seed = seed.map_err(|_| MeshError::NoSeed(path.to_owned()))?;
         self.replace(path, &Zeroizing::new([seed.as_bytes(), b"\n"].concat()), 0o600)

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use crate::bus::Bus;
 use crate::bus::entries::{BucketEntry, read_entries};
 use crate::error::MeshError;
+use crate::survey::Finding;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Assignment, Planned, read_assignment};
 use crate::wire::records::Need;
@@ -50,6 +51,8 @@ pub struct AssignedModule {
     pub signature_error: Option<String>,
     /// Latest report of the node's client.
     pub report: Option<Report>,
+    /// What the machine says now, if it was asked.
+    pub(crate) present: Option<Finding>,
 }
 
 impl AssignedModule {
@@ -102,6 +105,7 @@ pub async fn modules(
                 serial,
                 signature_error,
                 report,
+                present: None,
                 assignment,
             });
         }

@@ -16,6 +16,7 @@ use crate::wire::accounts::Account;
 use crate::wire::join::{MeshMember, purpose};
 use crate::wire::nkey::PublicNkey;
 use crate::wire::signature::{SignatureError, next_serial, verify};
+use crate::wire::vault::SecretName;
 
 /// Maximum difference between a machine's clock and the vault's, in milliseconds.
 const MAX_SKEW: u64 = 5 * 60 * 1_000;
@@ -25,6 +26,10 @@ const REMEMBERED: usize = 4_096;
 const ROW: &str = "key/";
 /// Prefix of the rows for keys that were replaced or removed. A replayed proof doesn't bring them back.
 const RETIRED: &str = "retired/";
+/// Prefix of the rows for the accounts of ephemeral machines, whose keys can be replaced without an operator.
+const EPHEMERAL: &str = "ephemeral/";
+/// The row whose version is the last time at which this store had all members.
+const MEMBERS_SENT: &str = "members-sent";
 
 /// An account whose request had a valid signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -189,8 +194,8 @@ impl Vault {
         Ok(())
     }
 
-    /// Registers the key of a machine that has joined, or removes it. Only the first key of a name is accepted with the machine's own
-    /// proof; everything else needs the controller's signature. The inner error is the reason for a refusal.
+    /// Registers the key of a machine that has joined, or removes it. Only the first key of a name, or of one that was ephemeral,
+    /// is accepted with the machine's own proof; everything else needs the controller's signature. The inner error is the reason for a refusal.
     pub fn update_member(
         &mut self,
         member: &MeshMember,
@@ -200,30 +205,65 @@ impl Vault {
     ) -> Result<Result<(), String>, SecretError> {
         let keys = &member.request.keys;
         let account = Account::Provisioner { node: keys.node.clone() }.name();
-        let is_current = self.key_of(&account)? == Some(keys.vault);
+        let (is_current, ephemeral) =
+            (self.key_of(&account)? == Some(keys.vault), format!("{EPHEMERAL}{account}"));
         if keys.is_signed(member.removed.as_deref(), pins, purpose::REMOVE) {
             if is_current {
                 self.unregister(&account, now)?;
             }
             self.retire(keys.vault, now)?;
+            self.store.delete(&ephemeral, now, &[])?;
             return Ok(Ok(()));
         }
+        let is_accepted = keys.is_signed(member.accepted.as_deref(), pins, purpose::ACCEPT);
         let verified = if is_current {
+            if is_accepted {
+                self.store.delete(&ephemeral, now, &[])?;
+            }
             return Ok(Ok(()));
         } else if self.store.has(&format!("{RETIRED}{}", keys.vault)) {
             Err("this key was replaced or removed".to_owned())
-        } else if keys.is_signed(member.accepted.as_deref(), pins, purpose::ACCEPT) {
+        } else if is_accepted {
             Ok(())
-        } else if self.change_of(&format!("{ROW}{account}")) > 0 {
+        } else if self.change_of(&format!("{ROW}{account}")) > 0 && !self.store.has(&ephemeral) {
             Err("the machine had another key before".to_owned())
         } else {
-            trust.verify(&member.request, pins, now)
+            // A proof that has expired counts if the machine joined while this store was not told of members.
+            let sent = i64::try_from(self.change_of(MEMBERS_SENT) / 1_000).unwrap_or(i64::MAX);
+            let joined = member
+                .joined
+                .map_or(now, |joined| WallClock::from_seconds(joined.max(sent).min(now.seconds())));
+            trust.verify(&member.request, pins, now).or_else(|_| trust.verify(&member.request, pins, joined))
         };
         match &verified {
-            Ok(()) => self.store_key(&Account::Service.name(), &account, keys.vault, now)?,
+            Ok(()) => {
+                if !is_accepted && member.request.is_ephemeral() {
+                    self.store.put(&ephemeral, &SecretValue::new(Vec::new()), now, &[])?;
+                } else {
+                    self.store.delete(&ephemeral, now, &[])?;
+                }
+                self.store_key(&Account::Service.name(), &account, keys.vault, now)?;
+            }
             Err(reason) => self.reject(Operation::Key, &account, AuditOutcome::Refused, reason, now)?,
         }
         Ok(verified)
+    }
+
+    pub(super) fn note_members_sent(&mut self, now: WallClock) -> Result<(), StorageError> {
+        self.store.put(MEMBERS_SENT, &SecretValue::new(Vec::new()), now, &[]).map(drop)
+    }
+
+    /// Removes the key of an ephemeral machine, and returns the names of its credentials. Other machines are left alone.
+    pub(super) fn forget_machine(&mut self, node: &str, now: WallClock) -> Result<Vec<String>, SecretError> {
+        let account = Account::Provisioner { node: node.to_owned() }.name();
+        if !self.store.has(&format!("{EPHEMERAL}{account}")) {
+            return Ok(Vec::new());
+        }
+        if self.key_of(&account)?.is_some() {
+            self.unregister(&account, now)?;
+        }
+        let is_its = |name: &String| matches!(name.parse(), Ok(SecretName::Provision(binding) | SecretName::Pair(binding)) if binding.node == node);
+        Ok(self.list().into_iter().map(|(name, _)| name).filter(is_its).collect())
     }
 
     /// All accounts with a registered key, and their keys.

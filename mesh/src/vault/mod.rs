@@ -78,10 +78,8 @@ pub enum SecretError {
     Account(String),
     #[error("not a public key: copy the 56 letters and digits that `quartermaster-mesh node key` prints")]
     Key,
-    #[error(
-        "another value of {0} is being rolled out: wait for it, run `quartermaster-mesh rollout undo`, or use --now"
-    )]
-    Staged(String),
+    #[error("this vault is a standby: send the request to the one that answers")]
+    Standby,
     #[error(
         "the vault has not loaded the assignments and cannot tell whether this needs a rollout: try again, or use --now"
     )]

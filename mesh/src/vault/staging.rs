@@ -1,19 +1,23 @@
 //! Staged values: during a rollout, some machines get the new value of a secret while the others keep the old one.
 //!
-//! The new value is always in the vault's own store, as `staged/<name>`. A machine gets it while its row `rollout/<name>/<machine>`
+//! The new value is in the vault's own store, as `staged/<name>`. A machine gets it while its row `rollout/<name>/<machine>`
 //! contains that value's version, so these rows needn't be deleted afterwards.
 
 use quartermaster_kit::time::WallClock;
 
 use super::{
-    ADMIN, AuditEntry, AuditOutcome, FoundValue, Operation, SecretError, SecretValue, StorageError, Vault,
+    ADMIN, AuditEntry, AuditOutcome, FoundValue, Operation, ReadAccess, SecretError, SecretValue,
+    StorageError, Vault, may_get,
 };
-use crate::wire::rollout::{RolloutPolicy, StagedSecret};
+use crate::wire::accounts::Account;
+use crate::wire::rollout::StagedSecret;
 use crate::wire::vault::SecretName;
 
-const STAGED: &str = "staged/";
+pub(super) const STAGED: &str = "staged/";
+/// The row whose version is the time at which this vault took over from another. That one has numbered the changes differently.
+pub(super) const TAKEN_OVER: &str = "taken-over";
 
-fn staged_row(name: &str) -> String {
+pub(super) fn staged_row(name: &str) -> String {
     format!("{STAGED}{name}")
 }
 
@@ -27,21 +31,15 @@ fn marker(version: u64, is_applied: bool) -> SecretValue {
 }
 
 impl Vault {
-    /// The machines that share a secret, and the strictest rollout policy in their plans. `None` if there is no policy.
-    pub(super) fn rollout_of(&self, name: &str) -> Option<(Vec<String>, RolloutPolicy)> {
-        let Ok(SecretName::Own { module, name: secret, node: None }) = name.parse() else { return None };
-        let (mut nodes, mut policies) = (Vec::new(), Vec::new());
-        for node in self.assignments.nodes_of(&module) {
-            if let Some(plan) = self.assignments.plan(node, &module)
-                && plan.contents.secrets.iter().any(|entry| entry.name == secret)
-                && !self.store.has(&format!("{name}/{node}"))
-            {
-                nodes.push(node.to_owned());
-                policies.extend(&plan.contents.rollout);
-            }
-        }
-        let policy = policies.into_iter().min_by_key(|policy| policy.max_parallel.of(nodes.len()))?;
-        Some((nodes, policy.clone()))
+    /// Whether a machine with a rollout policy shares this secret.
+    pub(super) fn has_policy(&self, name: &str) -> bool {
+        let Ok(SecretName::Own { module, name: secret, node: None }) = name.parse() else { return false };
+        self.assignments.nodes_of(&module).any(|node| {
+            let contents = self.assignments.plan(node, &module).map(|plan| &plan.contents);
+            contents.is_some_and(|plan| {
+                plan.rollout.is_some() && plan.secrets.iter().any(|entry| entry.name == secret)
+            }) && !self.store.has(&format!("{name}/{node}"))
+        })
     }
 
     pub(super) fn staged(&self) -> Vec<StagedSecret> {
@@ -55,32 +53,24 @@ impl Vault {
         self.store.get(&staged_row(name))
     }
 
+    /// Stages a value, in place of one that was staged before.
     pub(super) fn stage(
         &mut self,
         name: &str,
         value: &SecretValue,
         now: WallClock,
     ) -> Result<u64, SecretError> {
-        if self.store.has(&staged_row(name)) {
-            return Err(SecretError::Staged(name.to_owned()));
-        }
         let version = self.store_value(&staged_row(name), value, now)?;
         let record = AuditEntry::new(now, Operation::Stage, ADMIN, name, AuditOutcome::Stored);
         self.record(&AuditEntry { version, ..record }).map(|()| version)
     }
 
-    /// Deletes the staged value, if there is one. `is_in_use` says that machines may have to replace it with another.
-    pub(super) fn unstage(
-        &mut self,
-        by: &str,
-        name: &str,
-        is_in_use: bool,
-        now: WallClock,
-    ) -> Result<(), SecretError> {
+    /// Deletes the staged value, if there is one. All readers are told, because some may still have it.
+    pub(super) fn unstage(&mut self, by: &str, name: &str, now: WallClock) -> Result<(), SecretError> {
         if !self.store.has(&staged_row(name)) {
             return Ok(());
         }
-        let announcements = if is_in_use { self.announcements(name, now) } else { Vec::new() };
+        let announcements = self.announcements(name, now);
         self.store.delete(&staged_row(name), now, &announcements)?;
         self.record(&AuditEntry::new(now, Operation::Stage, by, name, AuditOutcome::Deleted))
     }
@@ -102,10 +92,21 @@ impl Vault {
         self.store.put(&row, &wanted, now, &announcements)
     }
 
+    /// The version of the last change that was announced to a machine for a secret. It is 0 if the machine may not have it.
+    pub(super) fn announced_version(&self, node: &str, name: &str) -> u64 {
+        let account = Account::Provisioner { node: node.to_owned() };
+        let access =
+            name.parse().ok().and_then(|name| may_get(&self.rules, &self.assignments, &account, &name).ok());
+        let Some(ReadAccess { names: mut rows, .. }) = access else { return 0 };
+        rows.push(machine_row(name, node));
+        rows.extend(Some(staged_row(name)).filter(|row| !self.store.has(row)));
+        self.store.version_among(&rows)
+    }
+
     /// Replaces a value with the staged one if the machine gets that. The version rises with each switch, in both directions.
     pub(super) fn overlay(&self, name: &str, node: &str, found: &mut FoundValue) -> Result<(), StorageError> {
         let (staged, machine) = (staged_row(name), machine_row(name, node));
-        found.version = found.version.max(self.store.version_among(&[&staged, &machine]));
+        found.version = found.version.max(self.store.version_among(&[&staged, &machine, TAKEN_OVER]));
         if self.store.get(&machine)? == Some(marker(self.change_of(&staged), true))
             && !self.store.has(&format!("{name}/{node}"))
             && let Some(value) = self.store.get(&staged)?

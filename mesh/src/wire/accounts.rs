@@ -8,6 +8,9 @@ use super::{
 /// The subject on which a broker accepts a new JWT of a NATS account.
 pub(crate) const CLAIMS_UPDATE: &str = "$SYS.REQ.CLAIMS.UPDATE";
 
+/// Where every broker of a cluster answers with an ID, which changes when it is restarted.
+pub(crate) const BROKER_IDS: &str = "$SYS.REQ.SERVER.PING.IDZ";
+
 /// Where the broker answers with the current JWT of an account.
 pub(crate) fn claims_lookup(account: &str) -> String {
     format!("$SYS.REQ.ACCOUNT.{account}.CLAIMS.LOOKUP")
@@ -92,6 +95,17 @@ impl Account {
         }
     }
 
+    /// The machine that it belongs to.
+    pub(crate) fn node(&self) -> Option<&str> {
+        match self {
+            Self::Provisioner { node }
+            | Self::Engine { node }
+            | Self::ToolRunner { node }
+            | Self::Provider { node, .. } => Some(node),
+            _ => None,
+        }
+    }
+
     /// Prefix of the account's inboxes, without the final dot.
     pub fn inbox_prefix(&self) -> String {
         format!("_INBOX_{}", self.name())
@@ -120,6 +134,7 @@ impl Account {
                 publish.extend([
                     create("*", &follower, &format!("$KV.*.{node}.>")),
                     follow(key::ASSIGNMENTS, ">"),
+                    flow_control(&follower),
                     create(key::CHANGED_STREAM, &follower, &format!("{}.{me}.>", key::SECRET_CHANGED)),
                 ]);
                 (publish, subscribe)
@@ -135,6 +150,7 @@ impl Account {
             Self::Vault => (
                 vec![
                     follow(key::ASSIGNMENTS, ">"),
+                    flow_control(&follower),
                     delete("*", &follower),
                     create(key::CHANGED_STREAM, &reader, &format!("{}.>", key::SECRET_CHANGED)),
                     delete("*", &reader),
@@ -153,6 +169,7 @@ impl Account {
                 vec![
                     follow(key::NEEDS, ">"),
                     follow(key::ASSIGNMENTS, ">"),
+                    flow_control(&follower),
                     delete("*", &follower),
                     key::kv_subject(key::CONFIG, ">"),
                 ],
@@ -170,6 +187,7 @@ impl Account {
             Self::Controller => (
                 vec![
                     "$JS.API.>".to_owned(),
+                    "$JS.FC.>".to_owned(),
                     key::kv_subject(key::ASSIGNMENTS, ">"),
                     key::kv_subject(key::REGISTRY, ">"),
                     format!("$O.{}.>", key::TEMPLATES),
@@ -179,8 +197,12 @@ impl Account {
             Self::Service => (
                 vec![
                     "$JS.API.>".to_owned(),
+                    "$JS.FC.>".to_owned(),
                     key::kv_subject(key::ASSIGNMENTS, ">"),
                     key::kv_subject(key::CONFIG, ">"),
+                    // To write them back into a broker that has lost them.
+                    key::kv_subject(key::REGISTRY, ">"),
+                    format!("$O.{}.>", key::TEMPLATES),
                     format!("{}.*", key::HEALTH),
                     key::VAULT_SERVICE.to_owned(),
                     // Commands use this login to see whether the service runs.
@@ -194,7 +216,9 @@ impl Account {
             ),
             Self::State => (vec![">".to_owned()], vec![]),
             Self::Join => (vec![key::JOIN.to_owned(), key::RENEW.to_owned()], vec![]),
-            Self::System => (vec![CLAIMS_UPDATE.to_owned(), claims_lookup("*")], vec![]),
+            Self::System => {
+                (vec![CLAIMS_UPDATE.to_owned(), claims_lookup("*"), BROKER_IDS.to_owned()], vec![])
+            }
         };
         subscribe.push(inbox);
         Grant { publish, subscribe }
@@ -209,7 +233,9 @@ impl Account {
             _ => (vec![delete("*", &follower)], vec![]),
         };
         publish.extend(self.machine_filter().map(|filter| create(key::MACHINES, &follower, &filter)));
-        publish.extend(has_provider.then(|| follow(key::ASSIGNMENTS, &follower, ">")));
+        if has_provider {
+            publish.extend([follow(key::ASSIGNMENTS, &follower, ">"), flow_control(&follower)]);
+        }
         publish.push(key::RENEW.to_owned());
         subscribe.push(format!("{}.>", self.inbox_prefix()));
         Grant { publish, subscribe }
@@ -260,6 +286,11 @@ pub fn create(stream: &str, consumer: &str, filter: &str) -> String {
 /// The subject for deleting a consumer.
 pub fn delete(stream: &str, consumer: &str) -> String {
     format!("$JS.API.CONSUMER.DELETE.{stream}.{consumer}")
+}
+
+/// The subjects for replies to the flow control of a consumer of all assignments.
+fn flow_control(consumer: &str) -> String {
+    format!("$JS.FC.{}.{consumer}.*", kv_stream(key::ASSIGNMENTS))
 }
 
 fn follow(bucket: &str, consumer: &str, keys: &str) -> String {

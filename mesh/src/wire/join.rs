@@ -20,6 +20,18 @@ pub mod purpose {
     pub(crate) const REMOVE: &str = "remove";
     /// By the controller, for an invitation instead of a machine's keys.
     pub(crate) const INVITE: &str = "invite";
+    /// By the controller, for the declaration of the mesh.
+    pub(crate) const DECLARE: &str = "declare";
+    /// By the controller, for the list of revoked keys.
+    pub(crate) const ACCESS: &str = "access";
+    /// By the controller, for the key that replaces its own.
+    pub(crate) const SUCCEED: &str = "succeed";
+    /// By that new key: the old one no longer counts.
+    pub(crate) const RETIRE: &str = "retire";
+    /// By the controller, for an operator's request to the vault.
+    pub(crate) const ADMINISTRATE: &str = "administrate";
+    /// By a key that is derived from the vault's login, for the key with which such requests are encrypted.
+    pub(crate) const VAULT_KEY: &str = "vault key";
 }
 
 /// The public keys of a machine. Signatures cover their JSON; Choria servers never sign a broker's nonce that looks like JSON.
@@ -49,6 +61,10 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
+    pub(crate) const fn is_ephemeral(&self) -> bool {
+        matches!(&self.proof.document, IdentityDocument::Invitation { invitation, .. } if invitation.ephemeral)
+    }
+
     /// Whether the machine has the private keys. Otherwise, removing it could revoke the keys of somebody else.
     pub(crate) fn has_its_keys(&self) -> bool {
         let mut signed =
@@ -82,6 +98,9 @@ pub struct Invitation {
     pub key: PublicNkey,
     /// In Unix seconds.
     pub expires: i64,
+    /// Its machines come and go: their names can be used again, and they are forgotten when they stay away.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ephemeral: bool,
 }
 
 /// A request for new logins. It needs no proof, because logins are useless without the machine's keys.
@@ -99,6 +118,9 @@ pub enum JoinReply {
     Logins {
         client: String,
         engine: String,
+        /// The last replacement of the controller's key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        succession: Option<Box<KeySuccession>>,
     },
     /// The name is known with other keys. An operator has to accept the new ones.
     Pending,
@@ -112,6 +134,47 @@ pub struct MeshMember {
     pub request: JoinRequest,
     pub accepted: Option<String>,
     pub removed: Option<String>,
+    /// When it joined, in Unix seconds. Its proof may have expired since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joined: Option<i64>,
+}
+
+impl MeshMember {
+    pub(crate) fn node(&self) -> &str {
+        &self.request.keys.node
+    }
+
+    /// Whether it joined with an ephemeral invitation, and no operator has decided about it.
+    pub(crate) fn is_ephemeral(&self) -> bool {
+        self.request.is_ephemeral() && self.accepted.is_none() && self.removed.is_none()
+    }
+}
+
+/// Tells machines that the controller has a new key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeySuccession {
+    pub pin: PublicNkey,
+    /// The new login that all machines share.
+    pub login: String,
+    /// By the old key.
+    pub signature: String,
+    /// By the new key, once the old one no longer counts.
+    pub retired: Option<String>,
+}
+
+impl KeySuccession {
+    /// What both signatures cover.
+    pub(crate) fn body(&self) -> Vec<u8> {
+        encode(&(self.pin, &self.login))
+    }
+
+    /// The keys that count for a machine that has trusted these. `None` if this is not meant for it.
+    pub(crate) fn pins_after(&self, pins: &[PublicNkey]) -> Option<Vec<PublicNkey>> {
+        let is_announced = verify(Some(&self.signature), pins, purpose::SUCCEED, &self.body()).is_ok();
+        let is_retired = verify(self.retired.as_deref(), &[self.pin], purpose::RETIRE, &self.body()).is_ok();
+        let others = pins.iter().copied().filter(|pin| *pin != self.pin && !is_retired);
+        (is_announced || is_retired && pins.contains(&self.pin)).then(|| others.chain([self.pin]).collect())
+    }
 }
 
 /// Maximum number of names in a range.
@@ -144,6 +207,48 @@ impl NamePattern {
         let digits = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(&self.suffix));
         let number = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
         self.numbers.contains(&number) && self.name(number) == name
+    }
+
+    /// Describes these names with few patterns.
+    pub(crate) fn covering<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+        let split = |name: &'a String| {
+            let start = name.find(|one: char| one.is_ascii_digit()).unwrap_or(name.len());
+            let (prefix, rest) = name.split_at(start);
+            let (digits, suffix) =
+                rest.split_at(rest.find(|one: char| !one.is_ascii_digit()).unwrap_or(rest.len()));
+            (prefix, suffix, digits.parse::<u32>().ok().filter(|_| digits.len() <= 10), digits.len(), name)
+        };
+        let mut names: Vec<_> = names.into_iter().map(split).collect();
+        names.sort_unstable();
+        let mut patterns: Vec<Self> = Vec::new();
+        for (prefix, suffix, number, width, name) in names {
+            match (patterns.last_mut(), number) {
+                (Some(last), Some(number))
+                    if last.numbers.end().checked_add(1) == Some(number)
+                        && number - last.numbers.start() < MAX_NAMES
+                        && last.name(number) == *name =>
+                {
+                    last.numbers = *last.numbers.start()..=number;
+                }
+                (_, Some(number)) => patterns.push(Self {
+                    prefix: prefix.to_owned(),
+                    numbers: number..=number,
+                    width,
+                    suffix: suffix.to_owned(),
+                }),
+                (_, None) => patterns.push(Self {
+                    prefix: name.clone(),
+                    numbers: 0..=0,
+                    width: 0,
+                    suffix: String::new(),
+                }),
+            }
+        }
+        let text = |pattern: &Self| {
+            let (first, last) = (*pattern.numbers.start(), *pattern.numbers.end());
+            if first == last { pattern.name(first) } else { pattern.to_string() }
+        };
+        patterns.iter().map(text).collect()
     }
 
     fn name(&self, number: u32) -> String {
@@ -193,6 +298,13 @@ super::message::as_string!(NamePattern);
 mod tests {
 
     use super::*;
+
+    #[test]
+    fn patterns_cover_exactly_the_names() {
+        let names = ["db", "w8", "w9", "w10", "w011", "w12", "a01.x", "a02.x", "a03.y"].map(String::from);
+        let patterns = NamePattern::covering(&names);
+        assert_eq!(patterns, ["a[01-02].x", "a03.y", "db", "w[8-10]", "w011", "w12"]);
+    }
 
     #[test]
     fn a_pattern_contains_exactly_its_names() {

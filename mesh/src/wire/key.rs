@@ -41,13 +41,15 @@ pub const HEALTH_INBOX: &str = "_INBOX_mesh-service.health";
 pub const MACHINES: &str = "mesh-machines";
 
 // These are in a NATS account of their own, in which machines have no login.
-/// Bucket with groups, and with the modules and config values of groups and machines.
+/// Bucket with the declaration and the last rollouts of each module.
 pub const DECLARED: &str = "mesh-controller_declared";
 /// Bucket with the keys of machines.
 pub const MEMBERS: &str = "mesh-service_members";
-/// Bucket with the last rollout of each module.
+/// Bucket with the progress of rollouts, and with what `quartermaster-mesh serve` has seen.
 pub(crate) const ROLLOUTS: &str = "mesh-service_rollouts";
-/// Work queue with one message for each machine that a rollout has to change.
+/// The key in that bucket with the `serve` that runs the rollouts.
+pub(crate) const LEADER: &str = "leader";
+/// The work queue of format 2, which is deleted.
 pub(crate) const ROLLOUT_QUEUE: &str = "mesh-service_queue";
 
 /// Maximum length of a key, in bytes.

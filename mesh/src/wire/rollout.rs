@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, join::MeshMember, message::Fields, message::as_string};
+use super::join::MeshMember;
+use super::message::{Fields, as_string};
+use super::{FieldError, nkey::PublicNkey, plan::Digest};
 
 /// How changes of a module reach its machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,10 +118,54 @@ impl fmt::Display for PolicyDuration {
 as_string!(PolicyDuration);
 
 /// Asks a client how a module is doing with these inputs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthRequest {
     pub module: String,
     pub expected: Vec<ExpectedInput>,
+    /// Several inputs are about to change. The client leaves the files alone until it has all that the next request expects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hold: bool,
+    /// Asks for a [`MachineAnswer`] instead. Earlier releases reply with a [`ModuleHealth`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub survey: bool,
+}
+
+/// What a client has at this moment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineAnswer {
+    /// Identifies the run of the client.
+    pub run: String,
+    pub pins: Vec<PublicNkey>,
+    pub modules: BTreeMap<String, ModuleAnswer>,
+}
+
+/// The inputs of a module on a machine, and what has become of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModuleAnswer {
+    /// Digest of the assignment.
+    pub plan: TextId,
+    /// Digests of the config values.
+    pub values: BTreeMap<String, TextId>,
+    /// Versions of the secrets in use.
+    pub secrets: BTreeMap<String, u64>,
+    /// Programs are not checked.
+    pub health: ModuleHealth,
+}
+
+/// A short digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TextId(pub u64);
+
+impl TextId {
+    pub(crate) fn of(text: impl AsRef<[u8]>) -> Self {
+        Self::from(&Digest::of(text.as_ref()))
+    }
+}
+
+impl From<&Digest> for TextId {
+    fn from(digest: &Digest) -> Self {
+        Self(digest.hex().get(..16).and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or_default())
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -160,20 +206,50 @@ pub struct StagedSecret {
     pub version: u64,
 }
 
-/// A request to the vault. None of these can read or choose a value.
+/// A text with the controller's signature.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignedText {
+    pub text: String,
+    pub signature: String,
+}
+
+/// The state of the vault that answers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VaultStatus {
+    /// The key for operators' requests, in base64. It changes with each start, and is signed with a key from the vault's login.
+    pub key: SignedText,
+    /// What is wrong with it.
+    pub problem: Option<String>,
+}
+
+/// A request to the vault. Only the controller's signature lets one choose a value, and none can read one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServiceRequest {
     /// Register or remove the key of a machine. The vault verifies the proof itself.
     Member(Box<MeshMember>),
+    /// All members have been sent.
+    MembersSent,
+    /// Delete the key and the credentials of an ephemeral machine.
+    Forget(String),
+    /// Keep this list of revoked keys.
+    Keep(SignedText),
+    /// Return the kept members after this name, and with the first of them the lists of revoked keys.
+    ListKept(String),
     ListStaged,
     Staged(StagedSecret, StagingAction),
+    Status,
+    /// Return the versions that these machines should have of these secrets.
+    Versions(Vec<(String, String)>),
+    /// A request of an operator, encrypted for [`VaultStatus::key`].
+    Sealed(SignedText),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StagingAction {
-    ListMachines,
+    /// Its rollout needn't wait for the operator's command any more.
+    Release,
     /// Give this machine the new value.
     Apply(String),
     /// Give this machine the old value again.
@@ -189,8 +265,13 @@ pub enum ServiceReply {
     Done,
     /// The version that the machine gets now.
     Version(u64),
-    Staged(Vec<StagedSecret>),
-    Machines(Vec<String>, RolloutPolicy),
+    /// With the names of those whose rollout the operator's command is about to start.
+    Staged(Vec<StagedSecret>, Vec<String>),
+    Versions(Vec<u64>),
+    Kept(Vec<MeshMember>, Vec<SignedText>),
+    Status(VaultStatus),
+    /// The reply to an operator, as JSON.
+    Answered(String),
     Refused(String),
 }
 

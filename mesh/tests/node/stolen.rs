@@ -111,7 +111,12 @@ async fn the_keys_of_the_service_open_neither_the_vault_nor_the_groups() {
     let is_refused = async |request: JoinRequest, says: &str| {
         let accepted = Some(request.possession[0].clone());
         let reply = thief
-            .ask_vault(ServiceRequest::Member(Box::new(MeshMember { request, accepted, removed: None })))
+            .ask_vault(ServiceRequest::Member(Box::new(MeshMember {
+                request,
+                accepted,
+                removed: None,
+                joined: None,
+            })))
             .await
             .unwrap();
         assert!(matches!(&reply, ServiceReply::Refused(reason) if reason.contains(says)), "{reply:?}");

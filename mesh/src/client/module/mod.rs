@@ -120,6 +120,7 @@ impl Module {
     async fn follow(&mut self, assigned: &OwnAssignment, debounce: &mut Debounce) {
         let (node, signals) = (Arc::clone(&self.node), Arc::clone(&self.signals));
         loop {
+            signals.released().await;
             debounce.started(node.timers.now().mono);
             let changes = signals.changes.load(Ordering::SeqCst);
             let result = {

@@ -182,6 +182,16 @@ impl Records {
         held.filter(|module| !self.wanted.contains_key(*module)).cloned().collect()
     }
 
+    /// Whether the broker has all items that the module contributes.
+    pub(crate) fn has_stored_items(&self, module: &str) -> bool {
+        let held = self.held.get(&RecordBucket::Items).and_then(|modules| modules.get(module));
+        let items = self.wanted.get(module).and_then(|records| records.items.as_ref());
+        items.into_iter().flat_map(|items| items.filled.values()).all(|item| {
+            item.key()
+                .is_ok_and(|key| held.and_then(|held| held.get(&key)) == Some(&Digest::of(&item.encode())))
+        })
+    }
+
     /// Returns true if no work is pending or waiting for a retry.
     pub fn is_idle(&self) -> bool {
         self.dirty.is_empty() && self.open.is_empty() && self.failed.is_empty()

@@ -1,6 +1,8 @@
 //! Metrics of the client. No label names a node, a module or a value.
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
+use prometheus::{
+    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+};
 
 use super::status::{ModuleState, Statuses};
 use crate::client::engine::EngineReply;
@@ -17,6 +19,7 @@ pub struct NodeMetrics {
     restored: IntCounter,
     asks: IntCounterVec,
     fill: Histogram,
+    pub(super) connected: IntGauge,
 }
 
 impl NodeMetrics {
@@ -48,13 +51,16 @@ impl NodeMetrics {
         for outcome in ["value", "absent", "refused", "no-answer"] {
             asks.with_label_values(&[outcome]);
         }
-        Ok(Self { modules, restored, asks, fill })
+        let connected =
+            IntGauge::new("quartermaster_node_connected", "1 while the client is connected to a broker")?;
+        Ok(Self { modules, restored, asks, fill, connected })
     }
 
     /// Registers the metrics. Fails if they are already registered.
     pub fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
         registry.register(Box::new(self.modules.clone()))?;
         registry.register(Box::new(self.restored.clone()))?;
+        registry.register(Box::new(self.connected.clone()))?;
         registry.register(Box::new(self.asks.clone()))?;
         registry.register(Box::new(self.fill.clone()))
     }

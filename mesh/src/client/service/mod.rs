@@ -1,5 +1,6 @@
 //! The client as a program: its settings, its tasks, and what it tells users and the node's tool runner.
 
+mod health;
 mod hints;
 mod keys;
 mod metrics;
@@ -26,7 +27,8 @@ use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use tokio::time::timeout;
 
-use self::requests::{serve_health, serve_requests};
+use self::health::serve_health;
+use self::requests::serve_requests;
 use self::status_socket::{STATUS_SOCKET, serve_status};
 use crate::bus::membership::Membership;
 use crate::bus::seen::Seen;
@@ -133,6 +135,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Running {
     overseer: OverseerHandle,
     node: Arc<Node>,
+    bus: Bus,
 }
 
 impl Running {
@@ -151,6 +154,7 @@ impl Running {
     /// Updates the metrics that are only calculated when they are exported.
     pub(crate) fn refresh_metrics(&self) {
         self.node.metrics.count_modules(&self.node.statuses);
+        self.node.metrics.connected.set(self.bus.is_connected().into());
     }
 }
 
@@ -165,7 +169,7 @@ pub async fn run(
 ) -> Result<(), NodeError> {
     let (node, bus, tasks, _lock) = prepare(settings, metrics, clock).await?;
     let overseer = tasks.supervise("client");
-    begun(Running { overseer: overseer.clone(), node: Arc::clone(&node) });
+    begun(Running { overseer: overseer.clone(), node: Arc::clone(&node), bus: bus.clone() });
     let ended = tokio::select! {
         () = stop => Ok(()),
         ended = overseer.ended() => Err(NodeError::Fatal { why: ended.to_string() }),
@@ -227,7 +231,7 @@ async fn prepare(
         account,
         credentials: Some(settings.credentials.clone()),
     };
-    let (bus, membership) = Membership::connect(bus, &settings.state, &mut tasks).await?;
+    let (bus, membership) = Membership::connect(bus, &settings.pins, &settings.state, &mut tasks).await?;
     let templates = TemplateStore::new(Fetcher::new(Some(bus.clone())), Some(cache));
     let timers = Timers::new(settings.pace, clock);
     let node = Node::new(settings.node.clone(), timers, templates, metrics, digest_key, seen, bus.connects());
@@ -256,7 +260,7 @@ async fn prepare(
     tasks.add("requests", &shared, |(node, bus, _)| serve_requests(node, bus));
     // A broker with a fixed list of users has no rollouts.
     if credentials.jwt.is_some() {
-        tasks.add("health", &shared, |(node, bus, settings)| serve_health(node, bus, settings.socket));
+        tasks.add("health", &shared, |(node, bus, settings)| serve_health(node, bus, settings));
     }
     tasks.add("status", &shared, |(node, bus, settings)| {
         serve_status(node, bus, settings.state.join(STATUS_SOCKET))

@@ -212,14 +212,19 @@ async fn prepare(
 
     let mut tasks = Tasks::default();
     tasks.add("engine", &engine, Engine::run_background);
+    let connected = engine.metrics.as_ref().map(|metrics| metrics.connected.clone());
     match source {
         DeclarationSource::Folder { folder, every } => {
+            connected.inspect(|connected| connected.set(1));
             tasks.add("declarations", &sender, move |sender| {
                 follow_folder(node.clone(), folder.clone(), every, sender)
             });
         }
         DeclarationSource::Mirror { bus, pins } => {
-            let (bus, _) = Membership::connect(bus, &state, &mut tasks).await?;
+            let (bus, _) = Membership::connect(bus, &pins, &state, &mut tasks).await?;
+            if let Some(connected) = connected {
+                tasks.add("connection", &bus, move |bus| bus.export_connection(connected.clone()));
+            }
             let source = MirrorSource { node, prefix, state, bus, pins, sender };
             tasks.add("declarations", &source, follow_assignments);
         }

@@ -127,6 +127,7 @@ pub struct EngineMetrics {
     modules: IntGauge,
     owed: IntGauge,
     unreadable: IntGauge,
+    pub(super) connected: IntGauge,
 }
 
 impl EngineMetrics {
@@ -156,6 +157,10 @@ impl EngineMetrics {
             files: counters("quartermaster_engine_files_total", files, "action", &ACTIONS)?,
             programs: counters("quartermaster_engine_programs_total", programs, "result", &RESULTS)?,
             seconds,
+            connected: gauge(
+                "quartermaster_engine_connected",
+                "1 while the engine is connected to a broker, or needs none",
+            )?,
             modules: gauge(
                 "quartermaster_engine_modules",
                 "Modules that are declared or have files on this machine",

@@ -33,6 +33,14 @@ pub enum AdminRequest {
         #[serde(default)]
         at_once: bool,
     },
+    /// Store several values as one change. Those that are the same as before are left alone, unless `at_once` is set.
+    #[serde(rename = "set-all")]
+    SetAll {
+        values: Vec<(String, SecretValue)>,
+        at_once: bool,
+        /// The sender starts the rollout, together with a change of its own.
+        is_held: bool,
+    },
     /// Replace a value with a new random one.
     Rotate {
         name: String,
@@ -63,6 +71,8 @@ pub enum AdminReply {
     Version(u64),
     /// The value with this name will reach its machines in a rollout.
     Staged(String),
+    /// Names and versions: of the values that all machines get at once, and of those that need a rollout.
+    Changed { stored: Vec<(String, u64)>, staged: Vec<(String, u64)> },
     /// The value with this name was deleted.
     Deleted(String),
     /// Names and versions.
@@ -77,6 +87,23 @@ pub enum AdminReply {
     Keys(Vec<(String, String)>),
     /// The request failed. Contains the reason.
     Error(String),
+}
+
+impl AdminRequest {
+    /// Leaves room for a line end.
+    pub(crate) fn encode(&self) -> Zeroizing<Vec<u8>> {
+        // Reserve enough space for the values, so that the buffer doesn't grow and leave a copy in memory.
+        let room = |name: &str, value: &SecretValue| value.expose().len() / 3 * 4 + name.len() * 6 + 16;
+        let room = match self {
+            Self::Set { name, value, .. } => room(name, value),
+            Self::SetAll { values, .. } => values.iter().map(|(name, value)| room(name, value)).sum(),
+            _ => 0,
+        };
+        let mut line = Zeroizing::new(Vec::with_capacity(room + 1_024));
+        // Writing to memory can't fail.
+        let _ = serde_json::to_writer(&mut *line, self);
+        line
+    }
 }
 
 /// A connection to a running vault.
@@ -94,13 +121,7 @@ impl AdminClient {
 
     /// Sends a request and waits for the reply.
     pub fn ask(mut self, request: &AdminRequest) -> io::Result<AdminReply> {
-        // Reserve enough space for a value, so that the buffer doesn't grow and leave a copy in memory.
-        let room = match request {
-            AdminRequest::Set { name, value, .. } => value.expose().len() / 3 * 4 + name.len() * 6 + 96,
-            _ => 1_024,
-        };
-        let mut line = Zeroizing::new(Vec::with_capacity(room));
-        serde_json::to_writer(&mut *line, request)?;
+        let mut line = request.encode();
         line.push(b'\n');
         self.0.write_all(&line)?;
         let mut reply = String::new();

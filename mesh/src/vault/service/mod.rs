@@ -3,11 +3,14 @@
 mod admin;
 mod changes;
 mod external;
+mod lease;
 pub(super) mod operations;
 mod requests;
 mod rollouts;
+mod serve;
 
 pub use admin::{AdminClient, AdminReply, AdminRequest};
+pub(crate) use serve::ask_sealed;
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -29,15 +32,18 @@ pub(crate) use self::external::StoreReply;
 use quartermaster_runtime::clock::Clock;
 
 use self::external::{check_location, poll_external};
+use self::lease::{Lease, VaultRole, keep_lease};
 use self::operations::VaultService;
 use self::requests::serve_requests;
-use self::rollouts::serve_rollouts;
+use self::serve::{ServeSide, answer_service};
 use crate::assigned::AssignmentWatcher;
 use crate::bus::seen::Seen;
 use crate::bus::{Bus, BusError, BusSettings, Credentials};
 use crate::format::NewerFormat;
 use crate::join::JoinTrust;
+use crate::members::MemberRoll;
 use crate::peers::bind;
+use crate::signer::SigningNkey;
 use crate::tasks::Tasks;
 use crate::vault::{
     AuditLog, KeyError, Rules, RulesError, SecretStore, StorageError, StoreKey, Vault, box_key,
@@ -173,29 +179,20 @@ pub async fn run(
     // A broker with a fixed list of users has no `quartermaster-mesh serve`.
     let credentials = settings.bus.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
     service.has_rollouts = credentials.is_some_and(|credentials| credentials.jwt.is_some());
+    let login = settings.bus.credentials.as_deref().and_then(|path| SigningNkey::read(path).ok());
+    let roll = settings.store.with_extension(MemberRoll::FILE);
+    let side = login.filter(|_| service.has_rollouts).map(|login| ServeSide {
+        trust: settings.trust,
+        pins: pins.clone(),
+        login,
+        roll,
+    });
     let service = Arc::new(service);
     let bus = Bus::connect(settings.bus).await?;
     let mut hangups = signal(SignalKind::hangup()).map_err(|error| ServiceError::Fatal(error.to_string()))?;
 
-    let mut tasks = Tasks::default();
-    let shared = (Arc::clone(&service), bus, pins);
-    tasks.add("vault", &shared, move |(service, bus, pins)| {
-        let assignments = AssignmentWatcher::new(bus.clone(), None, pins, Seen::open(seen.clone()));
-        async move {
-            futures::join!(
-                follow_assignments(&service, assignments),
-                serve_requests(&service, &bus),
-                announce_changes(&service, &bus),
-                poll_external(&service),
-            );
-            Ok(())
-        }
-    });
-    if service.has_rollouts {
-        tasks.add("vault-rollouts", &shared, move |(service, bus, pins)| {
-            serve_rollouts(service, bus, settings.trust.clone(), pins)
-        });
-    }
+    let mut tasks =
+        answering_tasks(&service, &bus, pins, seen, side.map(|side| (side, Lease::new(&settings.store))));
     tasks.add("vault-admin", &service, move |service| admin::serve(Arc::clone(&socket), service));
     let overseer = tasks.supervise("vault");
     tracing::info!(socket = %socket_path.display(), "the vault is listening");
@@ -214,12 +211,63 @@ pub async fn run(
         }
     };
     overseer.stop(STOP_LIMIT).await;
-    drop((overseer, service, shared));
+    drop((overseer, service));
     // Remove the socket, because the vault no longer answers.
     let _ = fs::remove_file(&socket_path);
     // Wait until the store is closed, so that the next vault can open it.
     let _ = tokio::time::timeout(STOP_LIMIT, closed).await;
     ended
+}
+
+/// The tasks that use the broker. `own` is given in a mesh with its own broker.
+fn answering_tasks(
+    service: &Arc<VaultService>,
+    bus: &Bus,
+    pins: Vec<PublicNkey>,
+    seen: PathBuf,
+    own: Option<(ServeSide, Lease)>,
+) -> Tasks {
+    let (mut tasks, shared) = (Tasks::default(), (Arc::clone(service), bus.clone()));
+    tasks.add("vault", &(shared.clone(), pins, seen), async |((service, bus), pins, seen)| {
+        let answer = async || {
+            let assignments =
+                AssignmentWatcher::new(bus.clone(), None, pins.clone(), Seen::open(seen.clone()));
+            futures::join!(
+                follow_assignments(&service, assignments),
+                serve_requests(&service, &bus),
+                announce_changes(&service, &bus),
+                poll_external(&service),
+            );
+            Ok(())
+        };
+        while_active(&service, answer).await
+    });
+    if let Some((side, lease)) = own {
+        service.role.send_replace(VaultRole::Starting);
+        tasks.add("vault-lease", &shared, move |(service, bus)| keep_lease(service, bus, lease));
+        tasks.add("vault-rollouts", &(shared, side), async |((service, bus), side)| {
+            while_active(&service, async || answer_service(&service, &bus, &side).await).await
+        });
+    }
+    if let Some(gauge) = service.metrics.as_ref().map(|metrics| metrics.connected.clone()) {
+        tasks.add("connection", bus, move |bus| bus.export_connection(gauge.clone()));
+    }
+    tasks
+}
+
+/// Runs `work` whenever this is the vault that answers.
+async fn while_active(
+    service: &VaultService,
+    work: impl AsyncFn() -> Result<(), String>,
+) -> Result<(), String> {
+    let mut role = service.role.subscribe();
+    while role.wait_for(|role| *role == VaultRole::Active).await.is_ok() {
+        tokio::select! {
+            ended = work() => return ended,
+            _ = role.wait_for(|role| *role != VaultRole::Active) => {}
+        }
+    }
+    Ok(())
 }
 
 /// Label values for requests.
@@ -236,6 +284,8 @@ pub struct VaultMetrics {
     unreadable: IntGauge,
     unsent: IntGauge,
     reachable: IntGauge,
+    connected: IntGauge,
+    standby: IntGauge,
 }
 
 impl VaultMetrics {
@@ -276,6 +326,8 @@ impl VaultMetrics {
                 "Change messages that the broker has not stored yet. Stays above 0 while the stream is missing",
             )?,
             reachable,
+            connected: gauge("quartermaster_vault_connected", "1 while the vault is connected to a broker")?,
+            standby: gauge("quartermaster_vault_standby", "1 while another vault answers for the mesh")?,
         })
     }
 

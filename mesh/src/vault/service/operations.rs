@@ -1,7 +1,9 @@
 //! What the vault does for accounts and operators, whether the values are in its own store or in an external one.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::clock::Clock;
@@ -9,6 +11,7 @@ use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, RwLock, oneshot, watch};
 
 use super::external::{ExternalStore, ExternalValues};
+use super::lease::VaultRole;
 use super::{AdminReply, AdminRequest, VaultMetrics};
 use crate::vault::{
     ADMIN, AuditEntry, AuditOutcome, ExternalError, FoundValue, MAX_RANDOM_BYTES, Operation, ReadAccess,
@@ -38,6 +41,9 @@ pub(in crate::vault) struct VaultService {
     pub(super) has_rollouts: bool,
     /// Locked for writing while a staged value changes, so that a reply never has an old value with a new version.
     pub(super) staging: RwLock<()>,
+    /// Since when the staged values with these names wait for the operator's command to start their rollout.
+    pub(super) held: Mutex<BTreeMap<String, Instant>>,
+    pub(super) role: watch::Sender<VaultRole>,
     /// Dropped last. Signals that the store is closed.
     _closing: oneshot::Sender<()>,
 }
@@ -64,13 +70,17 @@ impl VaultService {
             is_restored: AtomicBool::new(false),
             has_rollouts: false,
             staging: RwLock::default(),
+            held: Mutex::default(),
+            role: watch::Sender::new(VaultRole::Active),
             _closing: closing,
         }
     }
 
     /// The current state as a short text.
     pub(super) fn status(&self) -> &'static str {
-        if self.assigned.borrow().is_none() {
+        if *self.role.borrow() == VaultRole::Standby {
+            "standby: another vault answers"
+        } else if self.assigned.borrow().is_none() {
             "waiting for the assignments"
         } else if self.is_unavailable.load(Ordering::Relaxed) {
             "the key-value store is not available"
@@ -182,16 +192,22 @@ impl VaultService {
 
     async fn carry_out(self: &Arc<Self>, request: AdminRequest) -> Result<AdminReply, SecretError> {
         let now = self.now();
+        if *self.role.borrow() == VaultRole::Standby {
+            return Err(SecretError::Standby);
+        }
         match request {
+            AdminRequest::SetAll { values, at_once, is_held } => self.set_all(values, at_once, is_held).await,
             AdminRequest::Set { name, value, at_once } => {
                 if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
-                    return self.stage(name, value).await;
+                    let _lock = self.staging.write().await;
+                    return self.stage(&name, value).await.map(|_| AdminReply::Staged(name));
                 }
                 self.change_now(&name, self.set(&name, value, now)).await.map(AdminReply::Version)
             }
             AdminRequest::Rotate { name, random, at_once } => {
                 if !at_once && self.needs_rollout(&secret_name(&name)?).await? {
-                    return self.stage(name, generate(random)?).await;
+                    let _lock = self.staging.write().await;
+                    return self.stage(&name, generate(random)?).await.map(|_| AdminReply::Staged(name));
                 }
                 self.change_now(&name, self.rotate(&name, random, now)).await.map(AdminReply::Version)
             }

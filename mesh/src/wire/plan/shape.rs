@@ -49,6 +49,15 @@ pub struct Plan {
 /// Placement values by kind and name.
 pub type Placement = BTreeMap<Kind, BTreeMap<String, Json>>;
 
+impl Plan {
+    pub(crate) fn needs_vault(&self) -> bool {
+        let contents = &self.contents;
+        !contents.secrets.is_empty()
+            || !contents.provides.is_empty()
+            || contents.provisions.iter().any(|provision| provision.credential != Credential::None)
+    }
+}
+
 /// An archive with templates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Templates {

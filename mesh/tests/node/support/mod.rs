@@ -19,6 +19,7 @@ mod program;
 mod shown;
 mod site;
 mod tap;
+mod team;
 
 pub use archive::{Entry, archive, gzip_of_zeros};
 pub use broker::MeshBroker;
@@ -30,3 +31,4 @@ pub use program::Program;
 pub use quartermaster_testkit::wait::{eventually, eventually_equals, never};
 pub use site::{Options, Site};
 pub use tap::Tap;
+pub use team::{Ran, Team, file_of};

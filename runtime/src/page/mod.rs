@@ -6,6 +6,9 @@ use std::time::Duration;
 use maud::{DOCTYPE, Markup, Render, html};
 use quartermaster_kit::time::rounded;
 
+/// What a page expects at `/app.css` and `/icon.svg`.
+pub const STYLE: &str = include_str!("app.css");
+pub const ICON: &str = include_str!("icon.svg");
 /// Maximum length of a value in a page, in bytes. Longer values are truncated.
 const MAX_TEXT: usize = 4 * 1024;
 

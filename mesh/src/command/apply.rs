@@ -1,0 +1,327 @@
+//! `quartermaster-mesh diff`, `apply` and `export`: a mesh as a folder in git.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::duration::parse_cfg_duration;
+use quartermaster_runtime::exit::Exit;
+use serde_json::json;
+
+use super::groups::describe;
+use super::rollout::{follow_active, patiently};
+use super::secrets::{SecretFile, ask_remote, read_secret_files, secret_file, set_secrets, start_rollouts};
+use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print, warn};
+use super::status::gather;
+use crate::error::MeshError;
+use crate::folder::{Desired, Difference, SiteFolder, differences};
+use crate::lock;
+use crate::operator::{Change, Declared, ModuleChange, Operator};
+use crate::state::DeclaredState;
+use crate::survey::Condition;
+use crate::vault::service::{AdminReply, AdminRequest};
+
+/// Number of machines that are named when a change hasn't arrived.
+const MAX_NAMED: usize = 10;
+/// Changes are aligned up to this column.
+const MAX_WIDTH: usize = 60;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct FolderArgs {
+    /// The folder with mesh.yaml and modules/
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Also remove the groups, assignments and values that the folder doesn't have
+    #[arg(long)]
+    prune: bool,
+    /// Change all machines at once, without a rollout
+    #[arg(long)]
+    now: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct DiffArgs {
+    #[command(flatten)]
+    folder: FolderArgs,
+    /// Exit with 1 if `apply` would change something
+    #[arg(long)]
+    exit_code: bool,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct ApplyArgs {
+    #[command(flatten)]
+    folder: FolderArgs,
+    /// Roll out a revision although it was rolled back before
+    #[arg(long)]
+    retry: bool,
+    /// Give a secret the content of a file, in the same rollout; may be given more than once
+    #[arg(long = "secret", value_name = "NAME=FILE", value_parser = secret_file)]
+    secrets: Vec<SecretFile>,
+    /// Wait for the rollouts and the machines; the exit code is 0 only if all of the change has arrived
+    #[arg(long)]
+    wait: bool,
+    /// How long to wait for machines after the rollouts have ended
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_cfg_duration, requires = "wait")]
+    timeout: Duration,
+    /// Don't wait for machines that are offline; they get the change when they return
+    #[arg(long, requires = "wait")]
+    allow_offline: bool,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct ExportArgs {
+    /// The folder to write; it must be new or empty
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Only write members.jsonl, into a folder that may exist
+    #[arg(long)]
+    members: bool,
+}
+
+impl FolderArgs {
+    /// Reads and checks the folder, and prints its warnings. `given` are the secrets that the command sets.
+    async fn open(
+        &self,
+        site_args: &SiteArgs,
+        given: &[SecretFile],
+    ) -> Result<(Operator, Desired), MeshError> {
+        let folder = SiteFolder::read(&self.dir)?;
+        let operator = site_args.operator().await?;
+        let mut desired =
+            folder.desired(&operator.connections.mesh, &operator.store.load().await?.declared()).await?;
+        let needed: Vec<_> =
+            folder.secrets.iter().filter(|name| !given.iter().any(|(given, _)| given == *name)).collect();
+        if !needed.is_empty() {
+            match secret_names(&operator).await {
+                Some(known) => {
+                    desired.warnings.extend(needed.iter().filter(|name| !known.contains(**name)).map(
+                        |name| format!("the vault has no {name}: run `quartermaster-mesh vault set {name}`"),
+                    ))
+                }
+                None => drop(
+                    desired
+                        .warnings
+                        .insert("the vault does not respond, so the secrets were not checked".to_owned()),
+                ),
+            }
+        }
+        warn(&desired.warnings);
+        Ok((operator, desired))
+    }
+
+    fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
+        let name = std::path::absolute(&self.dir)
+            .ok()
+            .and_then(|dir| Some(dir.file_name()?.to_string_lossy().into_owned()));
+        let what = format!("apply {}", name.unwrap_or_default());
+        Change {
+            after: desired.applied_to(current, self.prune),
+            whole: desired.modules(),
+            at_once: self.now,
+            what,
+            ..Change::default()
+        }
+    }
+}
+
+async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>> {
+    let AdminReply::Values(values) = ask_remote(operator, &AdminRequest::List).await.ok()? else {
+        return None;
+    };
+    Some(values.into_iter().map(|(name, _)| name).collect())
+}
+
+fn lines(found: &[Difference]) -> String {
+    let texts: Vec<_> = found.iter().map(|one| escaped(&one.to_string())).collect();
+    let width = texts.iter().map(|text| text.chars().count()).max().unwrap_or_default().min(MAX_WIDTH);
+    let line = |(one, text): (&Difference, String)| {
+        format!(
+            "{text:width$}  ({}{})\n",
+            counted(one.machines, "machine"),
+            if one.staged { ", staged" } else { "" }
+        )
+    };
+    found.iter().zip(texts).map(line).collect::<Vec<_>>().concat()
+}
+
+/// A message for each module whose revision was rolled back before.
+fn rolled_back<'a>(modules: impl IntoIterator<Item = (&'a String, &'a ModuleChange)>) -> Vec<String> {
+    let failed = modules.into_iter().filter(|(_, module)| module.was_rolled_back);
+    failed.map(|(name, _)| format!("this revision of {name} was rolled back: see `quartermaster-mesh rollout status {name}`, and change it or use `apply --retry`")).collect()
+}
+
+pub(super) async fn diff(
+    site_args: &SiteArgs,
+    DiffArgs { folder, exit_code }: &DiffArgs,
+    out: &mut Out,
+) -> CommandResult {
+    let (operator, desired) = folder.open(site_args, &[]).await?;
+    let snapshot = operator.store.load().await?;
+    let (before, change) = (snapshot.declared(), folder.change(&desired, snapshot.declared()));
+    let modules = change.plan(&snapshot);
+    let (found, rejected) = (differences(&before, &change.after, &modules), rolled_back(&modules));
+    let kept = differences(&change.after, &desired.declared, &BTreeMap::new());
+    warn(&rejected);
+    let is_same = found.is_empty() && !modules.values().any(|module| module.is_new);
+    let mut text = if is_same { "no changes\n".to_owned() } else { lines(&found) };
+    for (name, module) in modules.iter().filter(|(_, module)| found.is_empty() && module.is_new) {
+        text.push_str(&escaped(&format!(
+            "~ {name}: {} without what is declared",
+            counted(module.changed.len(), "machine")
+        )));
+        text.push('\n');
+    }
+    text.extend(kept.iter().map(|one| format!("{}  (only with --prune)\n", escaped(&one.to_string()))));
+    print(
+        out,
+        folder.json,
+        &json!({"changes": found, "only_with_prune": kept, "rolled_back": rejected, "warnings": desired.warnings}),
+        &text,
+    );
+    Ok(if *exit_code && !is_same { Exit::Failure } else { Exit::Success })
+}
+
+pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
+    let (folder, values) = (&args.folder, read_secret_files(&args.secrets, false)?);
+    let (operator, desired) = folder.open(site_args, &args.secrets).await?;
+    operator.catch_up().await?;
+    // A revision with other secrets is another revision.
+    let has_secrets =
+        |module: &str| args.secrets.iter().any(|(name, _)| name.split('/').nth(1) == Some(module));
+    let check = |modules: &BTreeMap<String, ModuleChange>, is_new: &dyn Fn(&str) -> bool| {
+        let faults = rolled_back(modules.iter().filter(|(name, _)| !args.retry && !is_new(name)));
+        if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
+    };
+    let snapshot = operator.store.load().await?;
+    check(&folder.change(&desired, snapshot.declared()).plan(&snapshot), &has_secrets)?;
+    operator.prepare_for(&desired.declared, &desired.archives).await?;
+    let restored = operator.restore_members(&folder.dir).await?;
+    warn(
+        (restored > 0)
+            .then(|| format!("the broker had lost {}, now written back", counted(restored, "member"))),
+    );
+    let (_, secrets) = set_secrets(&operator, values, folder.now, true).await?;
+    let seen = Mutex::new((DeclaredState::default(), DeclaredState::default(), Vec::new()));
+    let edit = |current: DeclaredState| {
+        let change = Change { secrets: secrets.clone(), ..folder.change(&desired, current.clone()) };
+        *lock(&seen) = (current, change.after.clone(), Vec::new());
+        Ok(change)
+    };
+    let note = |modules: &BTreeMap<String, ModuleChange>| {
+        let (before, after, found) = &mut *lock(&seen);
+        *found = differences(before, after, modules);
+        check(modules, &has_secrets)
+    };
+    let mut done = operator.declare(edit, note).await?;
+    let more = start_rollouts(&operator, &secrets).await?;
+    done.rollouts.extend(
+        more.into_iter()
+            .filter(|new| !done.rollouts.iter().any(|known| known.module == new.module))
+            .collect::<Vec<_>>(),
+    );
+    let found = std::mem::take(&mut lock(&seen).2);
+    let (text, mut value) = describe(&done, true);
+    value.insert("changes".to_owned(), json!(found));
+    let text = Some(lines(&found) + &text).filter(|text| !text.is_empty());
+    print(out, folder.json, &value.into(), text.as_deref().unwrap_or("no changes\n"));
+    if !args.wait {
+        return Ok(Exit::Success);
+    }
+    match follow_active(&operator, &done, &desired.modules(), folder.json, out).await? {
+        Exit::Success => arrival(&operator, args, &desired, &done).await,
+        exit => Ok(exit),
+    }
+}
+
+/// Waits until the machines that a change concerns have it. If nothing has changed, an earlier `apply` may not have arrived, so all
+/// machines with the folder's modules count.
+async fn arrival(operator: &Operator, args: &ApplyArgs, desired: &Desired, done: &Declared) -> CommandResult {
+    let (began, modules) = (Instant::now(), desired.modules());
+    let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
+    let counts = |node: &String, module: &String| {
+        is_whole && modules.contains(module)
+            || done.changed.get(module).is_some_and(|nodes| nodes.contains(node))
+    };
+    loop {
+        let status = patiently(true, async || gather(operator).await).await?;
+        let declared = operator.store.latest().declared();
+        if !differences(&declared, &desired.applied_to(declared.clone(), false), &BTreeMap::new()).is_empty()
+        {
+            return Ok(fail(
+                "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff`",
+            ));
+        }
+        let findings = status
+            .views
+            .iter()
+            .flat_map(|(node, view)| view.modules.iter().map(move |(module, found)| (node, module, found)));
+        let lacking: Vec<_> = findings
+            .filter(|(node, module, found)| {
+                counts(node, module)
+                    && found.state != Condition::Applied
+                    && !(args.allow_offline && found.state == Condition::Offline)
+            })
+            .collect();
+        if lacking.is_empty() {
+            say("the change has arrived\n");
+            return Ok(Exit::Success);
+        }
+        if began.elapsed() >= args.timeout {
+            for (node, module, found) in lacking.iter().take(MAX_NAMED) {
+                say(&format!(
+                    "{}\n",
+                    escaped(&format!("{node} {module}: {}: {}", found.state.name(), found.reason))
+                ));
+            }
+            let machines: BTreeSet<_> = lacking.iter().map(|(node, _, _)| node).collect();
+            return Ok(fail(&format!(
+                "the change has not arrived on {}",
+                counted(machines.len(), "machine")
+            )));
+        }
+        tokio::time::sleep(Duration::from_millis(300 + status.views.len() as u64)).await;
+    }
+}
+
+pub(super) async fn export(
+    site_args: &SiteArgs,
+    ExportArgs { dir, members }: &ExportArgs,
+    out: &mut Out,
+) -> CommandResult {
+    if !members
+        && dir.read_dir().is_ok_and(|mut entries| {
+            entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != ".git"))
+        })
+    {
+        return Err(MeshError::refused(format!(
+            "{} is not empty: choose another folder, or use --members to update only the members",
+            dir.display()
+        )));
+    }
+    let mut operator = site_args.operator().await?;
+    operator.catch_up().await?;
+    let mut files = BTreeMap::new();
+    if !members {
+        let (snapshot, secrets) = (operator.store.load().await?, secret_names(&operator).await);
+        warn(
+            (secrets.is_none() && snapshot.needs_vault())
+                .then_some("the vault does not respond, so the names of the secrets are missing"),
+        );
+        let secrets = secrets.into_iter().flatten().filter(|name| name.starts_with("own/")).collect();
+        files = crate::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await?;
+    }
+    files.extend([operator.export_members(dir).await?]);
+    for (path, content) in files.iter().map(|(path, content)| (dir.join(path), content)) {
+        let written = std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
+            .and_then(|()| std::fs::write(&path, content));
+        written.map_err(MeshError::write(&path))?;
+    }
+    out.text(&format!("wrote {} into {}\n", counted(files.len(), "file"), dir.display()));
+    Ok(Exit::Success)
+}

@@ -1,0 +1,123 @@
+//! `quartermaster-mesh status`, and what `report` and `show` learn from the machines themselves.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::exit::Exit;
+use serde_json::json;
+
+use super::rollout;
+use super::site::{CommandResult, SiteArgs, escaped, print};
+use crate::error::MeshError;
+use crate::members::members;
+use crate::operator::{Operator, Selection};
+use crate::state::removed_machines;
+use crate::survey::{Condition, Finding, MeshStatus, Standing, survey};
+
+/// Number of findings in the text.
+const MAX_FINDINGS: usize = 15;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct StatusArgs {
+    /// Exit with 1 if a module is in one of these states, if one of the `services` has a problem, or on `any` problem
+    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["failed", "offline", "waiting", "behind", "unknown", "services", "any"])]
+    fail_on: Vec<String>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError> {
+    let (members, _) = members(&operator.connections.state).await?;
+    let members = members.iter().map(|member| (member.node().to_owned(), Standing::of(member))).collect();
+    MeshStatus::gather(&operator.connections, &operator.store, &members, operator.broker.settings.replicas)
+        .await
+}
+
+pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Out) -> CommandResult {
+    let status = gather(&site_args.operator().await?).await?;
+    print(out, args.json, &json!(status), &text(&status));
+    let is_met = |name: &String| match name.as_str() {
+        "any" => !status.ok,
+        "services" => status.services.values().any(Option::is_some),
+        "offline" => status.views.values().any(|view| !view.is_online),
+        name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
+    };
+    Ok(if args.fail_on.iter().any(is_met) { Exit::Failure } else { Exit::Success })
+}
+
+fn text(status: &MeshStatus) -> String {
+    let counts = |counts: Vec<(&str, usize)>| {
+        let shown = counts.iter().enumerate().filter(|(at, (_, count))| *at == 0 || *count > 0);
+        shown.map(|(_, (name, count))| format!("{name} {count}")).collect::<Vec<_>>().join("   ")
+    };
+    let machines = MeshStatus::MACHINE_STATES
+        .map(|state| (state, status.machines.get(state).copied().unwrap_or_default()));
+    let modules = status.modules.iter().rev().map(|(state, count)| (state.name(), *count));
+    let mut parts = vec![
+        format!("{} {}\n", if status.ok { "✓" } else { "✗" }, status.verdict),
+        format!("machines  {}\nmodules   {}\n", counts(machines.into()), counts(modules.collect())),
+    ];
+    let mut findings = table(&["machines", "module", "state", "example"]);
+    for group in status.findings.iter().take(MAX_FINDINGS) {
+        let example = format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason);
+        findings.add_row(
+            [&group.machines.len().to_string(), &group.module, group.state.name(), &example].map(escaped),
+        );
+    }
+    let more = status.findings.len().checked_sub(MAX_FINDINGS).filter(|more| *more > 0);
+    parts.push(
+        list(findings)
+            + &more
+                .map(|more| format!("and {more} more: see `quartermaster-mesh show`\n"))
+                .unwrap_or_default(),
+    );
+    parts.push(status.rollouts.iter().map(rollout::text).collect());
+    let service = |(name, problem): (&&str, &Option<String>)| {
+        format!("{name:<10}{}\n", problem.as_deref().map_or_else(|| "ok".to_owned(), escaped))
+    };
+    parts.push(status.services.iter().map(service).collect::<Vec<_>>().concat());
+    parts.retain(|part| !part.is_empty());
+    parts.join("\n")
+}
+
+/// The present states of modules, by machine and module.
+pub(super) type Findings = BTreeMap<(String, String), Finding>;
+
+/// Asks these machines, and with `with_members` all that have joined, about the selected modules. On a broker with a fixed list of
+/// users, machines can't be asked.
+pub(super) async fn present(
+    site_args: &SiteArgs,
+    selection: &Selection,
+    mut nodes: BTreeSet<String>,
+    with_members: bool,
+) -> Result<Findings, MeshError> {
+    if site_args.own_broker()?.is_none() {
+        return Ok(Findings::new());
+    }
+    let operator = site_args.operator().await?;
+    let (mut away, state) = (BTreeSet::new(), &operator.connections.state);
+    if with_members {
+        for member in members(state).await?.0.into_iter().filter(|member| member.removed.is_none()) {
+            away.extend(member.is_ephemeral().then(|| member.node().to_owned()));
+            nodes.insert(member.request.keys.node);
+        }
+    }
+    nodes.retain(|node| selection.node.as_ref().is_none_or(|wanted| wanted == node));
+    let (views, removed) =
+        (survey(&operator.connections, &operator.store, &nodes).await?, removed_machines(state).await?);
+    let mut findings = Findings::new();
+    for (node, view) in views {
+        for (module, mut found) in
+            view.modules.into_iter().filter(|(module, _)| selection.takes(&node, module))
+        {
+            if found.state == Condition::Offline && removed.contains(&node) {
+                "it was removed from the mesh".clone_into(&mut found.reason);
+            }
+            found.is_expected |= found.state == Condition::Offline && away.contains(&node);
+            findings.insert((node.clone(), module), found);
+        }
+    }
+    Ok(findings)
+}

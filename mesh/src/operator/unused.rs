@@ -1,0 +1,73 @@
+//! Finds declared values that nothing uses, which are mostly misspelled.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_runtime::suggest::{hint, near};
+
+use crate::archive::{self, Templates};
+use crate::bus::Bus;
+use crate::check;
+use crate::fetch::Fetcher;
+use crate::state::{DeclaredState, ModuleSetting, PLAN, read_plan};
+use crate::wire::Kind;
+use crate::wire::plan::Digest;
+
+/// Returns a warning for each of these settings that no plan needs. Templates that are not `known` are fetched.
+pub(crate) async fn unused_values<'a>(
+    bus: &Bus,
+    declared: &DeclaredState,
+    settings: impl IntoIterator<Item = &'a ModuleSetting>,
+    known: &BTreeMap<Digest, Templates>,
+) -> BTreeSet<String> {
+    let (mut used, mut warnings) = (BTreeMap::new(), BTreeSet::new());
+    let assigned = || {
+        declared
+            .values
+            .keys()
+            .filter(|setting| setting.config.is_none())
+            .map(|setting| setting.module.as_str())
+    };
+    for ModuleSetting { module, config } in settings {
+        let Some(name) = config else { continue };
+        let Some(plans) = declared.values.get(&ModuleSetting::new(module, PLAN)) else {
+            warnings.insert(format!(
+                "the module {module} has values, but is not assigned to any machine{}",
+                hint(near(module, assigned()))
+            ));
+            continue;
+        };
+        if !used.contains_key(module) {
+            used.insert(module, config_names(bus, plans.values().collect(), known).await);
+        }
+        if let Some(Some(names)) = used.get(module)
+            && !names.contains(name)
+        {
+            warnings.insert(format!(
+                "no template of {module} uses the value {name}{}",
+                hint(near(name, names.iter().map(String::as_str)))
+            ));
+        }
+    }
+    warnings
+}
+
+/// The config values in the templates of these assignments; `None` if that isn't known for one of them.
+async fn config_names(
+    bus: &Bus,
+    assignments: BTreeSet<&String>,
+    known: &BTreeMap<Digest, Templates>,
+) -> Option<BTreeSet<String>> {
+    let (mut names, mut fetched) = (BTreeSet::new(), known.clone());
+    for text in assignments {
+        let plan = read_plan(text)?;
+        if !fetched.contains_key(&plan.templates.digest) {
+            let bytes = Fetcher::new(Some(bus.clone())).fetch(&plan.templates.reference).await.ok()?;
+            fetched.insert(plan.templates.digest, archive::read(&bytes).ok()?);
+        }
+        let sources = check::read(&plan.contents, fetched.get(&plan.templates.digest)?).ok()?;
+        let placeholders =
+            sources.files.iter().chain(&sources.items).flat_map(|source| source.template.placeholders());
+        names.extend(placeholders.filter(|one| one.kind == Kind::Config.name()).map(|one| one.name.clone()));
+    }
+    Some(names)
+}

@@ -1,0 +1,173 @@
+//! Gives logins to the machines that prove their name, and renews them.
+
+use std::time::Duration;
+
+use async_nats::Message;
+use futures::StreamExt as _;
+use quartermaster_proto::choria::subject::is_inbox;
+use quartermaster_runtime::clock::now;
+use quartermaster_runtime::text::causes;
+use tokio::time::timeout;
+
+use super::Service;
+use crate::bus::entries::{get, load, save};
+use crate::bus::login::MachineRole;
+use crate::error::MeshError;
+use crate::lock;
+use crate::members::{member_key, pending_key, save_member};
+use crate::wire::join::{JoinReply, JoinRequest, MeshMember, RenewRequest, is_host_name};
+use crate::wire::key::{self, MEMBERS};
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::read_assignment;
+use crate::wire::rollout::ServiceRequest;
+
+/// Maximum number of concurrent requests of each kind. Further ones wait in the NATS client.
+const MAX_REQUESTS: usize = 64;
+/// How long a machine that joins waits for the vault to register its key.
+const VAULT_LIMIT: Duration = Duration::from_secs(2);
+/// How long a request waits until the broker has all known members.
+const READY_LIMIT: Duration = Duration::from_secs(4);
+
+impl Service {
+    pub(super) async fn let_machines_join(&self) -> Result<(), String> {
+        let announce = async {
+            self.ready().await;
+            tracing::info!("machines can join");
+            std::future::pending().await
+        };
+        tokio::select! {
+            ended = self.serve(key::JOIN) => ended,
+            ended = self.serve(key::RENEW) => ended,
+            ended = announce => ended,
+        }
+    }
+
+    /// Waits until nobody can join with a name or a key that the broker has only lost.
+    async fn ready(&self) {
+        let _ = self.has_asked_vault.subscribe().wait_for(|has| *has).await;
+        let _ = self.has_members.subscribe().wait_for(|has| *has).await;
+    }
+
+    /// Answers requests. Those that fail get no reply and are sent again.
+    async fn serve(&self, subject: &'static str) -> Result<(), String> {
+        let client = self.connections.mesh.client();
+        let requests =
+            client.queue_subscribe(subject, "serve".to_owned()).await.map_err(|error| error.to_string())?;
+        let answer = async |Message { reply, payload, .. }: Message| {
+            // This login may write to buckets, so it must not reply to any subject.
+            let Some(reply_to) = reply.filter(|reply| is_inbox(reply)) else { return };
+            if timeout(READY_LIMIT, self.ready()).await.is_err() {
+                return;
+            }
+            let reply = async {
+                if subject == key::JOIN {
+                    self.join(decode(&payload)?).await
+                } else {
+                    self.renew(decode(&payload)?).await
+                }
+            };
+            let reply = match reply.await {
+                Ok(reply) => reply,
+                Err(MeshError::Fault(fault)) => JoinReply::Refused(fault.to_string()),
+                Err(error) => return tracing::warn!(error = causes(&error), "a request was not answered"),
+            };
+            let _ = client.publish(reply_to, encode(&reply).into()).await;
+        };
+        requests.for_each_concurrent(MAX_REQUESTS, answer).await;
+        Err("the subscription ended".to_owned())
+    }
+
+    /// The newest record of a name, and the revision of its entry.
+    async fn member(&self, node: &str) -> Result<(Option<MeshMember>, u64), MeshError> {
+        let (stored, revision) =
+            load::<MeshMember>(&self.connections.state, MEMBERS, &member_key(node)).await?;
+        let mut roll = self.roll();
+        let member = match stored {
+            Some(stored) => Some(roll.offer(&stored).unwrap_or(stored)),
+            None => roll.members.get(node).filter(|_| revision == 0).cloned(),
+        };
+        Ok((member, revision))
+    }
+
+    async fn join(&self, request: JoinRequest) -> Result<JoinReply, MeshError> {
+        let (keys, state) = (request.keys.clone(), &self.connections.state);
+        let machine = if is_host_name(&keys.node) { keys.node.as_str() } else { "(invalid name)" };
+        if let Err(reason) = self.settings.trust.verify(&request, &[self.settings.pin], now()) {
+            tracing::warn!(machine, reason, "refused a request to join");
+            return Ok(JoinReply::Refused(reason));
+        }
+        let (mut known, mut revision) = self.member(machine).await?;
+        if let Some(old) = known.as_ref().filter(|old| old.request.keys != keys && request.is_ephemeral())
+            && self.forget_if_away(old, self.options.reuse_after).await?
+        {
+            (known, revision) = self.member(machine).await?;
+        }
+        let member = match known {
+            None => {
+                let member =
+                    MeshMember { request, accepted: None, removed: None, joined: Some(now().seconds()) };
+                save_member(state, &member, revision).await?;
+                self.roll().offer(&member);
+                tracing::info!(machine, key = %keys.client, "a machine has joined");
+                member
+            }
+            Some(member) if member.request.keys != keys => {
+                let (known, _) = load::<JoinRequest>(state, MEMBERS, &pending_key(machine)).await?;
+                save(state, MEMBERS, &pending_key(machine), &request, None).await?;
+                if known.is_none_or(|known| known.keys != keys) {
+                    tracing::warn!(machine, key = %keys.client, "a known machine has new keys: if it was reinstalled, run `quartermaster-mesh accept`");
+                }
+                return Ok(JoinReply::Pending);
+            }
+            Some(member) => member,
+        };
+        // So that the machine's first request for a secret succeeds. If this fails, the member is sent again later.
+        let _ = timeout(
+            VAULT_LIMIT,
+            self.connections.ask_vault(ServiceRequest::Member(Box::new(member.clone()))),
+        )
+        .await;
+        Ok(self.logins(&member, MachineRole::Client))
+    }
+
+    async fn renew(&self, RenewRequest { node, provider }: RenewRequest) -> Result<JoinReply, MeshError> {
+        if node.is_empty() {
+            // A command asks before it changes something. Its own reading then reports what is wrong.
+            let _ = self.store.load().await;
+        }
+        let member = if is_host_name(&node) { self.member(&node).await?.0 } else { None };
+        let Some(member) = member else { return Ok(JoinReply::Removed) };
+        let mut role = MachineRole::Client;
+        if let Some(module) = provider {
+            let key = key::module_key(&node, &module)?;
+            let (value, _) = get(&self.connections.mesh, key::ASSIGNMENTS, &key).await?;
+            if let Ok((assignment, _)) = read_assignment(&key, &value.unwrap_or_default())
+                && assignment.plan().is_some_and(|plan| !plan.contents.provides.is_empty())
+            {
+                role = MachineRole::Provider;
+            }
+        }
+        Ok(self.logins(&member, role))
+    }
+
+    fn logins(&self, member: &MeshMember, client: MachineRole) -> JoinReply {
+        let (keys, roll) = (&member.request.keys, self.roll());
+        if member.removed.is_some() || roll.is_revoked(&keys.client) {
+            return JoinReply::Removed;
+        }
+        let mut seconds = self.options.login_seconds;
+        if member.is_ephemeral() {
+            // Its logins have expired by the time another machine can have its name, so they need no revocation.
+            seconds = seconds.min(self.options.reuse_after.as_secs().try_into().unwrap_or(seconds));
+            lock(&self.away).remove(&keys.node);
+        }
+        let access = roll.newest_access().map(|access| &access.list);
+        let epoch = access.map_or(0, |list| list.epoch);
+        let login = |role: MachineRole, key| role.login(&self.settings, epoch, &keys.node, key, seconds);
+        JoinReply::Logins {
+            client: login(client, keys.client),
+            engine: login(MachineRole::Engine, keys.engine),
+            succession: access.and_then(|list| list.succession.clone()).map(Box::new),
+        }
+    }
+}

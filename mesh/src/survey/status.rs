@@ -1,0 +1,233 @@
+//! The state of a whole mesh, with a verdict. `status`, the page and the metrics of `serve` show it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::TryStreamExt as _;
+use quartermaster_runtime::clock::now;
+use serde::Serialize;
+
+use super::{Condition, MachineView, survey};
+use crate::bus::Bus;
+use crate::bus::entries::read_entries;
+use crate::bus::login::Connections;
+use crate::error::MeshError;
+use crate::members::UNMERGED;
+use crate::state::{ALL, RolloutView, StateStore};
+use crate::wire::join::MeshMember;
+use crate::wire::key::MEMBERS;
+
+/// What is known about a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    Member,
+    Ephemeral,
+    Removed,
+}
+
+impl Standing {
+    pub fn of(member: &MeshMember) -> Self {
+        match member.removed {
+            Some(_) => Self::Removed,
+            None if member.is_ephemeral() => Self::Ephemeral,
+            None => Self::Member,
+        }
+    }
+}
+
+/// Machines on which a module is in the same state for the same reason.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct FindingGroup {
+    pub module: String,
+    pub state: Condition,
+    /// That of the first machine.
+    pub reason: String,
+    pub machines: Vec<String>,
+}
+
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct MeshStatus {
+    pub ok: bool,
+    pub verdict: String,
+    /// In Unix seconds.
+    pub at: i64,
+    /// Numbers by [`Self::MACHINE_STATES`].
+    pub machines: BTreeMap<&'static str, usize>,
+    /// Numbers of modules on machines.
+    pub modules: BTreeMap<Condition, usize>,
+    /// All that are not applied, the worst first.
+    pub findings: Vec<FindingGroup>,
+    /// The active ones.
+    pub rollouts: Vec<RolloutView>,
+    /// `serve`, `vault`, `replicas` and `access`, each with its problem if it has one.
+    pub services: BTreeMap<&'static str, Option<String>>,
+    /// The machines that should work.
+    #[serde(skip)]
+    pub views: BTreeMap<String, MachineView>,
+    /// The ephemeral machines that are offline.
+    #[serde(skip)]
+    pub away: BTreeMap<String, MachineView>,
+}
+
+impl MeshStatus {
+    pub const MACHINE_STATES: [&str; 6] = ["online", "offline", "away", "pending", "removed", "not-joined"];
+
+    /// `members` are those on the broker, and `replicas` is the number that each stream should have.
+    pub async fn gather(
+        connections: &Connections,
+        store: &StateStore,
+        members: &BTreeMap<String, Standing>,
+        replicas: usize,
+    ) -> Result<Self, MeshError> {
+        let (Connections { mesh, state }, snapshot) = (connections, &*store.load().await?);
+        let nodes: BTreeSet<String> =
+            snapshot.declared().machines(ALL).into_iter().chain(members.keys().cloned()).collect();
+        let mut machines: BTreeMap<_, _> = Self::MACHINE_STATES.map(|name| (name, 0)).into();
+        let (mut views, mut away, mut access) = (BTreeMap::new(), BTreeMap::new(), None);
+        for (node, view) in survey(connections, store, &nodes).await? {
+            let state = match members.get(&node) {
+                Some(Standing::Removed) => "removed",
+                _ if view.is_online => "online",
+                Some(Standing::Ephemeral) => "away",
+                // A machine with logins from `machine add` is known once it was seen.
+                None if view.last_seen.is_none() => "not-joined",
+                _ => "offline",
+            };
+            *machines.entry(state).or_default() += 1;
+            match state {
+                "removed" if view.is_online => {
+                    access = Some(format!(
+                        "{node} was removed but is connected: run `quartermaster-mesh remove {node}`"
+                    ))
+                }
+                "online" | "offline" => drop(views.insert(node, view)),
+                "away" => drop(away.insert(node, view)),
+                _ => {}
+            }
+        }
+        let count = async |keys: &str| {
+            Ok::<_, MeshError>(
+                read_entries(state, MEMBERS, keys).await?.iter().filter(|row| row.value.is_some()).count(),
+            )
+        };
+        machines.insert("pending", count("pending.*").await?);
+        if count(&format!("{UNMERGED}.*")).await? > 0 {
+            access =
+                Some("some revocations were lost in a restore: run `quartermaster-mesh init`".to_owned());
+        }
+        let mut rollouts = Vec::new();
+        for module in snapshot.modules.keys().filter(|module| snapshot.rollouts(module).active().is_some()) {
+            rollouts.extend(RolloutView::load(store, snapshot, module, None).await?);
+        }
+        let vault = match connections.vault_status().await {
+            Some(status) => status.problem,
+            None => {
+                snapshot.needs_vault().then(|| "it does not respond, so machines get no secrets".to_owned())
+            }
+        };
+        let serve = (!connections.has_service().await).then(|| {
+            "it does not respond, so no machine can join or renew its login, and rollouts wait".to_owned()
+        });
+        let replicas = mesh
+            .too_old()
+            .or(replica_problem(mesh, replicas).await?)
+            .or(replica_problem(state, replicas).await?);
+        let services =
+            [("serve", serve), ("vault", vault), ("replicas", replicas), ("access", access)].into();
+        let (modules, findings, at) = (BTreeMap::new(), Vec::new(), now().seconds());
+        Ok(Self {
+            ok: true,
+            verdict: String::new(),
+            at,
+            machines,
+            modules,
+            findings,
+            rollouts,
+            services,
+            views,
+            away,
+        }
+        .with_verdict())
+    }
+
+    fn with_verdict(mut self) -> Self {
+        self.modules = Condition::ALL.map(|state| (state, 0)).into();
+        let mut groups: BTreeMap<_, FindingGroup> = BTreeMap::new();
+        for (node, view) in &self.views {
+            for (module, found) in &view.modules {
+                *self.modules.entry(found.state).or_default() += 1;
+                if found.state != Condition::Applied {
+                    // Each machine that is offline has its own time.
+                    let reason = Some(&found.reason).filter(|_| found.state != Condition::Offline);
+                    let new = || FindingGroup {
+                        module: module.clone(),
+                        state: found.state,
+                        reason: found.reason.clone(),
+                        machines: Vec::new(),
+                    };
+                    groups
+                        .entry((found.state, module, reason))
+                        .or_insert_with(new)
+                        .machines
+                        .push(node.clone());
+                }
+            }
+        }
+        self.findings = groups.into_values().collect();
+        self.findings.sort_by_key(|group| (group.state, std::cmp::Reverse(group.machines.len())));
+        let needs_attention = |view: &&MachineView| {
+            !view.is_online
+                || view.modules.values().any(|found| found.state != Condition::Applied && !found.is_expected)
+        };
+        let (bad, all) = (self.views.values().filter(needs_attention).count(), self.views.len());
+        let services: Vec<_> =
+            self.services.iter().filter(|(_, problem)| problem.is_some()).map(|(name, _)| *name).collect();
+        let mut problems = Vec::new();
+        problems.extend((bad > 0).then(|| {
+            format!("{bad} of {all} machines {} attention", if bad == 1 { "needs" } else { "need" })
+        }));
+        problems.extend(
+            (!services.is_empty()).then(|| format!("there is a problem with {}", services.join(" and "))),
+        );
+        self.ok = problems.is_empty();
+        self.verdict = match (self.ok, self.rollouts.len(), all) {
+            (false, _, _) => problems.join(", and "),
+            (true, 0, 0) => "no machine has joined yet".to_owned(),
+            (true, 0, 1) => "the only machine has what is declared".to_owned(),
+            (true, 0, _) => format!("all {all} machines have what is declared"),
+            (true, 1, _) => "a rollout is under way, and no machine needs attention".to_owned(),
+            (true, active, _) => format!("{active} rollouts are under way, and no machine needs attention"),
+        };
+        self
+    }
+}
+
+/// Describes the first stream of an account that has fewer working replicas than it should.
+async fn replica_problem(bus: &Bus, wanted: usize) -> Result<Option<String>, MeshError> {
+    let streams: Vec<_> = bus
+        .jetstream()
+        .streams()
+        .try_collect()
+        .await
+        .map_err(|_| MeshError::NoAnswer("the list of streams".to_owned()))?;
+    Ok(streams.into_iter().find_map(|stream| {
+        let (name, configured) = (&stream.config.name, stream.config.num_replicas);
+        let lagging = stream
+            .cluster
+            .iter()
+            .flat_map(|cluster| &cluster.replicas)
+            .find(|peer| peer.offline || peer.active.as_secs() > 5);
+        match lagging {
+            _ if configured < wanted => {
+                Some(format!("{name} has {configured} of {wanted} replicas: run `quartermaster-mesh init`"))
+            }
+            Some(peer) => Some(format!(
+                "the broker {} does not keep up with {name}: check that it runs",
+                peer.name.escape_debug()
+            )),
+            None => stream
+                .cluster
+                .is_some_and(|cluster| cluster.leader.is_none() && configured > 1)
+                .then(|| format!("{name} has no leader")),
+        }
+    }))
+}
