@@ -1,4 +1,4 @@
-# Alerts of the fleet provisioner, for Prometheus. The job of the scrape has to be called `quartermaster`. `runbook_url` leads to the page
+# Alerts for Prometheus. The jobs of the scrapes have to be called `quartermaster` and, for `serve`, `quartermaster-mesh`. `runbook_url` leads to the page
 # that the packages install; docs/watching.md shows how to link to a web site instead. Tested by alerts_test.yaml with promtool.
 groups:
   - name: quartermaster
@@ -282,3 +282,77 @@ groups:
           summary: 'Servers return to {{ $labels.instance }} without being called back'
           description: 'They were reinstalled, or somebody else calls `reprovision` or uses their names.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterunexpectedreturns'
+  - name: quartermaster-mesh
+    rules:
+      - alert: QuartermasterMeshServeDown
+        expr: 'up{job="quartermaster-mesh"} == 0'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '`serve` on {{ $labels.instance }} does not answer'
+          description: 'If no other one runs, no machine can join or renew its login, and rollouts wait.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshservedown'
+      - alert: QuartermasterMeshUnknown
+        expr: 'quartermaster_mesh_surveyed == 0'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} does not know the state of the mesh'
+          description: 'It cannot reach a broker, or the brokers cannot store anything.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshunknown'
+      - alert: QuartermasterMeshServiceProblem
+        expr: 'quartermaster_mesh_problem == 1'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The mesh has a problem with {{ $labels.part }}'
+          description: '`quartermaster-mesh status` names the cause.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshserviceproblem'
+      - alert: QuartermasterMeshModulesFailed
+        expr: 'quartermaster_mesh_modules{state="failed"} > 0'
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Modules have failed on machines of the mesh'
+          description: '`quartermaster-mesh status` names the machines and the reasons.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesfailed'
+      - alert: QuartermasterMeshModulesNotApplied
+        expr: 'quartermaster_mesh_modules{state=~"waiting|behind|unknown"} > 0'
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Modules on machines of the mesh are {{ $labels.state }}'
+          description: 'They do not have what is declared, and no rollout is about to change them.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesnotapplied'
+      - alert: QuartermasterMeshMachinesOffline
+        expr: 'quartermaster_mesh_machines{state="offline"} > 0'
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Machines of the mesh are offline'
+          description: 'They get no changes. `quartermaster-mesh machine list` shows when they were last seen.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmachinesoffline'
+      - alert: QuartermasterMeshMachinesPending
+        expr: 'quartermaster_mesh_machines{state="pending"} > 0'
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Machines wait to be accepted into the mesh'
+          description: 'They have new keys for a name that is taken.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmachinespending'
+      - alert: QuartermasterMeshRolloutStuck
+        expr: 'quartermaster_mesh_rollouts{state=~"paused|rolling-back"} > 0'
+        for: 60m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'A rollout in the mesh is {{ $labels.state }} for an hour'
+          description: '`quartermaster-mesh rollout status` shows what it waits for.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshrolloutstuck'

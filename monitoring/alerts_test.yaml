@@ -798,3 +798,161 @@ tests:
               summary: 'Two machines of prov1 have the same name'
               description: 'Another machine has the name of a running server. Most often it is a clone.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterduplicates'
+  - interval: 1m
+    input_series:
+      - series: 'up{instance="m1", job="quartermaster-mesh"}'
+        values: '1x10 0x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshServeDown
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshServeDown
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: m1
+              job: quartermaster-mesh
+            exp_annotations:
+              summary: '`serve` on m1 does not answer'
+              description: 'If no other one runs, no machine can join or renew its login, and rollouts wait.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshservedown'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_surveyed{instance="m1", job="quartermaster-mesh"}'
+        values: '1x10 0x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshUnknown
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshUnknown
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: m1
+              job: quartermaster-mesh
+            exp_annotations:
+              summary: 'm1 does not know the state of the mesh'
+              description: 'It cannot reach a broker, or the brokers cannot store anything.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshunknown'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_problem{instance="m1", job="quartermaster-mesh", part="vault"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshServiceProblem
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshServiceProblem
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: m1
+              job: quartermaster-mesh
+              part: vault
+            exp_annotations:
+              summary: 'The mesh has a problem with vault'
+              description: '`quartermaster-mesh status` names the cause.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshserviceproblem'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_modules{instance="m1", job="quartermaster-mesh", state="failed"}'
+        values: '0x10 2x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshModulesFailed
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshModulesFailed
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: m1
+              job: quartermaster-mesh
+              state: failed
+            exp_annotations:
+              summary: 'Modules have failed on machines of the mesh'
+              description: '`quartermaster-mesh status` names the machines and the reasons.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesfailed'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_modules{instance="m1", job="quartermaster-mesh", state="behind"}'
+        values: '0x10 2x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshModulesNotApplied
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshModulesNotApplied
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: m1
+              job: quartermaster-mesh
+              state: behind
+            exp_annotations:
+              summary: 'Modules on machines of the mesh are behind'
+              description: 'They do not have what is declared, and no rollout is about to change them.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesnotapplied'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_machines{instance="m1", job="quartermaster-mesh", state="offline"}'
+        values: '0x10 2x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshMachinesOffline
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshMachinesOffline
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: m1
+              job: quartermaster-mesh
+              state: offline
+            exp_annotations:
+              summary: 'Machines of the mesh are offline'
+              description: 'They get no changes. `quartermaster-mesh machine list` shows when they were last seen.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmachinesoffline'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_machines{instance="m1", job="quartermaster-mesh", state="pending"}'
+        values: '0x10 2x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshMachinesPending
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshMachinesPending
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: m1
+              job: quartermaster-mesh
+              state: pending
+            exp_annotations:
+              summary: 'Machines wait to be accepted into the mesh'
+              description: 'They have new keys for a name that is taken.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmachinespending'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_mesh_rollouts{instance="m1", job="quartermaster-mesh", state="paused"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterMeshRolloutStuck
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterMeshRolloutStuck
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: m1
+              job: quartermaster-mesh
+              state: paused
+            exp_annotations:
+              summary: 'A rollout in the mesh is paused for an hour'
+              description: '`quartermaster-mesh rollout status` shows what it waits for.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshrolloutstuck'

@@ -44,7 +44,11 @@ jobs:
       - uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
         with:
           subject-path: target/packages/*
-      - run: gh release upload "$TAG" --clobber target/packages/*
+      - name: Upload the packages, and what both architectures share only once
+        run: |
+          shopt -s extglob
+          gh release upload "$TAG" --clobber target/packages/!(*.cdx.json|*.tgz)
+          [ "$(dpkg --print-architecture)" != amd64 ] || gh release upload "$TAG" --clobber target/packages/@(*.cdx.json|*.tgz)
       - name: Build and push the container image of this architecture
         env:
           BASE: ${{ needs.draft.outputs.base }}

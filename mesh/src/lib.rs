@@ -24,7 +24,7 @@ pub mod offline;
 pub mod operator;
 mod rollout;
 pub mod sealed;
-mod service;
+pub mod service;
 pub mod signer;
 mod state;
 mod survey;

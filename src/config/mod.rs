@@ -195,7 +195,7 @@ fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
             let help = "`quartermaster check --print-default` prints a commented file to start with";
             return refuse(faults, "the file is empty".to_owned(), None, help);
         }
-        Some(YamlNode { place, value }) if !matches!(value, YamlValue::Map(_)) => {
+        Some(YamlNode { place, value, .. }) if !matches!(value, YamlValue::Map(_)) => {
             let what = format!("the file must be a map but is {}", value.kind());
             return refuse(faults, what, Some(place), "write `key: value` lines");
         }

@@ -134,7 +134,12 @@ impl BrokerOptions {
 
     /// Starts it.
     pub fn start(self) -> Broker {
-        Broker::start(require::nats_server(), self)
+        self.start_version(require::nats_server())
+    }
+
+    /// Starts it with another nats-server.
+    pub fn start_version(self, program: &Path) -> Broker {
+        Broker::start(program, self)
     }
 
     /// Starts a cluster of three brokers with these options.

@@ -54,6 +54,15 @@ pub fn debian_tool(package: &str, program: &str, libraries: &[&str]) -> String {
     success(program, tool.args([package, program]).args(libraries))
 }
 
+/// The path of the oldest nats-server that the manual names for the series `2.10` or `2.11`, or of Debian's for `2.9`.
+pub fn old_nats_server(series: &str) -> PathBuf {
+    if series == "2.9" {
+        return debian_tool("nats-server", "nats-server", &[]).into();
+    }
+    success("nats-server", Command::new(crate::repository().join("tools/get-oldest-nats-server")).arg(series))
+        .into()
+}
+
 /// The path of nats-server, which is downloaded if necessary.
 pub fn nats_server() -> &'static Path {
     static FOUND: OnceLock<PathBuf> = OnceLock::new();

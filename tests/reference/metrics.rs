@@ -1,4 +1,4 @@
-//! Every metric of the three programs that have some, as they are registered.
+//! Every metric of the programs that have some, as they are registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -8,6 +8,7 @@ use prometheus::{Registry, TextEncoder};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_mesh::client::service::NodeMetrics;
 use quartermaster_mesh::engine::service::EngineMetrics;
+use quartermaster_mesh::service::ServeMetrics;
 use quartermaster_mesh::vault::service::VaultMetrics;
 use quartermaster_providers::provider::{CallEnded, ProviderEvent};
 use regex::Regex;
@@ -23,7 +24,7 @@ Counters start at 0 when a program starts. No label contains the name of a host,
 ";
 
 /// The headings: title, beginnings of names and an introduction. A name belongs to the longest beginning.
-const GROUPS: [(&str, &[&str], &str); 8] = [
+const GROUPS: [(&str, &[&str], &str); 9] = [
     (
         "Provisioner",
         &["quartermaster_"],
@@ -47,6 +48,7 @@ const GROUPS: [(&str, &[&str], &str); 8] = [
          `provider=\"helper\"`. All have the label `site`.",
     ),
     ("Provisioner: process", &["process_"], "Of the provisioner's own process."),
+    ("Node side: the whole mesh", &["quartermaster_mesh_"], "With `quartermaster-mesh serve --metrics`."),
     ("Node side: client", &["quartermaster_node_"], "With `quartermaster-mesh node --metrics`."),
     ("Node side: engine", &["quartermaster_engine_"], "With `quartermaster-mesh engine --metrics`."),
     ("Node side: vault", &["quartermaster_vault_"], "With `quartermaster-mesh vault --metrics`."),
@@ -75,6 +77,7 @@ fn scrapes() -> String {
     NodeMetrics::new().unwrap().register(&registry).unwrap();
     EngineMetrics::new(&registry).unwrap();
     VaultMetrics::new(&registry).unwrap();
+    ServeMetrics::new(&registry).unwrap();
     let mut text = String::from_utf8(recorder.render().unwrap()).unwrap();
     TextEncoder::new().encode_utf8(&registry.gather(), &mut text).unwrap();
     text

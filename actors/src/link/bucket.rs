@@ -84,8 +84,7 @@ impl LinkHandle {
     ) -> Result<BucketFound, BucketFault> {
         let client =
             self.client().ok_or_else(|| BucketFault::Asking("not connected to the broker".to_owned()))?;
-        let opened = self
-            .with_replicas(spec.replicas, |replicas| open(jetstream::new(client.clone()), spec, replicas));
+        let opened = self.with_replicas(spec.replicas, |replicas| open(&client, spec, replicas));
         // Opening takes up to three requests. A broker that denies one of them does not reply.
         let asked = tokio::time::timeout(3 * limit, opened).await;
         asked.unwrap_or_else(|_| Err(BucketFault::Asking(format!("no answer within {}", rounded(limit)))))
@@ -109,7 +108,7 @@ impl LinkHandle {
 }
 
 async fn open(
-    context: jetstream::Context,
+    client: &async_nats::Client,
     spec: &BucketSpec,
     replicas: usize,
 ) -> Result<BucketFound, BucketFault> {
@@ -117,11 +116,18 @@ async fn open(
         reason: printable(&reason.to_string()),
         command: spec.command(replicas),
     };
+    let context = jetstream::new(client.clone());
     let found = context.get_stream(format!("KV_{}", spec.name)).await;
     let (info, made) = match found {
         Ok(stream) => (stream.cached_info().config.clone(), false),
         Err(error) => match error.kind() {
             GetStreamErrorKind::JetStream(reason) if reason.code() == 404 => {
+                if !client.is_server_compatible(2, 10, 8) {
+                    let version = client.server_info().version;
+                    return Err(missing(&format_args!(
+                        "that needs nats-server 2.10.8 or later, and the broker has {version}"
+                    )));
+                }
                 let made = context.create_key_value(spec.config(replicas)).await;
                 let made = made.map_err(|error| missing(&quartermaster_runtime::text::chain(&error)))?;
                 (made.stream.cached_info().config.clone(), true)

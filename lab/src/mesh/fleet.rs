@@ -4,6 +4,7 @@
 
 use std::fs::{self, Permissions};
 use std::io;
+use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -69,12 +70,12 @@ impl EmulatedMachines {
             fs::write(&check, format!("#!/bin/sh\n! grep -q bad \"${{0%/*}}/../{APP_FILE}\"\n"))?;
             fs::set_permissions(&check, Permissions::from_mode(0o755))?;
         }
-        let folders: Vec<_> = names.iter().map(|name| dir.join(name)).collect();
-        for folder in folders.iter().filter(|folder| !folder.join("commands").exists()) {
+        let mut machines = Self::elsewhere(dir, names);
+        for folder in machines.folders.iter().filter(|folder| !folder.join("commands").exists()) {
             fs::create_dir_all(folder.join("commands"))?;
             symlink(&check, folder.join("commands/app-healthy"))?;
         }
-        let mut machines = Self { folders, stop: watch::Sender::new(()), threads: Vec::new() };
+
         for names in names.chunks(names.len().div_ceil(THREADS).max(1)) {
             let all: Vec<_> =
                 names.iter().map(|node| JoinSettings { node: node.clone(), ..settings.clone() }).collect();
@@ -85,6 +86,15 @@ impl EmulatedMachines {
             machines.threads.push(std::thread::Builder::new().name("machines".to_owned()).spawn(run)?);
         }
         Ok(machines)
+    }
+
+    /// Watches machines that other processes run.
+    pub(crate) fn elsewhere(dir: &Path, names: &[String]) -> Self {
+        Self {
+            folders: names.iter().map(|name| dir.join(name)).collect(),
+            stop: watch::Sender::new(()),
+            threads: Vec::new(),
+        }
     }
 
     /// Number of machines that have joined.
@@ -148,9 +158,8 @@ impl Drop for EmulatedMachines {
 pub struct FleetMesh {
     pub dir: PathBuf,
     pub(super) programs: Programs,
-    /// Port of the broker's monitoring page.
-    monitor: u16,
-    port: u16,
+    /// The port of each broker, and that of its monitoring page.
+    brokers: Vec<(u16, u16)>,
     nats: PathBuf,
     cli: MeshCli,
 }
@@ -158,18 +167,29 @@ pub struct FleetMesh {
 impl FleetMesh {
     /// Runs `init` with these additional arguments, and starts `broker`, `serve` and `vault`.
     pub async fn start(nats: &Path, dir: &Path, init: &[&str]) -> Result<Self, StageError> {
-        let program = program("quartermaster-mesh").map_err(StageError::Program)?;
-        let cli = MeshCli::quiet(program, dir);
-        let (port, monitor) = (free_port()?, free_port()?);
-        cli.mesh(&[&["init", "--broker", &format!("127.0.0.1:{port}")], init].concat()).await?;
-        let mut mesh = Self {
-            dir: dir.to_owned(),
-            programs: Programs::default(),
-            monitor,
-            port,
-            nats: nats.to_owned(),
-            cli,
-        };
+        Self::with_brokers(1, nats, dir, init).await
+    }
+
+    pub(crate) async fn with_brokers(
+        count: usize,
+        nats: &Path,
+        dir: &Path,
+        init: &[&str],
+    ) -> Result<Self, StageError> {
+        let cli = MeshCli::quiet(program("quartermaster-mesh").map_err(StageError::Program)?, dir);
+        let mut brokers = Vec::new();
+        while brokers.len() < count {
+            // The brokers of a cluster also use their ports plus 2,000.
+            let (port, monitor) = (free_port()?, free_port()?);
+            let is_free = |route: u16| TcpListener::bind(("127.0.0.1", route)).is_ok();
+            brokers.extend(
+                (count == 1 || port.checked_add(2_000).is_some_and(is_free)).then_some((port, monitor)),
+            );
+        }
+        let addresses: Vec<_> = brokers.iter().map(|(port, _)| format!("127.0.0.1:{port}")).collect();
+        cli.mesh(&[&["init", "--broker", &addresses.join(",")], init].concat()).await?;
+        let mut mesh =
+            Self { dir: dir.to_owned(), programs: Programs::default(), brokers, nats: nats.to_owned(), cli };
         for name in ["broker", "serve", "vault"] {
             mesh.restart(name, name).await?;
         }
@@ -185,10 +205,17 @@ impl FleetMesh {
     pub async fn restart(&mut self, name: &str, line: &str) -> Result<(), StageError> {
         self.kill(name).await;
         if line == "broker" {
-            return self
-                .programs
-                .own_broker(&self.nats, &self.dir, self.port, &["--http_port", &self.monitor.to_string()])
-                .await;
+            for (number, (port, monitor)) in (1..).zip(&self.brokers) {
+                let file = if self.brokers.len() == 1 {
+                    "nats.conf".to_owned()
+                } else {
+                    format!("nats-{number}.conf")
+                };
+                self.programs
+                    .own_broker(&self.nats, &self.dir, &file, *port, &["--http_port", &monitor.to_string()])
+                    .await?;
+            }
+            return Ok(());
         }
         self.programs.push(self.cli.start(name, line).await?);
         Ok(())
@@ -203,9 +230,22 @@ impl FleetMesh {
         self.cli.machines(names).await
     }
 
-    /// A monitoring page of the broker, such as `/varz`; `null` if it isn't available.
+    /// The sum of a number on the brokers' monitoring pages, such as `/varz`; not a number if one lacks it.
+    pub(crate) async fn broker_figure(&self, path: &str, name: &str) -> f64 {
+        let mut sum = 0.0;
+        for (_, monitor) in &self.brokers {
+            let page: Value =
+                serde_json::from_str(&crate::stage::http_get(*monitor, path).await.unwrap_or_default())
+                    .unwrap_or_default();
+            sum += page.get(name).and_then(Value::as_f64).unwrap_or(f64::NAN);
+        }
+        sum
+    }
+
+    /// A monitoring page of the first broker; `null` if it isn't available.
     pub async fn broker_page(&self, path: &str) -> Value {
-        serde_json::from_str(&crate::stage::http_get(self.monitor, path).await.unwrap_or_default())
+        let monitor = self.brokers.first().map_or(0, |(_, monitor)| *monitor);
+        serde_json::from_str(&crate::stage::http_get(monitor, path).await.unwrap_or_default())
             .unwrap_or_default()
     }
 }

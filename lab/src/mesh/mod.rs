@@ -97,11 +97,12 @@ impl Programs {
         &mut self,
         nats: &Path,
         dir: &Path,
+        file: &str,
         port: u16,
         more: &[&str],
     ) -> Result<(), StageError> {
         let mut command = Command::new(nats);
-        command.arg("--config").arg(dir.join("mesh/nats.conf")).args(more);
+        command.arg("--config").arg(dir.join("mesh").join(file)).args(more);
         self.0.push(start_broker(command, dir, port).await?);
         Ok(())
     }
@@ -159,10 +160,14 @@ impl Programs {
         program.wait_until("a program did not open its socket", async || socket.exists()).await
     }
 
+    /// The resource usage of each program with this name.
+    fn usages(&self, name: &str) -> impl Iterator<Item = Usage> {
+        self.0.iter().filter(move |program| program.name == name).filter_map(ChildProcess::usage)
+    }
+
     /// The resource usage of a program, zero if it isn't running.
     fn usage(&self, name: &str) -> Usage {
-        let program = self.0.iter().find(|program| program.name == name);
-        program.and_then(ChildProcess::usage).unwrap_or_default()
+        self.usages(name).next().unwrap_or_default()
     }
 
     /// Completes when one of them ends unexpectedly.

@@ -150,10 +150,9 @@ fn lines(found: &[Difference]) -> String {
     found.iter().zip(texts).map(line).collect::<Vec<_>>().concat()
 }
 
-/// A message for each module whose revision was rolled back before.
+/// The message for each of these modules, whose revisions were rolled back before.
 fn rolled_back<'a>(modules: impl IntoIterator<Item = (&'a String, &'a ModuleChange)>) -> Vec<String> {
-    let failed = modules.into_iter().filter(|(_, module)| module.was_rolled_back);
-    failed.map(|(name, _)| format!("this revision of {name} was rolled back: see `quartermaster-mesh rollout status {name}`, and change it or use `apply --retry`")).collect()
+    modules.into_iter().map(|(name, _)| format!("this revision of {name} was rolled back: see `quartermaster-mesh rollout status {name}`, and change it or use `apply --retry`")).collect()
 }
 
 pub(super) async fn diff(
@@ -165,7 +164,10 @@ pub(super) async fn diff(
     let snapshot = operator.store.load().await?;
     let (before, change) = (snapshot.declared(), folder.change(&desired, snapshot.declared()));
     let modules = change.plan(&snapshot);
-    let (found, rejected) = (differences(&before, &change.after, &modules), rolled_back(&modules));
+    let (found, rejected) = (
+        differences(&before, &change.after, &modules),
+        rolled_back(modules.iter().filter(|(_, module)| module.was_rolled_back)),
+    );
     let kept = differences(&change.after, &desired.declared, &BTreeMap::new());
     warn(&rejected);
     let is_same = found.is_empty() && !modules.values().any(|module| module.is_new);
@@ -191,22 +193,31 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let (folder, values) = (&args.folder, read_secret_files(&args.secrets, false)?);
     let (operator, desired) = folder.open(site_args, &args.secrets).await?;
     operator.catch_up().await?;
-    // A revision with other secrets is another revision.
-    let has_secrets =
-        |module: &str| args.secrets.iter().any(|(name, _)| name.split('/').nth(1) == Some(module));
-    let check = |modules: &BTreeMap<String, ModuleChange>, is_new: &dyn Fn(&str) -> bool| {
-        let faults = rolled_back(modules.iter().filter(|(name, _)| !args.retry && !is_new(name)));
+    let check = |modules: &BTreeMap<String, ModuleChange>,
+                 was_rolled_back: &dyn Fn(&String, &ModuleChange) -> bool| {
+        let faults =
+            rolled_back(modules.iter().filter(|(name, module)| !args.retry && was_rolled_back(name, module)));
         if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
     };
+    // A revision with other secrets is another revision.
     let snapshot = operator.store.load().await?;
-    check(&folder.change(&desired, snapshot.declared()).plan(&snapshot), &has_secrets)?;
+    let planned = folder.change(&desired, snapshot.declared()).plan(&snapshot);
+    let fingerprints: BTreeMap<_, _> = planned
+        .iter()
+        .filter_map(|(name, module)| Some((name, operator.fingerprint(name, module, &values)?)))
+        .collect();
+    check(&planned, &|name, module| {
+        fingerprints.get(name).map_or(module.was_rolled_back, |its| module.rollouts.rejected.contains(its))
+    })?;
     operator.prepare_for(&desired.declared, &desired.archives).await?;
     let restored = operator.restore_members(&folder.dir).await?;
     warn(
         (restored > 0)
             .then(|| format!("the broker had lost {}, now written back", counted(restored, "member"))),
     );
-    let (_, secrets) = set_secrets(&operator, values, folder.now, true).await?;
+    let (stored, secrets) = set_secrets(&operator, values, folder.now, true).await?;
+    let new = stored.iter().map(|(name, _)| name).chain(secrets.iter().map(|secret| &secret.name));
+    let with_new_secrets: BTreeSet<_> = new.filter_map(|name| name.split('/').nth(1)).collect();
     let seen = Mutex::new((DeclaredState::default(), DeclaredState::default(), Vec::new()));
     let edit = |current: DeclaredState| {
         let change = Change { secrets: secrets.clone(), ..folder.change(&desired, current.clone()) };
@@ -216,7 +227,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let note = |modules: &BTreeMap<String, ModuleChange>| {
         let (before, after, found) = &mut *lock(&seen);
         *found = differences(before, after, modules);
-        check(modules, &has_secrets)
+        check(modules, &|name, module| module.was_rolled_back && !with_new_secrets.contains(name.as_str()))
     };
     let mut done = operator.declare(edit, note).await?;
     let more = start_rollouts(&operator, &secrets).await?;
@@ -225,6 +236,12 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
             .filter(|new| !done.rollouts.iter().any(|known| known.module == new.module))
             .collect::<Vec<_>>(),
     );
+    for (name, fingerprint) in fingerprints {
+        let started = done.rollouts.iter().find(|started| started.module == *name);
+        operator
+            .note_fingerprint(name, started.map(|started| started.rollout.id.as_str()), fingerprint)
+            .await?;
+    }
     let found = std::mem::take(&mut lock(&seen).2);
     let (text, mut value) = describe(&done, true);
     value.insert("changes".to_owned(), json!(found));
@@ -257,27 +274,42 @@ async fn arrival(operator: &Operator, args: &ApplyArgs, desired: &Desired, done:
                 "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff`",
             ));
         }
-        let findings = status
-            .views
-            .iter()
-            .flat_map(|(node, view)| view.modules.iter().map(move |(module, found)| (node, module, found)));
-        let lacking: Vec<_> = findings
-            .filter(|(node, module, found)| {
-                counts(node, module)
-                    && found.state != Condition::Applied
-                    && !(args.allow_offline && found.state == Condition::Offline)
-            })
-            .collect();
+        let mut lacking = Vec::new();
+        // Ephemeral machines are only missed if no other has the module.
+        let is_alone = |module: &String| {
+            !status.views.values().any(|view| view.is_online && view.modules.contains_key(module))
+        };
+        for (node, view) in
+            status.views.iter().chain(&status.away).filter(|(_, view)| view.is_online || !args.allow_offline)
+        {
+            let is_missed = |module: &String| {
+                counts(node, module) && (status.views.contains_key(node) || is_alone(module))
+            };
+            let findings = view
+                .modules
+                .iter()
+                .filter(|(module, found)| found.state != Condition::Applied && is_missed(module));
+            lacking.extend(
+                findings.map(|(module, found)| {
+                    (node, module, format!("{}: {}", found.state.name(), found.reason))
+                }),
+            );
+            let removed = done
+                .changed
+                .iter()
+                .filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
+            let removed = removed.filter(|_| !view.is_online && status.views.contains_key(node));
+            lacking.extend(
+                removed.map(|(module, _)| (node, module, "offline: it may still have the module".to_owned())),
+            );
+        }
         if lacking.is_empty() {
             say("the change has arrived\n");
             return Ok(Exit::Success);
         }
         if began.elapsed() >= args.timeout {
             for (node, module, found) in lacking.iter().take(MAX_NAMED) {
-                say(&format!(
-                    "{}\n",
-                    escaped(&format!("{node} {module}: {}: {}", found.state.name(), found.reason))
-                ));
+                say(&format!("{}\n", escaped(&format!("{node} {module}: {found}"))));
             }
             let machines: BTreeSet<_> = lacking.iter().map(|(node, _, _)| node).collect();
             return Ok(fail(&format!(
@@ -313,6 +345,14 @@ pub(super) async fn export(
             (secrets.is_none() && snapshot.needs_vault())
                 .then_some("the vault does not respond, so the names of the secrets are missing"),
         );
+        let same = Change {
+            after: snapshot.declared(),
+            whole: snapshot.modules.keys().cloned().collect(),
+            ..Change::default()
+        };
+        warn(same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()).map(|(name, module)| {
+ format!("a change of groups was rolled back for {name}; `apply` of this export would try it again on {}", counted(module.changed.len(), "machine"))
+}));
         let secrets = secrets.into_iter().flatten().filter(|name| name.starts_with("own/")).collect();
         files = crate::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await?;
     }

@@ -5,7 +5,7 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
-use super::site::{CommandResult, SiteArgs, counted, escaped, print};
+use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
@@ -98,8 +98,11 @@ async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut 
     Ok(Exit::Success)
 }
 
-/// Brings the mesh's own broker up to date. Returns its buckets.
-async fn update_own_broker(site_args: &SiteArgs, args: &InitArgs) -> Result<Vec<PreparedStore>, MeshError> {
+/// Brings the mesh's own broker up to date. Returns its buckets, and the key for deposits if the registry needs it.
+async fn update_own_broker(
+    site_args: &SiteArgs,
+    args: &InitArgs,
+) -> Result<(Vec<PreparedStore>, Option<String>), MeshError> {
     let mut operator = site_args.operator().await?;
     operator.catch_up().await?;
     let stores = prepare_service(&operator.connections, operator.broker.settings.replicas).await?;
@@ -111,7 +114,7 @@ async fn update_own_broker(site_args: &SiteArgs, args: &InitArgs) -> Result<Vec<
         .broker
         .update(&operator.connections.state, |list| list.generation += u32::from(args.replace_service_keys))
         .await?;
-    Ok(stores)
+    Ok((stores, args.box_key.clone().or(operator.missing_box_key().await?)))
 }
 
 pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
@@ -129,6 +132,9 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         site_args.site.display()
     );
     if settings.servers.is_none() || has_moved {
+        warn(own.iter().flat_map(OwnBroker::outdated_configurations).map(|file| {
+ format!("{} lacks an address or TLS for the other brokers: add it, or delete the file and run `init` again", file.display())
+}));
         let files = own.map(|own| own.configurations()).unwrap_or_default();
         let commands: Vec<_> =
             files.iter().map(|file| format!("`nats-server -c {}`", file.display())).collect();
@@ -154,9 +160,10 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
             say(&format!("the keys were created; include {broker} in the broker's configuration\n"));
         }
     })?;
-    let stores = match own_stores {
-        Some(stores) => stores,
-        None => prepare(&bus, args.replicas.map_or(1, usize::from)).await?,
+    let (stores, box_key) = match own_stores {
+        Some((stores, box_key)) if !args.anew => (stores, box_key),
+        Some((stores, _)) => (stores, settings.box_key),
+        None => (prepare(&bus, args.replicas.map_or(1, usize::from)).await?, settings.box_key),
     };
     let upgrade = sign_again(&bus, &signer).await?;
     for (key, why) in &upgrade.refused {
@@ -167,7 +174,7 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         ));
     }
     let refused: Value = upgrade.refused.iter().map(|(key, why)| json!({"key": key, "why": why})).collect();
-    let kinds = register(&bus, &signer, settings.box_key.as_deref(), args.anew).await?;
+    let kinds = register(&bus, &signer, box_key.as_deref(), args.anew).await?;
     let kinds: Vec<&str> = kinds.iter().map(|kind| kind.name()).collect();
     let made: Vec<Value> = stores
         .iter()

@@ -138,7 +138,7 @@ pub(super) async fn assign(site_args: &SiteArgs, args: &AssignArgs, out: &mut Ou
         let Operator { broker, connections, .. } = &operator;
         let (value, checked) = check_assignment(&bus, &broker.controller, &order).await?;
         warn(&checked);
-        register(&bus, &broker.controller, site.settings()?.box_key.as_deref(), false).await?;
+        register(&bus, &broker.controller, operator.missing_box_key().await?.as_deref(), false).await?;
         prepare_service(connections, broker.settings.replicas).await?;
         let setting = ModuleSetting { module: order.module, config: None };
         let value = with_node(&String::from_utf8_lossy(&value), ANY_NODE);

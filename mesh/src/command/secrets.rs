@@ -121,6 +121,8 @@ pub(super) async fn set_secrets(
     if values.is_empty() {
         return Ok(Default::default());
     }
+    // So that the vault knows which values are being rolled back. If it doesn't respond, the next request says so.
+    let _ = start_staged_secrets(&operator.connections, &operator.store).await;
     match ask_remote(operator, &AdminRequest::SetAll { values, at_once, is_held }).await? {
         AdminReply::Changed { stored, staged } => {
             Ok((stored, staged.into_iter().map(|(name, version)| StagedSecret { name, version }).collect()))

@@ -41,7 +41,7 @@ pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Ou
     let is_met = |name: &String| match name.as_str() {
         "any" => !status.ok,
         "services" => status.services.values().any(Option::is_some),
-        "offline" => status.views.values().any(|view| !view.is_online),
+        "offline" => status.is_deserted() || status.views.values().any(|view| !view.is_online),
         name => status.modules.iter().any(|(state, count)| state.name() == name && *count > 0),
     };
     Ok(if args.fail_on.iter().any(is_met) { Exit::Failure } else { Exit::Success })

@@ -43,6 +43,8 @@ pub struct AccessList {
     /// The time of issue of the accounts' last JWTs.
     pub(crate) updated: i64,
     pub(crate) succession: Option<KeySuccession>,
+    /// The last key of the controller that was retired.
+    pub(crate) retired: Option<PublicNkey>,
 }
 
 impl AccessList {
@@ -67,8 +69,15 @@ impl AccessList {
         for (key, until) in &other.revoked {
             self.add(*key, *until, other.epoch_of(key));
         }
-        if other.updated >= self.updated && other.succession.is_some() {
-            self.succession.clone_from(&other.succession);
+        let is_settled =
+            |(own, other): (&KeySuccession, &KeySuccession)| own.pin == other.pin && own.retired.is_some();
+        if other.updated >= self.updated {
+            self.retired = other.retired.or(self.retired);
+            if other.succession.is_some()
+                && !self.succession.as_ref().zip(other.succession.as_ref()).is_some_and(is_settled)
+            {
+                self.succession.clone_from(&other.succession);
+            }
         }
         (self.generation, self.epoch) = (self.generation.max(other.generation), self.epoch.max(other.epoch));
         self.updated = self.updated.max(other.updated);

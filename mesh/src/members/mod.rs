@@ -13,7 +13,7 @@ pub(crate) use roll::MemberRoll;
 pub(crate) use write_back::{restore_access, restore_member};
 
 use crate::bus::Bus;
-use crate::bus::entries::{load_all, put, save};
+use crate::bus::entries::{load_all, put, read_entries, save};
 use crate::bus::login::Connections;
 use crate::bus::request::purge;
 use crate::error::MeshError;
@@ -22,6 +22,7 @@ use crate::wire::accounts::{WRITTEN_BY_CLIENTS, kv_stream};
 use crate::wire::esc;
 use crate::wire::join::{JoinRequest, MeshMember};
 use crate::wire::key::{self, MEMBERS};
+use crate::wire::message::decode;
 
 /// The key of a [`MeshMember`].
 pub(crate) fn member_key(node: &str) -> String {
@@ -31,6 +32,29 @@ pub(crate) fn member_key(node: &str) -> String {
 /// The key of a [`JoinRequest`] that waits for an operator.
 pub(crate) fn pending_key(node: &str) -> String {
     format!("pending.{}", esc(node))
+}
+
+/// The prefix of the keys of [`JoinRequest`]s that got logins from a broker that had lost their names' members.
+pub(crate) const DISPLACED: &str = "displaced";
+
+/// Whether there are revocations that only the controller's key can make.
+pub(crate) async fn needs_controller(state: &Bus) -> Result<bool, MeshError> {
+    let mut rows = read_entries(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
+    rows.extend(read_entries(state, MEMBERS, &format!("{DISPLACED}.*")).await?);
+    Ok(rows.iter().any(|row| row.value.is_some()))
+}
+
+/// Returns all members with the times at which they joined, which earlier releases didn't record.
+pub(crate) async fn dated_members(state: &Bus) -> Result<Vec<MeshMember>, MeshError> {
+    let mut members = Vec::new();
+    for row in read_entries(state, MEMBERS, "member.*").await? {
+        let member = row.value.as_deref().map(decode::<MeshMember>).transpose()?;
+        members.extend(member.map(|member| MeshMember {
+            joined: member.joined.or((row.time / 1_000_000_000).try_into().ok()),
+            ..member
+        }));
+    }
+    Ok(members)
 }
 
 /// Returns all members, including removed ones, and the requests that wait for an operator.

@@ -1,6 +1,6 @@
 //! Gives the broker the members and revocations that it has lost.
 
-use super::{ACCESS, Access, MemberRoll, UNMERGED, member_key, save_member};
+use super::{ACCESS, Access, DISPLACED, MemberRoll, UNMERGED, member_key, save_member};
 use crate::bus::Bus;
 use crate::bus::entries::{get, save};
 use crate::error::MeshError;
@@ -18,8 +18,18 @@ pub(crate) async fn restore_member(
 ) -> Result<bool, MeshError> {
     let (stored, revision) = get(state, MEMBERS, &member_key(member.node())).await?;
     let stored = stored.and_then(|stored| decode::<MeshMember>(&stored).ok());
-    let is_lost = stored.is_none_or(|stored| MemberRoll::parse(b"", &[pin]).outranks(member, &stored));
+    let is_lost =
+        stored.as_ref().is_none_or(|stored| MemberRoll::parse(b"", &[pin]).outranks(member, stored));
     if is_lost {
+        let is_intruder = |stored: &MeshMember| {
+            stored.request.keys != member.request.keys
+                && stored.joined > member.joined
+                && stored.accepted.is_none()
+                && !stored.is_ephemeral()
+        };
+        if let Some(MeshMember { request, .. }) = stored.filter(is_intruder) {
+            save(state, MEMBERS, &format!("{DISPLACED}.{}", request.keys.client), &request, None).await?;
+        }
         save_member(state, member, revision).await?;
     }
     Ok(is_lost)

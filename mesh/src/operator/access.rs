@@ -9,15 +9,17 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::broker::ACCOUNTS;
-use super::{OwnBroker, prepare_service};
+use super::succession::NEXT;
+use super::{MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
 use crate::bus::entries::{load, load_all, save};
 use crate::bus::login::{Connections, connect, unverified_claims};
 use crate::bus::request::stream_config;
 use crate::bus::{Bus, Credentials};
 use crate::error::MeshError;
-use crate::members::{ACCESS, Access, AccessList, UNMERGED, account_jwts, erase, send_accounts};
+use crate::members::{ACCESS, Access, AccessList, DISPLACED, UNMERGED, account_jwts, erase, send_accounts};
 use crate::signer::SigningNkey;
 use crate::wire::accounts::Account;
+use crate::wire::join::JoinRequest;
 use crate::wire::join::purpose;
 use crate::wire::key::{MACHINES, MEMBERS};
 use crate::wire::nkey::PublicNkey;
@@ -114,11 +116,22 @@ impl OwnBroker {
         let sent = self.newest_claims(&system).await?;
         let pins: Vec<_> = self.settings.former.into_iter().chain([self.controller.public()]).collect();
         let own = self.settings.access.clone();
+        let displaced: Vec<JoinRequest> = load_all(state, MEMBERS, &format!("{DISPLACED}.*")).await?;
+        let until = now().seconds() + MAX_LOGIN_SECONDS;
+        let has_next_key = self.site.dir.join(NEXT).exists();
         let stored = loop {
             let (signed, revision) = load::<SignedText>(state, MEMBERS, ACCESS).await?;
             let unmerged: Vec<SignedText> = load_all(state, MEMBERS, &format!("{UNMERGED}.*")).await?;
             let stored = signed.as_ref().and_then(|signed| Access::open(signed, &pins));
             let unmerged: Vec<_> = unmerged.iter().filter_map(|signed| Access::open(signed, &pins)).collect();
+            // Accounts that this key signs now would keep the brokers from starting with the new one.
+            if stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()))
+                && !has_next_key
+            {
+                return Err(MeshError::refused(
+                    "the controller's key in this folder was retired: get the new one, and its site.json",
+                ));
+            }
             let list = &mut self.settings.access;
             list.clone_from(&own);
             stored.iter().chain(&unmerged).for_each(|other| list.merge(&other.list));
@@ -126,6 +139,11 @@ impl OwnBroker {
             if sent.iat > stored.as_ref().map_or(0, |stored| stored.list.updated) {
                 sent.nats.revocations.iter().for_each(|(key, until)| list.revoke(*key, *until));
                 list.updated = list.updated.max(sent.iat);
+            }
+            for keys in displaced.iter().filter(|request| request.has_its_keys()).map(|request| &request.keys)
+            {
+                list.revoke(keys.client, until);
+                list.revoke(keys.engine, until);
             }
             change(list);
             list.trim(now().seconds());
@@ -140,6 +158,9 @@ impl OwnBroker {
             }
             for merged in unmerged {
                 erase(state, &format!("{UNMERGED}.{}", merged.list.updated)).await?;
+            }
+            for request in &displaced {
+                erase(state, &format!("{DISPLACED}.{}", request.keys.client)).await?;
             }
             break Ok(());
         };

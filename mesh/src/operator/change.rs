@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::{
-    ALL, DeclaredState, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting, PLAN,
-    Revision, Side, Snapshot, Values,
+    ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
+    PLAN, Revision, Side, Snapshot, Values,
 };
 use crate::wire::rollout::StagedSecret;
 
@@ -111,14 +111,21 @@ struct Planner<'a> {
     change: &'a Change,
     before: Targets,
     after: Targets,
+    removed_groups: Groups,
 }
 
 impl Change {
     /// Returns the modules that the change concerns.
     pub fn plan(&self, snapshot: &Snapshot) -> BTreeMap<String, ModuleChange> {
         let declared = snapshot.declared();
-        let planner =
-            Planner { change: self, before: Targets::of(&declared), after: Targets::of(&self.after) };
+        let mut removed_groups = declared.groups.clone();
+        removed_groups.retain(|name, _| !self.after.groups.contains_key(name));
+        let planner = Planner {
+            change: self,
+            before: Targets::of(&declared),
+            after: Targets::of(&self.after),
+            removed_groups,
+        };
         let has_moved = planner.before.0 != planner.after.0;
         let settings = declared.values.keys().chain(self.after.values.keys());
         let edited = settings
@@ -230,23 +237,20 @@ impl Planner<'_> {
             policy_of(&current, &own).or_else(|| policy_of(other.as_ref()?, patched_other.as_ref()?));
         let is_new = own.revision != current
             || patched_other.as_ref().map(|patched| &patched.revision) != other.as_ref();
-        let is_repeated = if own.revision.values == current.values {
-            !own.is_declared
-        } else {
-            rollouts.rejected.contains(&own.revision.id())
-        };
+        let is_replaced = own.revision.values != current.values;
+        let is_repeated =
+            if is_replaced { rollouts.rejected.contains(&own.revision.id()) } else { !own.is_declared };
         let Patched { revision, changed, mut named, .. } = own;
         let policy = policy.filter(|_| !change.at_once);
         let is_started = policy.is_some();
         if let Some(policy) = policy {
-            self.begin(&mut next, current, revision);
+            self.begin(&mut next, &current, revision);
             let rollout = rollouts.start(change.what.clone(), policy);
             for secret in change.secrets.iter().filter(|secret| secret.parts().0 == module) {
                 rollout.secrets.retain(|known| known.name != secret.name);
                 rollout.secrets.push(secret.clone());
             }
         } else {
-            let is_replaced = revision.values != current.values;
             let other = patched_other.map(|Patched { revision, changed, .. }| {
                 changed.into_iter().for_each(|(node, names)| named.entry(node).or_default().extend(names));
                 revision
@@ -255,7 +259,9 @@ impl Planner<'_> {
                 Some(other) if is_undone => (other, Some(revision)),
                 other => (revision, other),
             };
-            next.at_once.extend(named.values().flatten().filter(|_| is_active && is_new).cloned());
+            for (node, names) in named.iter().filter(|_| is_active && is_new) {
+                next.at_once.entry(node.clone()).or_default().extend(names.iter().cloned());
+            }
             self.note_at_once(&mut rollouts, &next, is_new, is_replaced);
         }
         let staged = rollouts
@@ -263,7 +269,7 @@ impl Planner<'_> {
             .filter(|_| !change.at_once && is_new)
             .map(|active| next.staged(&active.secrets));
         let staged = staged.unwrap_or_default();
-        let was_rolled_back = is_started && is_repeated;
+        let was_rolled_back = (is_started || change.at_once && is_replaced) && is_repeated;
         ModuleChange {
             revisions: next,
             rollouts,
@@ -277,19 +283,30 @@ impl Planner<'_> {
     }
 
     /// Makes a revision the target of a rollout. A machine that gets the module now has the old values first.
-    fn begin(&self, next: &mut ModuleRevisions, current: Revision, target: Revision) {
-        let mut base = next.base.take().unwrap_or(current);
+    fn begin(&self, next: &mut ModuleRevisions, current: &Revision, target: Revision) {
+        let mut base = next.base.take().unwrap_or_else(|| current.clone());
         for node in base.machines.keys().chain(target.machines.keys()).cloned().collect::<BTreeSet<_>>() {
             if base.plan_of(&node).and(target.plan_of(&node)).is_none() {
-                let inputs = self.after.resolve(&base.values, &node);
+                let mut inputs = self.after.resolve(&base.values, &node);
+                // It got the module from a target that is now replaced.
+                if !inputs.contains_key(PLAN) && current.plan_of(&node).and(target.plan_of(&node)).is_some() {
+                    inputs = current.machines.get(&node).cloned().unwrap_or_default();
+                }
                 set_inputs(&mut base, &node, inputs);
             }
         }
         let replaced = std::mem::replace(&mut next.target, target);
-        next.earlier.extend(
-            replaced.values.into_keys().filter(|name| name != PLAN && !base.values.contains_key(name)),
-        );
-        (next.base, next.at_once) = (Some(base), BTreeSet::new());
+        for (node, inputs) in replaced.machines {
+            let is_new = |name: &String| {
+                name != PLAN && base.machines.get(&node).is_none_or(|old| !old.contains_key(name))
+            };
+            next.earlier.extend(inputs.into_keys().filter(is_new));
+        }
+        let used: BTreeSet<_> = base.values.values().flat_map(BTreeMap::keys).collect();
+        next.former_groups.extend(self.removed_groups.clone());
+        next.former_groups
+            .retain(|name, _| used.contains(name) && !self.change.after.groups.contains_key(name));
+        (next.base, next.at_once) = (Some(base), Touched::new());
     }
 
     /// Records a change without a rollout. If it leaves nothing for the running one to do, that ends.

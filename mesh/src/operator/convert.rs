@@ -243,6 +243,7 @@ impl Operator {
                 is_superseded,
                 secrets,
                 discarded,
+                fingerprint: None,
             });
         }
         (module.target, module.base) = (target, base);

@@ -5,8 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::change::{Change, ModuleChange};
 use super::{Operator, keep_archives};
 use crate::error::MeshError;
-use crate::state::{DeclaredState, ModuleRollout, ModuleSetting, PLAN, Scope, Side, deliver};
+use crate::state::{
+    DeclaredState, ModuleRevisions, ModuleRollout, ModuleRollouts, ModuleSetting, PLAN, Scope, Side, deliver,
+};
 use crate::survey::online;
+use crate::vault::SecretValue;
+use crate::wire::plan::Digest;
+use crate::wire::rollout::TextId;
 
 /// Attempts while other operators and rollouts change the state.
 const TRIES: usize = 50;
@@ -102,6 +107,42 @@ impl Operator {
             }
         }
         Ok(done)
+    }
+
+    /// Identifies what a change makes of a module together with these secrets, if any is the module's. It says nothing about them to
+    /// those without the controller's key.
+    pub fn fingerprint(
+        &self,
+        name: &str,
+        module: &ModuleChange,
+        secrets: &[(String, SecretValue)],
+    ) -> Option<TextId> {
+        let own: BTreeMap<_, _> = secrets
+            .iter()
+            .filter(|(secret, _)| secret.split('/').nth(1) == Some(name))
+            .map(|(secret, value)| (secret, Digest::of(value.expose()).hex()))
+            .collect();
+        let revision = module.revisions.revision(module.rollouts.side()).id();
+        let key = self.broker.key(&format!("fingerprint {:x} {own:?}", revision.0));
+        (!own.is_empty()).then(|| TextId::of(key.public().to_string()))
+    }
+
+    /// Gives the rollout with this ID its fingerprint, which no longer counts as rolled back unless that rollout was.
+    pub async fn note_fingerprint(
+        &self,
+        module: &str,
+        id: Option<&str>,
+        fingerprint: TextId,
+    ) -> Result<(), MeshError> {
+        let note = |rollouts: &mut ModuleRollouts, _: &ModuleRevisions| {
+            rollouts.rejected.retain(|known| *known != fingerprint);
+            if let Some(last) = rollouts.last.as_mut().filter(|last| Some(last.id.as_str()) == id) {
+                last.fingerprint = Some(fingerprint);
+                rollouts.rejected.splice(..0, last.state.is_undone().then_some(fingerprint));
+            }
+            Ok(())
+        };
+        self.store.update_rollouts(module, note).await.map(drop)
     }
 }
 

@@ -8,16 +8,16 @@ use quartermaster_runtime::clock::now;
 use quartermaster_runtime::file::read_bytes;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
-use crate::bus::entries::{load, read_entries, serial_after};
+use crate::bus::entries::{load, serial_after};
 use crate::error::MeshError;
 use crate::members::{
-    ACCESS, Access, MemberRoll, delete_records, erase, member_key, members, pending_key, restore_member,
-    save_member,
+    ACCESS, Access, MemberRoll, dated_members, delete_records, erase, member_key, members, pending_key,
+    restore_member, save_member,
 };
 use crate::state::{Scope, deliver};
 use crate::wire::join::{JoinRequest, MeshMember, purpose};
 use crate::wire::key::MEMBERS;
-use crate::wire::message::{decode, encode};
+use crate::wire::message::encode;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::rollout::ServiceRequest;
 use crate::wire::signature::verify;
@@ -162,6 +162,7 @@ impl Operator {
         {
             self.broker.clone().update(state, |list| kept.iter().for_each(|kept| list.merge(kept))).await?;
         }
+        self.revoke_leftovers().await?;
         Ok(restored.into_iter().filter(|is| *is).count())
     }
 
@@ -172,20 +173,8 @@ impl Operator {
         self.broker.update(state, |_| {}).await?;
         let mut roll = MemberRoll::parse(b"", &[self.store.pin]);
         load(state, MEMBERS, ACCESS).await?.0.into_iter().for_each(|signed| roll.offer_access(&signed));
-        for row in read_entries(state, MEMBERS, "member.*").await? {
-            let Some(member) = row
-                .value
-                .as_deref()
-                .map(decode::<MeshMember>)
-                .transpose()?
-                .filter(|member| !member.is_ephemeral())
-            else {
-                continue;
-            };
-            roll.offer(&MeshMember {
-                joined: member.joined.or((row.time / 1_000_000_000).try_into().ok()),
-                ..member
-            });
+        for member in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
+            roll.offer(member);
         }
         Ok((MemberRoll::FILE.into(), roll.text()))
     }

@@ -42,6 +42,20 @@ impl OwnBroker {
         }
     }
 
+    /// The files of a cluster whose routes don't match the addresses.
+    pub(crate) fn outdated_configurations(&self) -> Vec<PathBuf> {
+        let routes = addresses(&self.servers)
+            .into_iter()
+            .map(|(host, port)| format!("@{host}:{}", port.saturating_add(ROUTE_OFFSET)));
+        let needed: Vec<_> = routes.chain(wants_tls(&self.servers).then(|| "ca_file".to_owned())).collect();
+        let lacks = |path: &PathBuf| {
+            !path.ends_with(SINGLE)
+                && std::fs::read_to_string(path)
+                    .is_ok_and(|text| !needed.iter().all(|part| text.contains(part)))
+        };
+        self.configurations().into_iter().filter(lacks).collect()
+    }
+
     /// Writes the files that don't exist, and adds TLS to those that lack it. Returns the path of `nats.conf`, which has what all
     /// brokers of a cluster share.
     pub(super) fn write_configurations(&self) -> Result<PathBuf, MeshError> {

@@ -1,15 +1,18 @@
 //! An operator's connection to a mesh with its own broker.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::setup::prepare_bound;
 use super::{OwnBroker, prepare_service, publish_archive, register};
-use crate::bus::entries::get;
+use crate::bus::entries::{get, read_entries};
 use crate::bus::login::Connections;
 use crate::error::MeshError;
+use crate::members::needs_controller;
 use crate::state::{DeclaredState, StateCopy, StateStore, read_plan};
-use crate::wire::key::{LEADER, ROLLOUTS};
+use crate::wire::key::{LEADER, REGISTRY, ROLLOUTS};
+use crate::wire::registry::{RegistryEntry, ValueSource};
 
 /// How often, and with what pause, a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;
@@ -19,6 +22,7 @@ pub(crate) struct Operator {
     pub broker: OwnBroker,
     pub connections: Connections,
     pub store: StateStore,
+    has_missed_serve: Cell<bool>,
 }
 
 impl Operator {
@@ -26,7 +30,7 @@ impl Operator {
     pub async fn connect(mut broker: OwnBroker) -> Result<Self, MeshError> {
         let connections = broker.connect().await?;
         let store = StateStore::new(connections.state.clone(), broker.controller.public(), broker.copy());
-        let mut operator = Self { broker, connections, store };
+        let mut operator = Self { broker, connections, store, has_missed_serve: Cell::new(false) };
         operator.sign_with_new_key().await?;
         if !operator.store.load().await?.exists() {
             operator.connections.has_service().await;
@@ -45,8 +49,7 @@ impl Operator {
         for (name, bytes) in archives {
             publish_archive(mesh, name, bytes.clone()).await?;
         }
-        register(mesh, &self.broker.controller, self.broker.site.settings()?.box_key.as_deref(), false)
-            .await?;
+        register(mesh, &self.broker.controller, self.missing_box_key().await?.as_deref(), false).await?;
         for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
             let is_provider = plans
                 .values()
@@ -61,15 +64,39 @@ impl Operator {
 
     /// Call this before a change. It lets `serve` write back what the broker may just have lost.
     pub async fn catch_up(&self) -> Result<(), MeshError> {
-        for _ in 0..SERVE_TRIES {
+        for _ in 0..if self.has_missed_serve.get() { 0 } else { SERVE_TRIES } {
             if self.connections.has_service().await
                 || get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none()
             {
-                break;
+                return self.revoke_leftovers().await;
             }
             tokio::time::sleep(SERVE_PAUSE).await;
         }
+        if !self.has_missed_serve.replace(true) {
+            tracing::warn!(
+                component = "mesh",
+                "`serve` does not respond; if the brokers were restored from a backup, start it before you change anything"
+            );
+        }
+        self.revoke_leftovers().await
+    }
+
+    /// Revokes the keys that a restore has let back in.
+    pub(super) async fn revoke_leftovers(&self) -> Result<(), MeshError> {
+        if needs_controller(&self.connections.state).await? {
+            self.broker.clone().update(&self.connections.state, |_| {}).await?;
+        }
         Ok(())
+    }
+
+    /// The folder's key for deposits, unless the registry has one. Another operator may have replaced it.
+    pub async fn missing_box_key(&self) -> Result<Option<String>, MeshError> {
+        let rows = read_entries(&self.connections.mesh, REGISTRY, ">").await?;
+        let signed = rows.iter().filter(|row| row.serial(&self.store.pin).is_ok());
+        let mut entries = signed.filter_map(|row| RegistryEntry::read(&row.key, row.value.as_ref()?).ok());
+        let has_one =
+            entries.any(|entry| matches!(entry.source, ValueSource::Vault(vault) if vault.box_key.is_some()));
+        Ok(self.broker.site.settings()?.box_key.filter(|_| !has_one))
     }
 }
 

@@ -9,16 +9,17 @@ use super::site::{ALWAYS, CONTROLLER};
 use super::{Operator, OwnBroker};
 use crate::bus::entries::{load, put, read_entries, serial_after};
 use crate::error::MeshError;
-use crate::members::{member_key, members, save_member};
+use crate::members::{MemberRoll, dated_members, member_key, members, save_member};
 use crate::signer::SigningNkey;
 use crate::state::{ModuleRevisions, Scope, StateStore, deliver};
 use crate::survey::ask_machines;
+use crate::wire::accounts::Account;
 use crate::wire::join::{KeySuccession, MeshMember, purpose};
 use crate::wire::key::{MEMBERS, REGISTRY};
 use crate::wire::nkey::PublicNkey;
 
 /// The file of the new key until the old one is retired.
-const NEXT: &str = "controller.next.nk";
+pub(super) const NEXT: &str = "controller.next.nk";
 
 impl OwnBroker {
     /// This broker as it is with the new key.
@@ -78,14 +79,25 @@ impl Operator {
             }
             None => !member.is_ephemeral(),
         };
-        let lacking: Vec<_> = present.iter().filter(lacks).map(|member| member.node()).collect();
+        // Logins from `machine add` are not renewed, so their machines never learn the new key.
+        let accounts = next.site.accounts()?;
+        let lacking: BTreeSet<_> = present
+            .iter()
+            .filter(lacks)
+            .map(|member| member.node())
+            .chain(accounts.iter().filter_map(Account::node))
+            .collect();
+        let lacking = Vec::from_iter(lacking);
         if !lacking.is_empty() && !is_forced {
             let names = lacking.get(..10).unwrap_or(&lacking).join(" ");
             return Err(MeshError::refused(format!(
-                "machines that are offline, too old or not ready do not have the new key ({} in all: {names}); try again, or use --force and let them join again",
+                "machines that are offline, too old, not ready or from `machine add` do not have the new key ({} in all: {names}); try again, or use --force and let them join or add them again",
                 lacking.len()
             )));
         }
+        let old = self.broker.controller.public();
+        self.broker.update(&self.connections.state, |list| list.retired = Some(old)).await?;
+        next.settings.access.merge(&self.broker.settings.access);
         next.settings.access.updated = now().seconds().max(next.settings.access.updated) + 1;
         let dir = &next.site.dir;
         next.rewrite_trust()?;
@@ -136,12 +148,21 @@ impl Operator {
             }
         }
         // Their proofs name the former key, so they count as accepted from now on.
-        let roll = crate::members::MemberRoll::parse(b"", &[former]);
-        for known in
-            members(state).await?.0.iter().filter(|member| {
-                roll.is_proven(member, &self.broker.settings.trust) && !member.is_ephemeral()
-            })
-        {
+        let roll = MemberRoll::parse(b"", &[former]);
+        for known in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
+            if !roll.is_proven(known, &self.broker.settings.trust) {
+                if known.request.keys.mesh == former
+                    && MemberRoll::parse(b"", &[self.store.pin]).decided(known).is_none()
+                {
+                    tracing::warn!(
+                        component = "mesh",
+                        "the proof of a member is not valid; if you know it, run `quartermaster-mesh accept {} --key {}`",
+                        known.node().escape_debug(),
+                        known.request.keys.client
+                    );
+                }
+                continue;
+            }
             let (_, revision) = load::<MeshMember>(state, MEMBERS, &member_key(known.node())).await?;
             let decide = |purpose| self.decide(purpose, &known.request, None);
             let (accepted, removed) =

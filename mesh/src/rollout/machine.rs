@@ -11,7 +11,8 @@ use super::worker::{POLL, RolloutPhase};
 use crate::bus::Bus;
 use crate::error::MeshError;
 use crate::state::{
-    Carried, MachineProgress, MachineState, PLAN, Scope, Side, read_module, read_plan, write_differences,
+    Carried, MachineProgress, MachineState, ModuleRevisions, ModuleRolloutState, PLAN, Progress, Scope, Side,
+    read_module, read_plan, write_differences,
 };
 use crate::wire::message::{decode, encode};
 use crate::wire::plan::Digest;
@@ -109,10 +110,12 @@ impl RolloutPhase {
         let snapshot = self.current().await?.ok_or_else(|| MeshError::Changed("the rollout".to_owned()))?;
         let plan = revisions.target.plan_of(&node).and_then(|id| read_plan(revisions.text(id)));
         let mut expected = self.expected_entries(&node, side);
-        for secret in
-            self.rollout.secrets.iter().filter(|secret| plan.as_ref().is_some_and(|plan| secret.is_in(plan)))
+        let secrets = self.rollout.secrets.iter().map(|secret| (secret, side == Side::Target));
+        let secrets = self.rollout.discarded.iter().map(|secret| (secret, false)).chain(secrets);
+        for (secret, is_given) in
+            secrets.filter(|(secret, _)| plan.as_ref().is_some_and(|plan| secret.is_in(plan)))
         {
-            let action = if side == Side::Target {
+            let action = if is_given {
                 StagingAction::Apply(node.clone())
             } else {
                 StagingAction::Revert(node.clone())
@@ -122,7 +125,7 @@ impl RolloutPhase {
                     expected.push(ExpectedInput::Secret { name: secret.name.clone(), version })
                 }
                 // It was replaced in the vault, and this rollout is about to be.
-                _ if side == Side::Target => return Err(MeshError::Changed(secret.name.clone())),
+                _ if is_given => return Err(MeshError::Changed(secret.name.clone())),
                 _ => {}
             }
         }
@@ -131,6 +134,34 @@ impl RolloutPhase {
         })
         .await?;
         Ok(expected)
+    }
+
+    /// Machines that get the target without waiting for a turn need its secrets too.
+    pub(super) async fn give_secrets_to_others(
+        &self,
+        revisions: &ModuleRevisions,
+        progress: &Progress,
+    ) -> Result<(), MeshError> {
+        if self.rollout.secrets.is_empty() || self.rollout.state.phase() != ModuleRolloutState::Running {
+            return Ok(());
+        }
+        let (plans, before) = (revisions.plans(), revisions.revision(Side::Before));
+        let changed = revisions
+            .target
+            .machines
+            .iter()
+            .filter(|(node, inputs)| before.machines.get(*node) != Some(inputs));
+        for (node, inputs) in changed.filter(|(node, _)| !progress.machines.contains_key(*node)) {
+            let plan = inputs.get(PLAN).and_then(|id| plans.get(id));
+            for secret in
+                self.rollout.secrets.iter().filter(|secret| plan.is_some_and(|plan| secret.is_in(plan)))
+            {
+                self.connections
+                    .ask_vault(ServiceRequest::Staged(secret.clone(), StagingAction::Apply(node.clone())))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     fn expected_entries(&self, node: &str, side: Side) -> Vec<ExpectedInput> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::bus::login::Connections;
 use crate::error::MeshError;
-use crate::state::ModuleRolloutState::{Done, RolledBack, Running};
+use crate::state::ModuleRolloutState::{Done, Running};
 use crate::state::{ModuleRevisions, ModuleRollouts, Side, StateStore};
 use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 
@@ -24,14 +24,20 @@ pub(crate) async fn start_staged_secrets(
         let (mut new, mut direct) = (Vec::new(), Vec::new());
         for secret in own.iter().copied().filter(|secret| !held.contains(&secret.name)) {
             match before.last.as_ref() {
-                Some(last) if last.discarded.contains(secret) => {}
+                Some(last)
+                    if last.discarded.contains(secret)
+                        || last.secrets.contains(secret) && last.state.is_undone() =>
+                {
+                    direct.push((
+                        secret,
+                        if last.state.is_active() { StagingAction::Abandon } else { StagingAction::Discard },
+                    ));
+                }
                 // The vault's store was restored.
                 Some(last) if last.secrets.contains(secret) && last.state == Done => {
                     direct.push((secret, StagingAction::Commit))
                 }
-                Some(last) if last.secrets.contains(secret) && last.state == RolledBack => {
-                    direct.push((secret, StagingAction::Discard))
-                }
+
                 Some(last) if last.secrets.contains(secret) => {}
                 _ => new.push(secret.clone()),
             }

@@ -191,7 +191,6 @@ impl RolloutPhase {
         if serial_after(0).abs_diff(snapshot.restored()) < AFTER_RESTORE {
             return Err(MeshError::Changed("the state".to_owned()));
         }
-        self.tell_vault(&self.rollout.discarded, StagingAction::Discard).await?;
         let (mut progress, mut revision) = self.store.progress(module).await?;
         let (mut saved, mut version, mut steps) = (progress.clone(), None, Steps::default());
         let (mut call, mut stalled) = (self.roll_call(None).await?, None);
@@ -204,6 +203,7 @@ impl RolloutPhase {
             };
             if version.replace(snapshot.version_of(module)) != version {
                 progress.follow(&rollout, revisions);
+                self.give_secrets_to_others(revisions, &progress).await?;
             }
             for (node, next) in finished.drain(..) {
                 let is_granted =
@@ -324,6 +324,7 @@ impl RolloutPhase {
                     (StagingAction::Discard, RolledBack)
                 };
                 self.tell_vault(&self.rollout.secrets, action).await?;
+                self.tell_vault(&self.rollout.discarded, StagingAction::Discard).await?;
                 deliver(&self.connections, &self.store, &self.module, &Scope::default()).await?;
                 self.enter(state).await?;
                 tracing::info!(

@@ -5,10 +5,15 @@ use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
 use super::RunningService;
 use crate::lock;
 use crate::state::ModuleRolloutState;
-use crate::survey::Condition;
+use crate::survey::{Condition, MeshStatus};
 
-#[derive(Clone)]
-pub(crate) struct ServeMetrics {
+fn active_states() -> impl Iterator<Item = ModuleRolloutState> {
+    ModuleRolloutState::ALL.into_iter().filter(|state| state.is_active())
+}
+
+/// The metrics of the mesh as a whole.
+#[derive(Debug, Clone)]
+pub struct ServeMetrics {
     connected: IntGauge,
     leader: IntGauge,
     surveyed: IntGauge,
@@ -19,13 +24,15 @@ pub(crate) struct ServeMetrics {
 }
 
 impl ServeMetrics {
+    /// Registers them.
     pub fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let gauge = |name: &str, help: &str| {
             let gauge = IntGauge::new(name, help)?;
             registry.register(Box::new(gauge.clone())).map(|()| gauge)
         };
-        let gauges = |name: &str, help: &str, label: &str| {
+        let gauges = |name: &str, help: &str, label: &str, values: &[&str]| {
             let gauges = IntGaugeVec::new(Opts::new(name, help), &[label])?;
+            values.iter().for_each(|value| gauges.with_label_values(&[value]).set(0));
             registry.register(Box::new(gauges.clone())).map(|()| gauges)
         };
         Ok(Self {
@@ -33,24 +40,36 @@ impl ServeMetrics {
             leader: gauge("quartermaster_mesh_leader", "1 while this `serve` runs the rollouts")?,
             surveyed: gauge(
                 "quartermaster_mesh_surveyed",
-                "1 if the last survey has succeeded. Otherwise, the metrics below are missing",
+                "1 if the last survey has succeeded. Otherwise, the numbers of machines, modules, rollouts and problems are missing",
             )?,
-            machines: gauges("quartermaster_mesh_machines", "Machines by state", "state")?,
+            machines: gauges(
+                "quartermaster_mesh_machines",
+                "Machines by state",
+                "state",
+                &MeshStatus::MACHINE_STATES,
+            )?,
             modules: gauges(
                 "quartermaster_mesh_modules",
                 "Modules on machines by state, without those that wait for a rollout",
                 "state",
+                &Condition::ALL.map(Condition::name),
             )?,
-            rollouts: gauges("quartermaster_mesh_rollouts", "Active rollouts by state", "state")?,
+            rollouts: gauges(
+                "quartermaster_mesh_rollouts",
+                "Active rollouts by state",
+                "state",
+                &active_states().map(ModuleRolloutState::name).collect::<Vec<_>>(),
+            )?,
             problems: gauges(
                 "quartermaster_mesh_problem",
                 "1 if `status` shows a problem with this part",
                 "part",
+                &MeshStatus::SERVICES,
             )?,
         })
     }
 
-    pub fn refresh(&self, running: &RunningService) {
+    pub(crate) fn refresh(&self, running: &RunningService) {
         let set = |gauges: &IntGaugeVec, label: &str, count: usize| {
             gauges.with_label_values(&[label]).set(count.try_into().unwrap_or(i64::MAX))
         };
@@ -72,7 +91,7 @@ impl ServeMetrics {
                 findings.filter(|found| found.state == state && !found.is_expected).count(),
             );
         }
-        for state in ModuleRolloutState::ALL.into_iter().filter(|state| state.is_active()) {
+        for state in active_states() {
             set(
                 &self.rollouts,
                 state.name(),

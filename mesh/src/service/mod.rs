@@ -11,7 +11,7 @@ mod page;
 mod roll;
 mod watcher;
 
-pub(crate) use metrics::ServeMetrics;
+pub use metrics::ServeMetrics;
 pub(crate) use page::page_routes;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -38,6 +38,8 @@ struct VaultSync {
     key: String,
     access: Option<i64>,
     confirmed: Option<Instant>,
+    /// It has accepted a member. Until then, the roll may be empty or the vault misconfigured.
+    has_accepted: bool,
 }
 
 impl Service {
@@ -196,15 +198,16 @@ impl Service {
         let sent = stream::iter(&names)
             .map(|node| self.send_member(node))
             .buffer_unordered(AT_ONCE / 4)
-            .try_collect::<()>()
+            .try_fold(false, async |any, is_accepted| Ok(any || is_accepted))
             .await;
+        sync.has_accepted |= matches!(sent, Ok(true));
         if sent.is_err() {
             lock(&self.unsent).extend(names);
-        } else if sync.confirmed.is_none_or(|at| at.elapsed() > CONFIRM_EVERY) {
+        } else if sync.has_accepted && sync.confirmed.is_none_or(|at| at.elapsed() > CONFIRM_EVERY) {
             self.connections.ask_vault(ServiceRequest::MembersSent).await?;
             sync.confirmed = Some(Instant::now());
         }
-        sent
+        sent.map(drop)
     }
 
     async fn take_from_vault(&self) -> Result<(), MeshError> {
@@ -232,8 +235,9 @@ impl Service {
         self.restore_access().await
     }
 
-    async fn send_member(&self, node: &str) -> Result<(), MeshError> {
-        let Some(member) = self.roll().members.get(node).cloned() else { return Ok(()) };
+    /// Returns true if the vault has accepted it.
+    async fn send_member(&self, node: &str) -> Result<bool, MeshError> {
+        let Some(member) = self.roll().members.get(node).cloned() else { return Ok(false) };
         let MachineKeys { client, .. } = member.request.keys;
         if let ServiceReply::Refused(reason) =
             self.connections.ask_vault(ServiceRequest::Member(Box::new(member))).await?
@@ -242,8 +246,9 @@ impl Service {
                 reason,
                 "the vault refuses a machine: check the vault's --issuer and --ca, or run `quartermaster-mesh accept {node} --key {client}`"
             );
+            return Ok(false);
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Sends the newest JWTs to a broker that has older ones, as soon as it is part of the cluster.

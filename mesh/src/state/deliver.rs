@@ -160,7 +160,9 @@ pub(crate) async fn write_differences(
             Some(Some(side)) => side,
             // A machine keeps a replaced target, except for what was changed at once or what the broker has lost.
             Some(None)
-                if is_stale || revisions.at_once.contains(name) && revisions.is_settled(node, name) =>
+                if is_stale
+                    || revisions.at_once.get(node).is_some_and(|names| names.contains(name))
+                        && revisions.is_settled(node, name) =>
             {
                 Side::Before
             }

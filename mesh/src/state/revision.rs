@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::Side;
+use super::{Groups, Side};
 use crate::signer::SigningNkey;
 use crate::wire::key;
 use crate::wire::plan::{Plan, read_assignment};
@@ -63,8 +63,10 @@ pub(crate) struct ModuleRevisions {
     signatures: BTreeMap<String, Signatures>,
     /// The settings of the targets that the last rollout has replaced.
     pub earlier: BTreeSet<String>,
-    /// The settings that were changed at once during the last rollout.
-    pub at_once: BTreeSet<String>,
+    /// The settings of each machine that were changed at once during the last rollout.
+    pub at_once: BTreeMap<String, BTreeSet<String>>,
+    /// The groups that `base` has values for, and that were removed with its rollout. A rollback brings them back.
+    pub former_groups: Groups,
 }
 
 impl ModuleRevisions {

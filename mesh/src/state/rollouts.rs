@@ -63,6 +63,8 @@ pub(crate) struct ModuleRollout {
     pub secrets: Vec<StagedSecret>,
     /// The secrets of a rollback that this rollout has replaced.
     pub discarded: Vec<StagedSecret>,
+    /// Identifies the revision together with the secrets that `apply` was given.
+    pub fingerprint: Option<TextId>,
 }
 
 impl ModuleRollout {
@@ -117,6 +119,7 @@ impl ModuleRollouts {
             is_superseded: false,
             secrets: Vec::new(),
             discarded: Vec::new(),
+            fingerprint: None,
         };
         if let Some(mut last) = self.last.take() {
             if last.state.is_active() {
@@ -142,13 +145,14 @@ impl ModuleRollouts {
     pub fn roll_back(&mut self, reason: String, module: Option<&ModuleRevisions>) {
         if let Some(last) = &mut self.last {
             (last.state, last.reason) = (ModuleRolloutState::RollingBack, Some(reason));
+            self.rejected.splice(..0, last.fingerprint.filter(|_| module.is_some()));
         }
         if let Some(module) =
             module.filter(|module| module.target.values != module.revision(Side::Undo).values)
         {
             self.rejected.insert(0, module.target.id());
-            self.rejected.truncate(MAX_REJECTED);
         }
+        self.rejected.truncate(MAX_REJECTED);
     }
 }
 

@@ -106,6 +106,11 @@ impl Snapshot {
         let mut declared = DeclaredState { groups: self.groups.value.clone(), values: BTreeMap::new() };
         for (name, module) in &self.modules {
             for (setting, values) in &module.revision(self.rollouts(name).side()).values {
+                for (target, group) in
+                    module.former_groups.iter().filter(|(target, _)| values.contains_key(*target))
+                {
+                    declared.groups.entry(target.clone()).or_insert_with(|| group.clone());
+                }
                 let values = values.iter().map(|(target, id)| (target.clone(), module.text(*id).to_owned()));
                 declared.values.insert(ModuleSetting::new(name, setting), values.collect());
             }

@@ -11,7 +11,7 @@ use crate::bus::Bus;
 use crate::bus::entries::read_entries;
 use crate::bus::login::Connections;
 use crate::error::MeshError;
-use crate::members::UNMERGED;
+use crate::members::needs_controller;
 use crate::state::{ALL, RolloutView, StateStore};
 use crate::wire::join::MeshMember;
 use crate::wire::key::MEMBERS;
@@ -58,7 +58,7 @@ pub(crate) struct MeshStatus {
     pub findings: Vec<FindingGroup>,
     /// The active ones.
     pub rollouts: Vec<RolloutView>,
-    /// `serve`, `vault`, `replicas` and `access`, each with its problem if it has one.
+    /// [`Self::SERVICES`], each with its problem if it has one.
     pub services: BTreeMap<&'static str, Option<String>>,
     /// The machines that should work.
     #[serde(skip)]
@@ -70,6 +70,7 @@ pub(crate) struct MeshStatus {
 
 impl MeshStatus {
     pub const MACHINE_STATES: [&str; 6] = ["online", "offline", "away", "pending", "removed", "not-joined"];
+    pub const SERVICES: [&str; 4] = ["serve", "vault", "replicas", "access"];
 
     /// `members` are those on the broker, and `replicas` is the number that each stream should have.
     pub async fn gather(
@@ -104,13 +105,9 @@ impl MeshStatus {
                 _ => {}
             }
         }
-        let count = async |keys: &str| {
-            Ok::<_, MeshError>(
-                read_entries(state, MEMBERS, keys).await?.iter().filter(|row| row.value.is_some()).count(),
-            )
-        };
-        machines.insert("pending", count("pending.*").await?);
-        if count(&format!("{UNMERGED}.*")).await? > 0 {
+        let pending = read_entries(state, MEMBERS, "pending.*").await?;
+        machines.insert("pending", pending.iter().filter(|row| row.value.is_some()).count());
+        if needs_controller(state).await? {
             access =
                 Some("some revocations were lost in a restore: run `quartermaster-mesh init`".to_owned());
         }
@@ -131,8 +128,7 @@ impl MeshStatus {
             .too_old()
             .or(replica_problem(mesh, replicas).await?)
             .or(replica_problem(state, replicas).await?);
-        let services =
-            [("serve", serve), ("vault", vault), ("replicas", replicas), ("access", access)].into();
+        let services = Self::SERVICES.into_iter().zip([serve, vault, replicas, access]).collect();
         let (modules, findings, at) = (BTreeMap::new(), Vec::new(), now().seconds());
         Ok(Self {
             ok: true,
@@ -147,6 +143,11 @@ impl MeshStatus {
             away,
         }
         .with_verdict())
+    }
+
+    /// Single ephemeral machines may be away, but not all.
+    pub fn is_deserted(&self) -> bool {
+        self.views.is_empty() && !self.away.is_empty()
     }
 
     fn with_verdict(mut self) -> Self {
@@ -185,6 +186,9 @@ impl MeshStatus {
         problems.extend((bad > 0).then(|| {
             format!("{bad} of {all} machines {} attention", if bad == 1 { "needs" } else { "need" })
         }));
+        problems.extend(
+            self.is_deserted().then(|| format!("all {} ephemeral machines are offline", self.away.len())),
+        );
         problems.extend(
             (!services.is_empty()).then(|| format!("there is a problem with {}", services.join(" and "))),
         );

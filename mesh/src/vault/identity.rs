@@ -259,8 +259,15 @@ impl Vault {
         if !self.store.has(&format!("{EPHEMERAL}{account}")) {
             return Ok(Vec::new());
         }
-        if self.key_of(&account)?.is_some() {
-            self.unregister(&account, now)?;
+        // The key is not retired, because a machine that was only switched off joins with it again.
+        if self.delete_value(&format!("{ROW}{account}"), now)? {
+            self.record(&AuditEntry::new(
+                now,
+                Operation::Key,
+                &Account::Service.name(),
+                &account,
+                AuditOutcome::Deleted,
+            ))?;
         }
         let is_its = |name: &String| matches!(name.parse(), Ok(SecretName::Provision(binding) | SecretName::Pair(binding)) if binding.node == node);
         Ok(self.list().into_iter().map(|(name, _)| name).filter(is_its).collect())

@@ -250,6 +250,8 @@ pub enum ServiceRequest {
 pub enum StagingAction {
     /// Its rollout needn't wait for the operator's command any more.
     Release,
+    /// It is being rolled back, so setting the same value again is a new change.
+    Abandon,
     /// Give this machine the new value.
     Apply(String),
     /// Give this machine the old value again.

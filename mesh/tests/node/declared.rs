@@ -1,1 +1,121 @@
+//! A mesh that is declared in a folder: `diff`, `apply` and `export`.
 
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use crate::support::{Fleet, Team};
+
+#[tokio::test]
+async fn apply_makes_the_mesh_equal_to_the_folder() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title}", json!({"max_parallel": 2, "min_healthy_time": "1s"}));
+    team.write_site("web[1-3]", "first");
+    team.fails("diff site --exit-code", "+ @web app").await;
+    assert_eq!(team.json("config list").await, json!([]));
+    team.ok("apply site").await;
+    let machines = team.machines("web[1-3]", "first").await;
+    assert_eq!(team.ok("apply site --wait").await, "no changes");
+
+    team.write_site("web[1-3]", "second");
+    assert_eq!(team.ok("diff site").await, r#"~ @web app title: "first" → "second"  (3 machines, staged)"#);
+    team.ok("apply site --wait").await;
+    assert_eq!(machines.count("second"), 3);
+
+    team.write("text", "from a file\n".repeat(15_000));
+    team.ok("config set web1 app title --file text --now").await;
+    Fleet::until(180_000, async || machines.files()[0].len()).await;
+    assert_eq!(team.run("config get web1 app title --raw").await.out.len(), 180_000);
+    assert!(team.run("config set @web ap title x").await.err.contains("warning"));
+    assert_eq!(team.ok("apply site").await, "no changes");
+    assert_eq!(team.ok("diff site").await.matches("(only with --prune)").count(), 2);
+    team.ok("apply site --prune --wait").await;
+    assert_eq!((machines.count("second"), team.ok("config list").await.lines().count()), (3, 1));
+
+    // A machine that is off doesn't have the change.
+    drop(machines);
+    let _others = team.machines("web[1-2]", "second").await;
+    team.write_site("web[1-3]", "third");
+    team.fails("apply site --now --wait --timeout 3s", "web3 app: offline").await;
+    team.ok("apply site --wait --allow-offline").await;
+    team.write(
+        "site/mesh.yaml",
+        "groups: {web: ['web[1-3]']}\nvalues: {web1: {app: {a: &version 1.10, b: *version}}}\n",
+    );
+    team.fails("apply site --prune --wait --timeout 3s", "it may still have the module").await;
+    assert_eq!(team.ok("config get web1 app b --raw").await, "1.10");
+}
+
+#[tokio::test]
+async fn faults_in_the_folder_are_named_and_change_nothing() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    for (text, says) in [
+        ("groups:\n  web: [web1]\nasignments: {}\n", "asignments"),
+        ("assignments:\n  '@wbe': [app]\n", "@wbe"),
+        ("assignments:\n  web1: [ap]\n", "ap"),
+        ("groups:\n  web: ['web[9-1]']\n", "web[9-1]"),
+        ("value_files:\n  web1: {app: {title: missing.txt}}\n", "missing.txt"),
+        ("groups:\n  web: [web1]\n  web: [web2]\n", "web"),
+    ] {
+        team.write("site/mesh.yaml", text);
+        let ran = team.run("apply site").await;
+        assert!(
+            ran.code != Some(0) && ran.err.contains(says) && ran.err.contains("mesh.yaml"),
+            "{text}: {ran:?}"
+        );
+    }
+    assert_eq!(team.json("machine list").await, json!([]));
+    team.write(
+        "site/mesh.yaml",
+        "assignments:\n  web1: [app]\nvalues:\n  web1: {app: {titel: x}}\nsecrets: [own/app/key]\n",
+    );
+    let warnings = team.run("diff site").await.err;
+    assert!(warnings.contains("titel") && warnings.contains("the vault has no own/app/key"), "{warnings}");
+}
+
+#[tokio::test]
+async fn operators_with_only_the_keys_work_at_once() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    team.copy_keys("other");
+    let lines = (2..=5).flat_map(|at| {
+        [format!("group add web web{at} --site other"), format!("config set @web app key{at} x")]
+    });
+    let lines: Vec<_> = lines.chain(["config set @web app title second".to_owned()]).collect();
+    join_all(lines.iter().map(|line| team.ok(line))).await;
+    team.machines("web[1-5]", "second").await;
+    assert_eq!(team.ok("config list --site other").await.lines().count(), 5);
+}
+
+#[tokio::test]
+async fn an_export_and_the_keys_are_enough_after_a_total_loss() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web[1-3]", "first");
+    team.ok("apply site").await;
+    team.ok("config set web2 app title own").await;
+    let machines = team.machines_in("machines", "web[1-3]", "").await;
+    Fleet::until(["first", "own", "first"].map(str::to_owned).to_vec(), async || machines.files()).await;
+    team.sh("cp mesh/site.json before.json");
+    team.ok("remove web3").await;
+    team.ok("export exported").await;
+    assert_eq!(team.ok("diff exported --prune").await, "no changes");
+
+    team.kill("");
+    team.sh("rm -rf serve mesh/broker mesh/copy mesh/vault; cp before.json mesh/site.json");
+    team.start_brokers();
+    team.until("apply exported").await;
+    team.start("serve", "serve --state-dir serve");
+    team.ok("config set @web app title second").await;
+    Fleet::until(["second", "own"].map(str::to_owned).to_vec(), async || machines.files()[..2].to_vec())
+        .await;
+    let states: Vec<_> =
+        team.json("machine list").await.as_array().unwrap().iter().map(|one| one["state"].clone()).collect();
+    assert_eq!(states, ["joined", "joined", "removed"]);
+    assert_eq!(
+        (team.may_log_in("web3", "machines").await, machines.files()[2].as_str()),
+        (vec![false], "first")
+    );
+}

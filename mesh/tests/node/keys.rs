@@ -1,1 +1,108 @@
+//! Changes to the keys and brokers of a running mesh.
 
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_testkit::authority::Authority;
+use serde_json::Value;
+
+use crate::support::{Fleet, Team};
+
+async fn with_app(team: &Team) -> EmulatedMachines {
+    team.write_app("site", "${config:title} ${secret:key}", Value::Null);
+    team.write_site("web[1-4]", "first");
+    team.write("key", "one");
+    team.until("apply site --secret own/app/key=key").await;
+    team.machines("web[1-2]", "first one").await
+}
+
+#[tokio::test]
+async fn the_controllers_key_is_replaced_without_touching_machines() {
+    let mut team = Team::running("").await;
+    let (old_token, machines) = (team.ok("invite web[1-4]").await, with_app(&team).await);
+    let start = |team: &Team, name: &str| {
+        EmulatedMachines::start(&team.at("machines"), &old_token, &[name.to_owned()]).unwrap()
+    };
+    drop(team.machines("web3", "first one").await);
+    team.copy_keys("former");
+    team.ok("init --replace-controller-key").await;
+    team.fails("init --retire-controller-key", "web3").await;
+    let web3 = start(&team, "web3");
+    team.until("init --retire-controller-key").await;
+    drop(web3);
+    team.kill("");
+    team.start_brokers();
+    team.until("init").await;
+    team.start("serve", "serve --state-dir serve");
+    team.start("vault", "vault");
+    team.ok("config set @web app title second").await;
+    team.until("vault set own/app/key < two").await;
+    Fleet::all_have(&machines, "second two").await;
+    // This one starts with the settings from its installation.
+    Fleet::all_have(&start(&team, "web3"), "second two").await;
+    team.machines("web4", "second two").await;
+    for line in ["config set @web app title stolen --site former", "init --site former"] {
+        assert_ne!(team.run(line).await.code, Some(0), "{line}");
+    }
+    team.ok("config set @web app title third").await;
+    Fleet::all_have(&machines, "third two").await;
+}
+
+#[tokio::test]
+async fn tls_can_be_added_later() {
+    let mut team = Team::running("").await;
+    let (machines, authority) = (with_app(&team).await, Authority::new("mesh"));
+    let server = authority.server();
+    team.write("mesh/broker.crt", server.certificate);
+    team.write("mesh/broker.key", server.key);
+    team.write("authority.pem", authority.pem());
+    team.ok(&format!("init --broker tls://{}", team.servers())).await;
+    team.kill("");
+    team.start_brokers();
+    team.start("serve", "serve --state-dir serve");
+    team.start("vault", "vault");
+    team.until("config set @web app title second").await;
+    Fleet::all_have(&machines, "second one").await;
+    team.ok(&format!("join --dir web3 < {}", team.ok("invite web3").await)).await;
+    assert!(std::fs::read_to_string(team.at("web3/mesh.env")).unwrap().contains("tls://"));
+    team.write("authority.pem", Authority::new("other").pem());
+    assert!(team.run("status").await.err.contains("certificate"));
+}
+
+#[tokio::test]
+async fn a_removed_machine_stays_out_on_every_broker() {
+    let mut team = Team::init(3, "").await;
+    team.start_brokers();
+    team.start("serve", "serve");
+    team.start("vault", "vault");
+    let machines = with_app(&team).await;
+    team.kill("broker2");
+    team.until("remove web1").await;
+    team.kill("broker2");
+    team.sh("rm -rf mesh/broker-2");
+    team.start_broker(2);
+    for round in 0..20 {
+        team.until(&format!("config set @web app title round{round}")).await;
+        assert_eq!(machines.files()[0], "first one");
+    }
+    Fleet::until(vec![true; 3], async || team.may_log_in("web2", "machines").await).await;
+    assert_eq!(team.may_log_in("web1", "machines").await, [false; 3]);
+    Fleet::until(["first one", "round19 one"].map(str::to_owned).to_vec(), async || machines.files()).await;
+}
+
+#[tokio::test]
+async fn a_removed_machine_that_joins_an_empty_broker_is_cut_off_again() {
+    let mut team = Team::running("").await;
+    let _machines = with_app(&team).await;
+    team.ok("remove web1").await;
+    team.ok("export exported").await;
+    team.kill("");
+    team.sh("rm -rf serve mesh/broker mesh/copy mesh/vault/store*");
+    team.start_brokers();
+    team.start("serve", "serve --state-dir serve");
+    team.start("vault", "vault");
+    team.until(&format!("join --dir again/web1 < {}", team.ok("invite web1").await)).await;
+    team.until("apply exported").await;
+    assert_eq!(team.may_log_in("web1", "again").await, [false]);
+    let accounts =
+        async || team.ok("vault keys").await.lines().map(|line| line[..16].to_owned()).collect::<Vec<_>>();
+    Fleet::until(vec!["provisioner.web2".to_owned()], accounts).await;
+}

@@ -1,1 +1,62 @@
+//! Meshes with their own broker that earlier versions have stored. `tests/upgrades/stored` describes them.
 
+use crate::support::{Fleet, Team, file_of};
+
+/// Unpacks a sample, and moves it to the test's folder and port.
+fn sample(version: &str) -> Team {
+    let team = Team::empty(1);
+    let (archive, dir) = (
+        format!("{}/../tests/upgrades/stored/{version}/team.tar.gz", env!("CARGO_MANIFEST_DIR")),
+        team.dir.path().display(),
+    );
+    team.sh(&format!(
+        "tar -xzpf {archive} --no-same-owner --strip-components 1; sed -i 's/:14222/:{}/; s|/tmp/qm-sample/team|{dir}|' mesh/nats.conf mesh/*.json",
+        team.ports[0]
+    ));
+    team
+}
+
+async fn goes_on(version: &str) {
+    let mut team = sample(version);
+    let seen = |name: &str| std::fs::read_to_string(team.at("seen").join(name)).unwrap();
+    let (groups, members) = (seen("groups.txt"), seen("machines.txt"));
+    team.start_brokers();
+    team.until("init").await;
+    assert_eq!(team.ok("group list").await, groups.trim_end());
+    let columns = |text: &str| {
+        text.lines()
+            .map(|line| line.split('\t').take(4).collect::<Vec<_>>().join(" ").trim().to_owned())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(columns(&team.ok("machine list").await), columns(&members));
+    team.start("serve", "serve");
+    team.start("vault", "vault");
+    let machines = team.machines_in("machines", "web[1-4]", "").await;
+    Fleet::until(true, async || team.run("status").await.out.starts_with("✓ a rollout is under way")).await;
+    assert_eq!(machines.files(), ["own good", "second good", "first good", "first good"]);
+    assert_eq!(team.json("rollout status app").await["state"], "paused");
+
+    team.ok("rollout resume app").await;
+    team.ok("rollout status app --watch").await;
+    team.ok("vault set own/app/key --now < better").await;
+    Fleet::until(
+        ["own better", "second better", "second better", "first good"].map(str::to_owned).to_vec(),
+        async || machines.files(),
+    )
+    .await;
+    assert_eq!(team.may_log_in("web4", "machines").await, [false]);
+    let _late = team.machines("web5", "second better").await;
+    assert_eq!(file_of(&team.at("machines/web4")), "first good");
+    team.ok("export site").await;
+    assert_eq!(team.ok("diff site --prune").await, "no changes");
+}
+
+#[tokio::test]
+async fn a_mesh_of_format_2_keeps_its_members_values_and_rollout() {
+    goes_on("0.2.0").await;
+}
+
+#[tokio::test]
+async fn so_does_one_of_format_3() {
+    goes_on("next").await;
+}

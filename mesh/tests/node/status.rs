@@ -1,1 +1,85 @@
+//! What operators see of the machines: `status`, `show`, `report` and the metrics of `serve`.
 
+use std::io::{Read as _, Write as _};
+
+use quartermaster_testkit::broker::free_port;
+use serde_json::Value;
+
+use crate::support::{Fleet, Team};
+
+fn get(port: u16, path: &str, headers: &str) -> String {
+    let (mut stream, mut reply) = (std::net::TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
+    write!(stream, "GET {path} HTTP/1.0\r\n{headers}\r\n").unwrap();
+    stream.read_to_string(&mut reply).unwrap();
+    reply
+}
+
+#[tokio::test]
+async fn no_state_is_better_than_the_truth() {
+    let port = free_port();
+    let mut team = Team::running(&format!("--metrics 127.0.0.1:{port}")).await;
+    let has_metric = async |line: &str| {
+        Fleet::until((line, true), async || {
+            (line, get(port, "/metrics", "").contains(&format!("\nquartermaster_mesh_{line}\n")))
+        })
+        .await
+    };
+    let shows = async |team: &Team, states: [&str; 2]| {
+        Fleet::until(states.map(str::to_owned).to_vec(), async || team.states().await).await
+    };
+    team.write_app("site", "${config:title} ${secret:key}", Value::Null);
+    team.write_site("web[1-2]", "first");
+    team.ok("apply site").await;
+    let (_web1, web2) =
+        (team.machines_in("machines", "web1", "").await, team.machines_in("machines", "web2", "").await);
+    shows(&team, ["waiting", "waiting"]).await;
+    team.fails("status --fail-on waiting", "secret key").await;
+    team.ok("vault set own/app/key < good").await;
+    shows(&team, ["applied", "applied"]).await;
+    assert!(team.ok("status --fail-on any").await.starts_with("✓ all 2 machines have what is declared"));
+    has_metric(r#"modules{state="applied"} 2"#).await;
+
+    team.sh("mkdir -p clone/web2; cd machines/web2; cp machine.nk provisioner-broker engine.creds ../../clone/web2");
+    let clone = team.machines_in("clone", "web2", "").await;
+    shows(&team, ["applied", "failed"]).await;
+    team.fails("status --fail-on failed", "several machines use this name").await;
+
+    drop((clone, web2));
+    shows(&team, ["applied", "offline"]).await;
+    team.fails("status --fail-on offline", "last seen 20").await;
+    team.fails("report --fail-on offline", "offline").await;
+    team.ok("status --fail-on failed,waiting,behind,services").await;
+    let listed = team.json("machine list").await;
+    assert!(
+        listed[0]["online"] == true && listed[1]["online"] == false && listed[1]["last_seen"].is_string(),
+        "{listed}"
+    );
+    has_metric(r#"machines{state="offline"} 1"#).await;
+
+    team.kill("vault");
+    shows(&team, ["unknown", "offline"]).await;
+    team.fails("status --fail-on services", "machines get no secrets").await;
+    has_metric(r#"problem{part="vault"} 1"#).await;
+    team.kill("broker");
+    has_metric("connected 0").await;
+    assert!(!get(port, "/metrics", "").contains("applied"));
+    team.kill("serve");
+    team.start_brokers();
+    Fleet::until(true, async || team.run("status").await.out.contains("no machine can join")).await;
+}
+
+#[tokio::test]
+async fn the_page_asks_for_its_token() {
+    let (mut team, port) = (Team::running("").await, free_port());
+    team.write("token", "sixteen letters!\n");
+    team.start("page", &format!("serve --page 127.0.0.1:{port} --page-token-file token"));
+    team.logged("page", "serving the page").await;
+    // `any:sixteen letters!` and `any:wrong`
+    for (header, status) in [
+        ("", "401"),
+        ("Authorization: Basic YW55Ondyb25n\r\n", "401"),
+        ("Authorization: Basic YW55OnNpeHRlZW4gbGV0dGVycyE=\r\n", "200"),
+    ] {
+        assert_eq!(&get(port, "/", header)[9..12], status, "{header}");
+    }
+}

@@ -8,7 +8,7 @@ use quartermaster_testkit::require;
 use quartermaster_testkit::wait::eventually_blocking;
 use serde_json::{Value, json};
 
-use crate::support::Fleet;
+use crate::support::{Fleet, Options, Site, Team, eventually};
 
 #[tokio::test]
 async fn a_second_folder_keeps_revoked_and_replaced_keys() {
@@ -82,8 +82,7 @@ fn broker(program: &Path, dir: &Path, port: u16, more: &str) -> OwnedBroker {
 fn debians_broker_is_refused_by_its_version() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
     assert!(init(dir.path(), &["--broker", &format!("127.0.0.1:{port}")]).0);
-    let _broker =
-        broker(require::debian_tool("nats-server", "nats-server", &[]).as_ref(), dir.path(), port, "");
+    let _broker = broker(&require::old_nats_server("2.9"), dir.path(), port, "");
     eventually_blocking("the version is named", || {
         let (is_done, said) = init(dir.path(), &[]);
         assert!(!is_done, "{said}");
@@ -94,7 +93,8 @@ fn debians_broker_is_refused_by_its_version() {
 #[test]
 fn replicas_can_be_raised_later() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| (free_port(), free_port())));
-    assert!(init(dir.path(), &["--broker", &ports.map(|(port, _)| format!("127.0.0.1:{port}")).join(",")]).0);
+    let addresses = ports.map(|(port, _)| format!("127.0.0.1:{port}")).join(",");
+    assert!(init(dir.path(), &["--broker", &addresses, "--replicas", "1"]).0);
     let routes = ports.map(|(_, route)| format!("\"nats://127.0.0.1:{route}\"")).join(",");
     let cluster =
         |route| format!("cluster {{ name: mesh, listen: \"127.0.0.1:{route}\", routes: [{routes}] }}");
@@ -117,4 +117,34 @@ fn replicas_can_be_raised_later() {
     eventually_blocking("every broker has every stream", || {
         init(dir.path(), &["--replicas", "3"]).0 && streams() == [all; 3]
     });
+}
+
+#[tokio::test]
+async fn the_oldest_broker_in_the_manual_runs_a_mesh() {
+    let mut team = Team::init(3, "").await;
+    team.nats = require::old_nats_server("2.11");
+    team.start_brokers();
+    team.start("serve", "serve");
+    team.start("vault", "vault");
+    team.write_app("site", "${config:title} ${secret:key}", json!({"min_healthy_time": "1s"}));
+    team.write_site("web[1-2]", "first");
+    team.write("key", "good");
+    team.until("apply site --secret own/app/key=key").await;
+    let machines = team.machines("web[1-2]", "first good").await;
+    team.ok("remove web2").await;
+    team.write_site("web[1-2]", "second");
+    team.ok("apply site --wait").await;
+    assert_eq!(machines.files(), ["second good", "first good"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fixed_list_of_users_works_with_2_10_and_names_the_version_of_2_9() {
+    let mut site = Site::start(Options { nats: Some("2.10"), ..Options::default() }).await;
+    site.start_machines().await;
+    site.assign(&site.web1().module("forge").file("a", "text")).await;
+    site.web1().holds("a", "text").await;
+    let mut site = Site::start(Options { nats: Some("2.9"), ..Options::default() }).await;
+    site.start_machines().await;
+    eventually("the version is named", || site.web1().log().contains("needs 2.10 or later").then_some(()))
+        .await;
 }

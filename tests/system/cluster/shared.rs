@@ -244,3 +244,21 @@ async fn a_bucket_that_may_not_be_made_is_said_with_the_command_and_taken_up_onc
     let fleet = site.servers("web", 10, super::election::with_login).await;
     fleet.wait_until_all_provisioned(PATIENCE).await.unwrap();
 }
+
+#[actix::test]
+async fn the_oldest_broker_in_the_manual_works_and_an_older_one_is_named() {
+    for (series, says) in [("2.10", None), ("2.9", Some("needs nats-server 2.10.8 or later"))] {
+        let broker = BrokerOptions::new()
+            .jetstream()
+            .start_version(&quartermaster_testkit::require::old_nats_server(series));
+        let (site, dir) = (Site::at(broker), tempfile::tempdir().unwrap());
+        let mut members = members(&site, &dir, 1, SHARED);
+        members[0].start();
+        eventually_within(PATIENCE, series, || {
+            members[0].readiness().is_some_and(|(ready, reasons)| {
+                says.map_or(ready, |says| !ready && reasons.to_string().contains(says))
+            })
+        })
+        .await;
+    }
+}

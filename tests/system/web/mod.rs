@@ -2,5 +2,6 @@
 
 mod accessibility;
 mod browser;
+mod mesh;
 mod metrics;
 mod tls;

@@ -94,7 +94,7 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
     let port = free_port()?;
     cli.mesh(&["init", "--broker", &format!("127.0.0.1:{port}")]).await?;
     log.say("$ nats-server --config mesh/nats.conf &");
-    programs.own_broker(nats, dir, port, &[]).await?;
+    programs.own_broker(nats, dir, "nats.conf", port, &[]).await?;
     for name in ["serve", "vault"] {
         programs.push(cli.start(name, name).await?);
     }

@@ -38,8 +38,10 @@ pub(super) struct Lease {
     /// Identifies the machine and the path of the store, which only one process can open.
     store: TextId,
     run: u64,
-    /// The last change of a module's secret in that store.
-    changed: u64,
+    /// Identifies the secrets in that store.
+    secrets: TextId,
+    /// Those of a stopped vault whose place this one has taken with other secrets. Until these change, that one can take it back.
+    displaced: Option<TextId>,
 }
 
 impl Lease {
@@ -51,7 +53,7 @@ impl Lease {
             rustix::system::uname().nodename().to_string_lossy(),
             path.display()
         ));
-        Self { store, run: rand::random(), changed: 0 }
+        Self { store, run: rand::random(), secrets: TextId(0), displaced: None }
     }
 }
 
@@ -60,6 +62,8 @@ impl Lease {
 struct Rival {
     /// The revision of its message, and since when that is the last.
     last: Option<(u64, Instant)>,
+    /// Its last message, which the broker may lose.
+    lease: Option<Lease>,
     /// It was running at the same time as this one.
     was_alive: bool,
     has_complained: bool,
@@ -70,15 +74,13 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
     let subject = secret_changed_subject(SECRET_CHANGED, "lease", "lease");
     let (mut held, mut rival) = (None, Rival::default());
     loop {
-        own.changed = service
-            .on_vault(|vault| Ok(vault.store.list_below("own/").map(|(_, version)| version).max()))
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_default();
+        let listed = service.on_vault(|vault| Ok(TextId::of(format!("{:?}", vault.list())))).await;
+        if let Some(secrets) = listed.ok().filter(|secrets| *secrets != own.secrets) {
+            (own.secrets, own.displaced) = (secrets, None);
+        }
         let revision = match held {
             Some(revision) => Some(revision),
-            None => claim(&service, &bus, &subject, own, &mut rival).await,
+            None => claim(&service, &bus, &subject, &mut own, &mut rival).await,
         };
         if let Some(revision) = revision {
             let mut headers = HeaderMap::new();
@@ -107,7 +109,7 @@ async fn claim(
     service: &Arc<VaultService>,
     bus: &Bus,
     subject: &str,
-    own: Lease,
+    own: &mut Lease,
     rival: &mut Rival,
 ) -> Option<u64> {
     let target =
@@ -120,10 +122,12 @@ async fn claim(
     let other = found.first().and_then(|entry| decode::<Lease>(entry.body.as_ref()?).ok());
     let is_own =
         |other: &Lease| other.run == own.run || other.store == own.store && role == VaultRole::Starting;
-    let Some(other) = other.filter(|other| !is_own(other)) else {
-        // If the broker has lost the message, it is for the vault that was answering to write it again.
-        return (role != VaultRole::Standby || other.is_some()).then_some(revision);
+    // If the broker has lost the message, the vault that was answering has the usual time to write it again.
+    let other = other.or(rival.lease.filter(|_| role == VaultRole::Standby));
+    let Some(other) = other.filter(|other| !is_own(other) && other.displaced != Some(own.secrets)) else {
+        return Some(revision);
     };
+    rival.lease = Some(other);
     service.role.send_replace(VaultRole::Standby);
     let is_new = rival.last.is_none_or(|(known, _)| known != revision);
     if is_new
@@ -135,13 +139,20 @@ async fn claim(
     if rival.last.is_none_or(|(_, since)| since.elapsed() < LEASE) {
         return None;
     }
-    if rival.was_alive && service.external.is_none() && own.changed != other.changed {
+    let differs = service.external.is_none() && own.secrets != other.secrets;
+    if differs && rival.was_alive {
         if !std::mem::replace(&mut rival.has_complained, true) {
             tracing::error!(
                 "the other vault has stopped, but this one's store has other secrets: restore its store here, or restart this vault to use these"
             );
         }
         return None;
+    }
+    if differs {
+        tracing::warn!(
+            "the last vault had other secrets; if it returns before these are changed, it answers again"
+        );
+        own.displaced = other.displaced.or(Some(other.secrets));
     }
     let taken = service.take_over().await;
     taken

@@ -43,6 +43,8 @@ pub(in crate::vault) struct VaultService {
     pub(super) staging: RwLock<()>,
     /// Since when the staged values with these names wait for the operator's command to start their rollout.
     pub(super) held: Mutex<BTreeMap<String, Instant>>,
+    /// The version of each staged value that is being rolled back.
+    pub(super) abandoned: Mutex<BTreeMap<String, u64>>,
     pub(super) role: watch::Sender<VaultRole>,
     /// Dropped last. Signals that the store is closed.
     _closing: oneshot::Sender<()>,
@@ -71,6 +73,7 @@ impl VaultService {
             has_rollouts: false,
             staging: RwLock::default(),
             held: Mutex::default(),
+            abandoned: Mutex::default(),
             role: watch::Sender::new(VaultRole::Active),
             _closing: closing,
         }

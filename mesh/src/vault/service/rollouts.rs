@@ -103,7 +103,11 @@ impl VaultService {
         let (_lock, mut stored, mut staged) = (self.staging.write().await, Vec::new(), Vec::new());
         for ((name, value), is_staged) in values.into_iter().zip(is_staged) {
             match self.latest(&name).await? {
-                (Some(known), version) if known == value && !at_once => {
+                (Some(known), version)
+                    if known == value
+                        && !at_once
+                        && (version.is_none() || version != lock(&self.abandoned).get(&name).copied()) =>
+                {
                     staged.extend(version.map(|version| (name, version)))
                 }
                 _ if is_staged => {
@@ -150,6 +154,10 @@ impl VaultService {
                         Ok(ServiceReply::Version(vault.switch(&secret, &node, is_applied, now)?))
                     })
                     .await;
+            }
+            StagingAction::Abandon => {
+                lock(&self.abandoned).insert(name, secret.version);
+                return Ok(ServiceReply::Done);
             }
             StagingAction::Release => return Ok(ServiceReply::Done),
             StagingAction::Commit => {

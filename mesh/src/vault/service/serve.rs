@@ -98,7 +98,29 @@ impl Responder<'_> {
                 let result =
                     service.on_vault(move |vault| vault.update_member(&sent, &trust, &pins, now)).await?;
                 if result.is_ok() && !member.is_ephemeral() {
-                    lock(&self.roll).offer(&member);
+                    let displaced = {
+                        let mut roll = lock(&self.roll);
+                        let known = roll.members.get(member.node()).filter(|known| {
+                            known.removed.is_none()
+                                && known.request.keys != member.request.keys
+                                && roll.outranks(&member, known)
+                        });
+                        let displaced = known
+                            .filter(|_| member.removed.is_some())
+                            .map(|known| Account::Provisioner { node: known.node().to_owned() }.name());
+                        roll.offer(&member);
+                        displaced
+                    };
+                    // The name was removed, and has joined again while that was not known.
+                    if let Some(account) = displaced {
+                        service
+                            .on_vault(move |vault| {
+                                vault.unregister(&account, now).or_else(|error| {
+                                    if matches!(error, SecretError::NoKey(_)) { Ok(()) } else { Err(error) }
+                                })
+                            })
+                            .await?;
+                    }
                 }
                 result.map_or_else(ServiceReply::Refused, |()| ServiceReply::Done)
             }

@@ -58,6 +58,10 @@ fn options(dir: &Path, tester: &str, accounts: &[Account]) -> BrokerOptions {
 impl MeshBroker {
     /// Starts a broker with these accounts in this directory, and writes a credentials file for each.
     pub fn start(dir: &Path, accounts: &[Account]) -> Self {
+        Self::start_version(quartermaster_testkit::require::nats_server(), dir, accounts)
+    }
+
+    pub fn start_version(program: &Path, dir: &Path, accounts: &[Account]) -> Self {
         fs::create_dir_all(dir).unwrap();
         let seed = || KeyPair::new_user().seed().unwrap();
         for account in accounts {
@@ -65,7 +69,12 @@ impl MeshBroker {
         }
         let tester = seed();
         let options = options(dir, &tester, accounts);
-        Self { broker: options.clone().start(), dir: dir.to_owned(), tester, options: Mutex::new(options) }
+        Self {
+            broker: options.clone().start_version(program),
+            dir: dir.to_owned(),
+            tester,
+            options: Mutex::new(options),
+        }
     }
 
     /// Creates a new key for an account. The broker accepts it after [`Self::configure`].

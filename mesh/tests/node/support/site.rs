@@ -39,11 +39,13 @@ pub struct Options {
     pub rules: Option<&'static str>,
     /// Additional arguments of the vault.
     pub vault: Vec<String>,
+    /// The series of an old nats-server to use.
+    pub nats: Option<&'static str>,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { nodes: vec!["web1"], providers: vec![], pace: 1, rules: None, vault: vec![] }
+        Self { nodes: vec!["web1"], providers: vec![], pace: 1, rules: None, vault: vec![], nats: None }
     }
 }
 
@@ -80,7 +82,14 @@ impl Site {
             accounts.push(Account::Provider { node: (*node).to_owned(), module: (*module).to_owned() });
         }
         let folder = dir.path().join("broker");
-        let broker = MeshBroker::start(&folder, &accounts);
+        let broker = match options.nats {
+            Some(series) => MeshBroker::start_version(
+                &quartermaster_testkit::require::old_nats_server(series),
+                &folder,
+                &accounts,
+            ),
+            None => MeshBroker::start(&folder, &accounts),
+        };
         let client = broker.connect_tester().await;
         let tap = Tap::start(&client).await;
         let bus = Bus::new(client);

@@ -133,7 +133,8 @@ impl Team {
         command
             .env("QM_MESH_SITE", self.at("mesh"))
             .env_remove("QM_MESH_SERVER")
-            .env_remove("STATE_DIRECTORY");
+            .env_remove("STATE_DIRECTORY")
+            .envs(Some(("SSL_CERT_FILE", self.at("authority.pem"))).filter(|(_, path)| path.exists()));
         command
     }
 

@@ -19,6 +19,8 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
+  # Otherwise a pod that is not ready, such as one with a wrong password, is never replaced. An existing set can't change this.
+  podManagementPolicy: {{ dig "spec" "podManagementPolicy" "Parallel" (lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name) }}
   selector:
     matchLabels: {{- toYaml $labels | nindent 6 }}
   template:

@@ -16,6 +16,8 @@ use super::fault::TextPosition;
 pub struct YamlNode {
     pub place: TextPosition,
     pub value: YamlValue,
+    /// Where the value is written. For an alias, that is at its anchor.
+    source: TextPosition,
 }
 
 impl YamlNode {
@@ -31,11 +33,8 @@ impl YamlNode {
             YamlValue::Integer(number) => number.to_string(),
             YamlValue::Float(number) => number.to_string(),
         };
-        let written = text.get(self.place.offset..self.place.offset.saturating_add(self.place.length));
-        // An alias has only its own name at this place.
-        if let Some(written) = written
-            .map(str::trim)
-            .filter(|written| !written.eq_ignore_ascii_case(&usual) && !written.starts_with('*'))
+        let written = text.get(self.source.offset..self.source.offset.saturating_add(self.source.length));
+        if let Some(written) = written.map(str::trim).filter(|written| !written.eq_ignore_ascii_case(&usual))
         {
             self.value = YamlValue::Text(written.to_owned());
         }

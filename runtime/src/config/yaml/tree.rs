@@ -74,7 +74,7 @@ pub(super) struct TreeBuilder<'t> {
     /// The file, without a line end that was added for the parsers.
     text: &'t str,
     open: Vec<(OpenNode, TextPosition, Option<String>)>,
-    anchors: HashMap<String, (YamlValue, NodeSize)>,
+    anchors: HashMap<String, (YamlValue, NodeSize, TextPosition)>,
     root: Option<YamlNode>,
     second: Option<TextPosition>,
     has_ended: bool,
@@ -147,8 +147,10 @@ impl<'t> TreeBuilder<'t> {
                 self.set_key(text, is_merge, place);
             }
             YamlEvent::Alias(anchor) => match self.copy(&anchor, place)? {
-                YamlValue::Text(text) if self.needs_key() => self.set_key(text, false, place),
-                value => self.add(value, place, None)?,
+                YamlNode { value: YamlValue::Text(text), .. } if self.needs_key() => {
+                    self.set_key(text, false, place)
+                }
+                node => self.add_node(node, None)?,
             },
         }
         Ok(())
@@ -206,12 +208,12 @@ impl<'t> TreeBuilder<'t> {
         self.handled_nodes += size.nodes;
         self.copied_bytes += size.bytes;
         self.check(0, place)?;
-        self.anchors.insert(anchor, (value.clone(), size));
+        self.anchors.insert(anchor, (value.clone(), size, place));
         Ok(())
     }
 
-    fn copy(&mut self, anchor: &str, place: TextPosition) -> Result<YamlValue, YamlError> {
-        let Some((value, size)) = self.anchors.get(anchor) else {
+    fn copy(&mut self, anchor: &str, place: TextPosition) -> Result<YamlNode, YamlError> {
+        let Some((value, size, source)) = self.anchors.get(anchor) else {
             let what = "this alias refers to no complete value before it".to_owned();
             return Err(refusal(
                 what,
@@ -222,7 +224,7 @@ impl<'t> TreeBuilder<'t> {
         self.nodes += size.nodes;
         self.copied_bytes += size.bytes;
         self.check(size.depth, place)?;
-        Ok(value.clone())
+        Ok(YamlNode { place, value: value.clone(), source: *source })
     }
 
     fn add(
@@ -231,12 +233,16 @@ impl<'t> TreeBuilder<'t> {
         place: TextPosition,
         anchor: Option<String>,
     ) -> Result<(), YamlError> {
+        self.add_node(YamlNode { place, value, source: place }, anchor)
+    }
+
+    fn add_node(&mut self, node: YamlNode, anchor: Option<String>) -> Result<(), YamlError> {
+        let place = node.place;
         self.nodes += 1;
         self.check(0, place)?;
         if let Some(anchor) = anchor {
-            self.keep(anchor, &value, place)?;
+            self.keep(anchor, &node.value, place)?;
         }
-        let node = YamlNode { place, value };
         match self.open.last_mut() {
             Some((OpenNode::List(items), ..)) => items.push(node),
             Some((OpenNode::Map { entries, key }, ..)) => match key.take() {

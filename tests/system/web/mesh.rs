@@ -1,0 +1,50 @@
+//! Tests the page of `quartermaster-mesh serve` in a browser.
+
+use quartermaster_lab::mesh::fleet::{APP, FleetMesh, write_app};
+use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::require;
+use serde_json::Value;
+
+use crate::support::browser::{Browser, browsers};
+use crate::support::eventually;
+
+#[tokio::test]
+async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
+    let (browsers, axe) = (browsers(), std::fs::read_to_string(require::fetched("axe")).unwrap());
+    let (dir, port) = (tempfile::tempdir().unwrap(), free_port());
+    let mut mesh = FleetMesh::start(require::nats_server(), dir.path(), &[]).await.unwrap();
+    mesh.restart("serve", &format!("serve --page 127.0.0.1:{port}")).await.unwrap();
+    write_app(dir.path(), "${config:title} ${secret:password}", Value::Null).unwrap();
+    for line in [
+        "group add web web[1-9]",
+        "vault set own/app/password < good",
+        "config set @web app title first",
+        &format!("assign @web {APP}"),
+    ] {
+        mesh.run(line).await.unwrap();
+    }
+    let (others, last) = (mesh.machines("web[1-3]").await.unwrap(), mesh.machines("web4").await.unwrap());
+    eventually("all have their file", || others.count("first good") + last.count("first good") == 4).await;
+    let browser = Browser::start(browsers).await;
+    browser.go(&format!("http://127.0.0.1:{port}/")).await;
+    browser.until("#verdict", "all 4 machines have what is declared").await;
+
+    drop(last);
+    mesh.run(&format!("assign web1 {}", APP.replacen("app", "other", 1))).await.unwrap();
+    browser.until("#verdict", "2 of 4 machines need attention").await;
+    browser.until("#findings", "offline last seen").await;
+    assert!(browser.complaints().await.is_empty());
+    if let Some(file) = std::env::var_os("QM_PICTURE") {
+        std::fs::write(file, browser.picture().await).unwrap();
+    }
+    for (width, height, scheme) in [(1280, 900, "light"), (360, 740, "dark")] {
+        browser.looks(width, height, scheme).await;
+        browser.go(&format!("http://127.0.0.1:{port}/")).await;
+        let barriers = browser.barriers(&axe).await;
+        assert!(barriers.is_empty(), "{barriers:#?}");
+    }
+    mesh.kill("serve").await;
+    browser.until("#stale", "out of date").await;
+    assert_eq!(browser.value("document.getElementById('verdict').offsetParent").await, Value::Null);
+    browser.quit().await;
+}
