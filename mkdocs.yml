@@ -45,6 +45,7 @@ nav:
       - node.md
       - modules.md
       - vault.md
+      - mesh-fixed.md
   - Write providers:
       - writing-a-provider.md
       - plan-apply-undo.md

@@ -350,11 +350,12 @@ impl Broker {
 
     fn read_ports(&mut self) {
         let pid = self.pid().unwrap();
-        let name = self.program.file_name().unwrap().to_string_lossy().into_owned();
-        let file = self.dir.path().join(format!("{name}_{pid}.ports"));
+        let is_its = |file: &PathBuf| file.to_string_lossy().ends_with(&format!("_{pid}.ports"));
         let end = Instant::now() + READY_LIMIT;
         let ports: serde_json::Value = loop {
-            let read = std::fs::read_to_string(&file).ok().and_then(|text| serde_json::from_str(&text).ok());
+            let file =
+                std::fs::read_dir(self.dir.path()).unwrap().flatten().map(|entry| entry.path()).find(is_its);
+            let read = file.and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
             if let Some(ports) = read {
                 break ports;
             }

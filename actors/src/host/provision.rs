@@ -132,7 +132,12 @@ impl Cycle {
         }
         self.server.ecdh_public = reply.ecdh_public;
         let verified = self.context.vault.verify(reply.jwt).instrument(info_span!("step", step = "token"));
-        self.server.claims = Some(self.unless_stopped(verified).await?.map_err(CycleError::Token)?);
+        let claims = self.unless_stopped(verified).await?.map_err(CycleError::Token)?;
+        if !claims.chpd {
+            static WARNED: std::sync::Once = std::sync::Once::new();
+            WARNED.call_once(|| tracing::warn!("provisioning.jwt was made without --default, so servers with it may not start after they are called back"));
+        }
+        self.server.claims = Some(claims);
         Ok(())
     }
 

@@ -205,9 +205,8 @@ pub(crate) async fn read_all(
             match delivered(bus, next).await {
                 Delivered::Entry { sequence, entry } if sequence == number => break entry,
                 Delivered::Stuck => return Box::pin(read_all(bus, target, policy, most, limit)).await,
-                Delivered::Entry { .. } => return Err(ConsumerError::Unreadable),
                 // An entry was lost, or the rest of the snapshot was deleted before it was sent.
-                Delivered::Alive(_) => return Err(ConsumerError::Unreadable),
+                Delivered::Entry { .. } | Delivered::Alive(_) => return Err(ConsumerError::Unreadable),
                 Delivered::Other => {}
             }
         };

@@ -102,7 +102,7 @@ impl FolderArgs {
                 Some(known) => {
                     desired.warnings.extend(needed.iter().filter(|name| !known.contains(**name)).map(
                         |name| format!("the vault has no {name}: run `quartermaster-mesh vault set {name}`"),
-                    ))
+                    ));
                 }
                 None => drop(
                     desired
@@ -258,18 +258,21 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
 
 /// Waits until the machines that a change concerns have it. If nothing has changed, an earlier `apply` may not have arrived, so all
 /// machines with the folder's modules count.
-async fn arrival(operator: &Operator, args: &ApplyArgs, desired: &Desired, done: &Declared) -> CommandResult {
-    let (began, modules) = (Instant::now(), desired.modules());
-    let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
+async fn arrival(
+    operator: &Operator,
+    args: &ApplyArgs,
+    desired: &Desired,
+    result: &Declared,
+) -> CommandResult {
+    let (began, modules, changed) = (Instant::now(), desired.modules(), &result.changed);
+    let is_whole = changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
     let counts = |node: &String, module: &String| {
-        is_whole && modules.contains(module)
-            || done.changed.get(module).is_some_and(|nodes| nodes.contains(node))
+        is_whole && modules.contains(module) || changed.get(module).is_some_and(|nodes| nodes.contains(node))
     };
     loop {
         let status = patiently(true, async || gather(operator).await).await?;
-        let declared = operator.store.latest().declared();
-        if !differences(&declared, &desired.applied_to(declared.clone(), false), &BTreeMap::new()).is_empty()
-        {
+        let current = operator.store.latest().declared();
+        if !differences(&current, &desired.applied_to(current.clone(), false), &BTreeMap::new()).is_empty() {
             return Ok(fail(
                 "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff`",
             ));
@@ -294,8 +297,7 @@ async fn arrival(operator: &Operator, args: &ApplyArgs, desired: &Desired, done:
                     (node, module, format!("{}: {}", found.state.name(), found.reason))
                 }),
             );
-            let removed = done
-                .changed
+            let removed = changed
                 .iter()
                 .filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
             let removed = removed.filter(|_| !view.is_online && status.views.contains_key(node));

@@ -110,11 +110,12 @@ async fn update_own_broker(
     for module in operator.store.load().await?.modules.keys() {
         deliver(&operator.connections, &operator.store, module, &Scope::default()).await?;
     }
+    let box_key = args.box_key.clone().or(operator.missing_box_key().await?);
     operator
         .broker
         .update(&operator.connections.state, |list| list.generation += u32::from(args.replace_service_keys))
         .await?;
-    Ok((stores, args.box_key.clone().or(operator.missing_box_key().await?)))
+    Ok((stores, box_key))
 }
 
 pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {

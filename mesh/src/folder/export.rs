@@ -195,14 +195,17 @@ impl Export {
             }
         }
         // Placement values keep their text; the rest is indented.
-        let member = |(name, value): (&String, &Box<RawValue>)| {
+        let member = |name: &String, value: &RawValue| {
             let parsed =
                 serde_json::from_str::<serde_json::Value>(value.get()).ok().filter(|_| name != "placement");
             let text = parsed
                 .map_or_else(|| value.get().to_owned(), |value| format!("{value:#}").replace('\n', "\n  "));
             format!("  \"{name}\": {text}")
         };
-        let text = format!("{{\n{}\n}}\n", members.iter().map(member).collect::<Vec<_>>().join(",\n"));
+        let text = format!(
+            "{{\n{}\n}}\n",
+            members.iter().map(|(name, value)| member(name, value)).collect::<Vec<_>>().join(",\n")
+        );
         self.files.insert(dir.join(MODULE), text.into_bytes());
         Ok(())
     }

@@ -63,7 +63,7 @@ impl SiteFolder {
             match self.source(bus, from, &mut desired).await {
                 Ok(source) => drop(sources.insert(from, source)),
                 Err(MeshError::Refused(found)) => {
-                    faults.extend(found.iter().map(|fault| format!("{MODULES}/{from}: {fault}")))
+                    faults.extend(found.iter().map(|fault| format!("{MODULES}/{from}: {fault}")));
                 }
                 Err(error) => drop(
                     faults

@@ -38,7 +38,7 @@ impl SiteFolder {
         match parse_up_to(&text, MAX_NODES) {
             Ok(document) => {
                 document.second.into_iter().for_each(|place| {
-                    reader.fault(place, "a second document begins here: remove the line `---`")
+                    reader.fault(place, "a second document begins here: remove the line `---`");
                 });
                 // With --prune, an empty file would remove everything.
                 match document.root.filter(|root| root.value != YamlValue::Null) {
@@ -189,7 +189,7 @@ impl Reader {
                 match (key.text.as_str(), &node.value) {
                     ("machines", _) => machines = Some(node),
                     (_, YamlValue::Integer(number)) if i32::try_from(*number).is_ok() => {
-                        group.priority = i32::try_from(*number).unwrap_or_default()
+                        group.priority = i32::try_from(*number).unwrap_or_default();
                     }
                     _ => self.fault(key.place, "`priority` must be a whole number"),
                 }
@@ -268,7 +268,7 @@ impl Reader {
             {
                 match (key.text.as_str(), &node.value) {
                     ("from", _) => {
-                        one.from = self.text(node, "`from`").filter(|from| self.is_module(from, key.place))
+                        one.from = self.text(node, "`from`").filter(|from| self.is_module(from, key.place));
                     }
                     ("placement", _) => one.placement = self.placement(node),
                     (_, YamlValue::Bool(flag)) => has_plan = *flag,

@@ -218,8 +218,8 @@ impl OwnBroker {
         }
         let nats = json!({"type": "account", "version": 2, "limits": limits, "signing_keys": keys, "revocations": revoked});
         let claims = json!({"name": name, "sub": self.account_id(name), "iat": issued, "nats": nats});
-        let issuer = if self.settings.accounts.is_some() { "accounts" } else { "operator" };
-        jwt(&self.key(issuer), KeyPairType::Operator, claims)
+        let signer = if self.settings.accounts.is_some() { "accounts" } else { "operator" };
+        jwt(&self.key(signer), KeyPairType::Operator, claims)
     }
 
     pub(super) fn save(&self) -> Result<(), MeshError> {

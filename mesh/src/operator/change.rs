@@ -59,7 +59,9 @@ impl Targets {
                 targets.entry(node.clone()).or_default().push(name.clone());
             }
         }
-        targets.values_mut().for_each(|targets| targets.push(ALL.to_owned()));
+        for targets in targets.values_mut() {
+            targets.push(ALL.to_owned());
+        }
         Self(targets)
     }
 
@@ -162,17 +164,17 @@ impl Planner<'_> {
                 };
                 *target == node || self.after.get(node).iter().find(has) == Some(*target)
             };
-            let its_named: BTreeSet<&str> = named.iter().filter(is_for_it).map(|(name, _)| *name).collect();
-            let names: BTreeSet<String> = old
+            let wanted: BTreeSet<&str> = named.iter().filter(is_for_it).map(|(name, _)| *name).collect();
+            let settings: BTreeSet<String> = old
                 .keys()
                 .chain(new.keys())
                 .chain(inputs.keys())
                 .cloned()
-                .chain(its_named.iter().map(|name| (*name).to_owned()))
+                .chain(wanted.iter().map(|name| (*name).to_owned()))
                 .collect();
-            for name in names {
+            for name in settings {
                 let is_declared = old.get(&name) != new.get(&name);
-                if !is_declared && !is_whole && !its_named.contains(name.as_str()) {
+                if !is_declared && !is_whole && !wanted.contains(name.as_str()) {
                     continue;
                 }
                 if inputs.get(&name) != new.get(&name) {
@@ -252,7 +254,9 @@ impl Planner<'_> {
             }
         } else {
             let other = patched_other.map(|Patched { revision, changed, .. }| {
-                changed.into_iter().for_each(|(node, names)| named.entry(node).or_default().extend(names));
+                for (node, names) in changed {
+                    named.entry(node).or_default().extend(names);
+                }
                 revision
             });
             (next.target, next.base) = match other {

@@ -201,7 +201,9 @@ impl Operator {
                 inputs.extend(id.map(|id| (setting.name().to_owned(), id)));
             }
             let mut revision = Revision { values, machines: BTreeMap::new() };
-            machines.into_iter().for_each(|(node, inputs)| set_inputs(&mut revision, &node, inputs));
+            for (node, inputs) in machines {
+                set_inputs(&mut revision, &node, inputs);
+            }
             revision
         };
         let (mut target, mut base, mut rollouts) =

@@ -1,5 +1,6 @@
 //! Finds declared values that nothing uses, which are mostly misspelled.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_runtime::suggest::{hint, near};
@@ -60,9 +61,9 @@ async fn config_names(
     let (mut names, mut fetched) = (BTreeSet::new(), known.clone());
     for text in assignments {
         let plan = read_plan(text)?;
-        if !fetched.contains_key(&plan.templates.digest) {
+        if let Entry::Vacant(place) = fetched.entry(plan.templates.digest) {
             let bytes = Fetcher::new(Some(bus.clone())).fetch(&plan.templates.reference).await.ok()?;
-            fetched.insert(plan.templates.digest, archive::read(&bytes).ok()?);
+            place.insert(archive::read(&bytes).ok()?);
         }
         let sources = check::read(&plan.contents, fetched.get(&plan.templates.digest)?).ok()?;
         let placeholders =

@@ -122,7 +122,7 @@ impl RolloutPhase {
             };
             match self.connections.ask_vault(ServiceRequest::Staged(secret.clone(), action)).await? {
                 ServiceReply::Version(version) => {
-                    expected.push(ExpectedInput::Secret { name: secret.name.clone(), version })
+                    expected.push(ExpectedInput::Secret { name: secret.name.clone(), version });
                 }
                 // It was replaced in the vault, and this rollout is about to be.
                 _ if is_given => return Err(MeshError::Changed(secret.name.clone())),
@@ -184,7 +184,7 @@ impl RolloutPhase {
         loop {
             match self.ask(node, expected, false).await? {
                 Some(ModuleHealth::Pending(_)) if began.elapsed() < limit => {
-                    sleep((began.elapsed() / 2).clamp(POLL / 5, POLL)).await
+                    sleep((began.elapsed() / 2).clamp(POLL / 5, POLL)).await;
                 }
                 health => return Ok(health),
             }

@@ -35,7 +35,7 @@ pub(crate) async fn start_staged_secrets(
                 }
                 // The vault's store was restored.
                 Some(last) if last.secrets.contains(secret) && last.state == Done => {
-                    direct.push((secret, StagingAction::Commit))
+                    direct.push((secret, StagingAction::Commit));
                 }
 
                 Some(last) if last.secrets.contains(secret) => {}

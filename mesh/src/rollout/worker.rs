@@ -168,12 +168,11 @@ impl RolloutPhase {
             .filter(|node| module.target.plan_of(node).is_some())
             .cloned()
             .collect();
-        let mut reported = match reported {
-            Some(reported) => reported,
-            None => {
-                let rows = read_entries(mesh, APPLIED, &format!("*.{}", esc(&self.module))).await?;
-                rows.iter().filter_map(|row| key::parts(&row.key).map(|[node, _]| node)).collect()
-            }
+        let mut reported = if let Some(reported) = reported {
+            reported
+        } else {
+            let rows = read_entries(mesh, APPLIED, &format!("*.{}", esc(&self.module))).await?;
+            rows.iter().filter_map(|row| key::parts(&row.key).map(|[node, _]| node)).collect()
         };
         let (online, removed) = (online(mesh, &asked).await?, removed_machines(state).await?);
         let roll = lock(&self.roll);
@@ -223,7 +222,9 @@ impl RolloutPhase {
             if let Some(ending) = is_over {
                 return self.conclude(ending).await;
             }
-            turns.into_iter().for_each(|(node, machine)| steps.start(self, node, machine));
+            for (node, machine) in turns {
+                steps.start(self, node, machine);
+            }
             if calling.is_terminated() {
                 let (pause, reported) =
                     (ROLL_CALL + Duration::from_millis(call.asked.len() as u64), call.reported.clone());
@@ -313,7 +314,7 @@ impl RolloutPhase {
             }
             Ending::Untried => {
                 self.end(|rollouts, _| {
-                    rollouts.roll_back("the machines that had to try it stayed offline".to_owned(), None)
+                    rollouts.roll_back("the machines that had to try it stayed offline".to_owned(), None);
                 })
                 .await
             }
@@ -417,7 +418,9 @@ fn turns(rollout: &ModuleRollout, progress: &mut Progress, steps: &Steps) -> Vec
         carried => (usize::from(carried.is_none() && !is_undone), machine.state),
     });
     others.truncate(limit.saturating_sub(steps.open.len() + placed.len()));
-    others.iter_mut().for_each(|(_, machine)| machine.is_restoring = is_undone);
+    for (_, machine) in &mut others {
+        machine.is_restoring = is_undone;
+    }
     placed.append(&mut others);
     placed.into_iter().map(|(node, machine)| (node.clone(), machine.clone())).collect()
 }

@@ -32,7 +32,9 @@ impl ServeMetrics {
         };
         let gauges = |name: &str, help: &str, label: &str, values: &[&str]| {
             let gauges = IntGaugeVec::new(Opts::new(name, help), &[label])?;
-            values.iter().for_each(|value| gauges.with_label_values(&[value]).set(0));
+            for value in values {
+                gauges.with_label_values(&[value]).set(0);
+            }
             registry.register(Box::new(gauges.clone())).map(|()| gauges)
         };
         Ok(Self {
@@ -71,7 +73,7 @@ impl ServeMetrics {
 
     pub(crate) fn refresh(&self, running: &RunningService) {
         let set = |gauges: &IntGaugeVec, label: &str, count: usize| {
-            gauges.with_label_values(&[label]).set(count.try_into().unwrap_or(i64::MAX))
+            gauges.with_label_values(&[label]).set(count.try_into().unwrap_or(i64::MAX));
         };
         let status = lock(&running.status).clone().ok().filter(|_| running.bus.is_connected());
         self.connected.set(running.bus.is_connected().into());

@@ -110,7 +110,7 @@ pub(crate) async fn run(
     });
     let mut tasks = Tasks::default();
     tasks.add("state", &service, async |service| service.keep_state().await);
-    tasks.add("members", &service, async |service| service.keep_members().await);
+    tasks.add("members", &service, async |service| Box::pin(service.keep_members()).await);
     tasks.add("joining", &service, async |service| service.let_machines_join().await);
     tasks.add("rollouts", &service, async |service| service.lead().await);
     tasks.add("survey", &service, async |service| service.watch_machines().await);

@@ -137,7 +137,9 @@ impl Service {
     async fn restore_access(&self) -> Result<(), MeshError> {
         restore_access(&self.connections.state, |stored| {
             let mut roll = self.roll();
-            stored.into_iter().for_each(|stored| roll.offer_access(stored));
+            if let Some(stored) = stored {
+                roll.offer_access(stored);
+            }
             roll.access.clone()
         })
         .await

@@ -98,7 +98,7 @@ impl MeshStatus {
                 "removed" if view.is_online => {
                     access = Some(format!(
                         "{node} was removed but is connected: run `quartermaster-mesh remove {node}`"
-                    ))
+                    ));
                 }
                 "online" | "offline" => drop(views.insert(node, view)),
                 "away" => drop(away.insert(node, view)),

@@ -1,4 +1,5 @@
 //! Rollouts of whole revisions, and changes that overlap.
+#![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::json;

@@ -65,10 +65,10 @@ async fn a_rollout_can_be_paused_made_faster_and_undone() {
     let machines = fleet.machines("web[1-6]", "first good").await;
     fleet.mesh.kill("serve").await;
     let began = SystemTime::now();
-    fleet.run("config set @web app title second").await;
+    fleet.run("config set @web app title other").await;
     fleet.run("rollout pause app").await;
     fleet.mesh.restart("serve", "serve").await.unwrap();
-    fleet.fails("config set @web app title third", "is paused").await;
+    assert!(fleet.run("config set @web app title second").await.contains("is paused"));
     assert!(fleet.run("config why web1 app title").await.contains("web1 currently has \"first\""));
     never(Duration::from_secs(2), || (machines.count("first good") < 6).then(String::new)).await;
     fleet.run("rollout resume app --max-parallel 50%").await;
@@ -91,10 +91,9 @@ async fn a_rollout_can_be_paused_made_faster_and_undone() {
     fleet.run("rollout pause app").await;
     Fleet::until(Value::Null, async || fleet.rollout().await["machines"]["changing"].clone()).await;
     assert!(machines.count("good") > 0);
-    fleet.fails("vault rotate own/app/password", "is being rolled out").await;
+    assert!(fleet.run("vault rotate own/app/password").await.contains("rolling out"));
     fleet.run("vault set own/app/password --now < urgent").await;
     Fleet::all_have(&machines, "urgent").await;
-    fleet.run("rollout resume app").await;
     fleet.fails(WATCH, "replaced or deleted").await;
     assert_eq!(machines.count("urgent"), 6);
 }

@@ -22,10 +22,10 @@ async fn no_state_is_better_than_the_truth() {
         Fleet::until((line, true), async || {
             (line, get(port, "/metrics", "").contains(&format!("\nquartermaster_mesh_{line}\n")))
         })
-        .await
+        .await;
     };
     let shows = async |team: &Team, states: [&str; 2]| {
-        Fleet::until(states.map(str::to_owned).to_vec(), async || team.states().await).await
+        Fleet::until(states.map(str::to_owned).to_vec(), async || team.states().await).await;
     };
     team.write_app("site", "${config:title} ${secret:key}", Value::Null);
     team.write_site("web[1-2]", "first");

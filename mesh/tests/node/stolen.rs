@@ -149,14 +149,23 @@ async fn the_keys_of_the_service_open_neither_the_vault_nor_the_groups() {
     Fleet::until("[]".to_owned(), async || fleet.run("vault keys --json").await).await;
     is_refused(old, "replaced or removed").await;
 
-    thief
+    // A declaration that it changes or deletes is written back.
+    let groups = fleet.run("group list").await;
+    let (stream, head) = (kv_stream(key::DECLARED), key::kv_subject(key::DECLARED, "state.of.the.mesh"));
+    let stored = thief
         .state
-        .client()
-        .request(key::kv_subject(key::DECLARED, "=40web"), r#"{"priority":0,"machines":["mine"]}"#.into())
+        .jetstream()
+        .get_stream(&stream)
+        .await
+        .unwrap()
+        .get_last_raw_message_by_subject(&head)
         .await
         .unwrap();
-    fleet.fails("group add web web3", "it is not signed").await;
-    let purge = format!("$JS.API.STREAM.PURGE.{}", kv_stream(key::DECLARED));
-    thief.state.client().request(purge, "".into()).await.unwrap();
-    fleet.fails("group add web web3", "an old version of @web").await;
+    let forged = String::from_utf8(stored.payload.to_vec()).unwrap().replace(r#"number\":"#, r#"number\":9"#);
+    assert_ne!(forged.as_bytes(), stored.payload);
+    for (subject, body) in [(head, forged), (format!("$JS.API.STREAM.PURGE.{stream}"), String::new())] {
+        thief.state.client().request(subject, body.into()).await.unwrap();
+        assert_eq!(fleet.run("group list").await, groups);
+    }
+    fleet.run("group add web web3").await;
 }

@@ -19,10 +19,11 @@ async fn three(team: &Team) -> EmulatedMachines {
 }
 
 /// The command for a vault with its own files.
-fn vault_in(team: &Team, folder: &str) -> String {
+async fn vault_in(team: &Team, folder: &str) -> String {
+    let (server, pin) = (team.servers(), team.json("init").await["pin"].as_str().unwrap().to_owned());
     team.sh(&format!("mkdir -p {folder}; cp -a mesh/vault/key {folder}"));
     format!(
-        "vault --store {folder}/store --key-file {folder}/key --audit {folder}/audit.jsonl --socket {folder}/admin.sock"
+        "vault --server {server} --pin {pin} --creds mesh/accounts/mesh-vault --store {folder}/store --key-file {folder}/key --audit {folder}/audit.jsonl --socket {folder}/admin.sock"
     )
 }
 
@@ -30,7 +31,7 @@ fn vault_in(team: &Team, folder: &str) -> String {
 async fn a_second_vault_with_a_local_store_waits() {
     let mut team = Team::running("").await;
     let machines = three(&team).await;
-    let line = vault_in(&team, "second");
+    let line = vault_in(&team, "second").await;
     team.sh("cp mesh/vault/store second");
     team.start("second", &line);
     team.logged("second", "waits as a standby").await;
@@ -78,14 +79,10 @@ async fn a_new_vault_accepts_all_members_by_itself() {
 async fn several_vaults_on_one_hashicorp_vault_work_together() {
     let (mut team, lab) = (Team::running("").await, KvLab::released());
     let token = private(team.dir.path(), "token", &lab.token("1h"));
-    let [one, other] = ["one", "other"].map(|name| {
-        format!(
-            "{} --kv {} --kv-mount {MOUNT} --kv-token-file {}",
-            vault_in(&team, name),
-            lab.address,
-            token.display()
-        )
+    let [one, other] = [vault_in(&team, "one").await, vault_in(&team, "other").await].map(|vault| {
+        format!("{vault} --kv {} --kv-mount {MOUNT} --kv-token-file {}", lab.address, token.display())
     });
+    team.kill("vault");
     team.start("vault", &one);
     let machines = three(&team).await;
     team.start("other", &other);

@@ -21,7 +21,7 @@ struct Installed {
 }
 
 impl Installed {
-    /// Does everything that docs/node.md asks for before the first start.
+    /// Does everything that docs/mesh-fixed.md asks for before the first start.
     fn new() -> Self {
         let package = package().to_str().unwrap().to_owned();
         let machine = Machine::boot();

@@ -108,7 +108,7 @@ impl VaultService {
                         && !at_once
                         && (version.is_none() || version != lock(&self.abandoned).get(&name).copied()) =>
                 {
-                    staged.extend(version.map(|version| (name, version)))
+                    staged.extend(version.map(|version| (name, version)));
                 }
                 _ if is_staged => {
                     staged.push((name.clone(), self.stage(&name, value).await?));

@@ -34,7 +34,10 @@ impl YamlNode {
             YamlValue::Float(number) => number.to_string(),
         };
         let written = text.get(self.source.offset..self.source.offset.saturating_add(self.source.length));
-        if let Some(written) = written.map(str::trim).filter(|written| !written.eq_ignore_ascii_case(&usual))
+        // An anchor or a tag may come first.
+        if let Some(written) = written
+            .and_then(|written| written.split_whitespace().next_back())
+            .filter(|written| !written.eq_ignore_ascii_case(&usual))
         {
             self.value = YamlValue::Text(written.to_owned());
         }

@@ -148,7 +148,7 @@ impl<'t> TreeBuilder<'t> {
             }
             YamlEvent::Alias(anchor) => match self.copy(&anchor, place)? {
                 YamlNode { value: YamlValue::Text(text), .. } if self.needs_key() => {
-                    self.set_key(text, false, place)
+                    self.set_key(text, false, place);
                 }
                 node => self.add_node(node, None)?,
             },
