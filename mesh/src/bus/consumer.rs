@@ -11,7 +11,7 @@ use async_nats::{HeaderMap, Message, Subscriber};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::Bus;
@@ -20,8 +20,8 @@ use crate::wire::accounts::Account;
 use crate::wire::misdirected::{BROKER_HEADERS, is_broker_answer};
 use crate::wire::{accounts, key};
 
-/// The consumer is considered lost after two missed heartbeats.
-const SILENCE_LIMIT: Duration = Duration::from_secs(11);
+/// A consumer is considered lost after two missed heartbeats and this.
+const LATE: Duration = Duration::from_secs(1);
 /// Timeout for the next entry of [`read_all`].
 const NEXT_LIMIT: Duration = Duration::from_secs(10);
 
@@ -121,7 +121,7 @@ async fn begin(
         deliver_policy: policy,
         ack_policy: AckPolicy::None,
         filter_subject: filter.clone(),
-        idle_heartbeat: HEARTBEAT,
+        idle_heartbeat: heartbeat(bus, target),
         inactive_threshold: INACTIVE,
         flow_control: bus.paces(target),
         max_deliver: 1,
@@ -129,20 +129,47 @@ async fn begin(
         num_replicas: 1,
         ..push::Config::default()
     };
-    let jetstream = bus.jetstream();
+    let is_machine = matches!(bus.account(), Account::Provisioner { .. } | Account::Engine { .. });
+    let jetstream = || {
+        let mut jetstream = bus.jetstream().clone();
+        jetstream.set_timeout(super::JETSTREAM_TIMEOUT + bus.patience.extra());
+        jetstream
+    };
     let create = async || {
-        let created = jetstream.create_consumer_strict_on_stream(config.clone(), stream).await;
+        let began = Instant::now();
+        let created = jetstream().create_consumer_strict_on_stream(config.clone(), stream).await;
+        if is_machine && bus.is_connected() {
+            bus.patience.note(began.elapsed());
+        }
         created
             .map(|consumer| consumer.cached_info().num_pending)
             .map_err(|error| ConsumerError::from(error.kind()))
     };
-    let mut pending = create().await;
-    if pending == Err(ConsumerError::Taken) {
+    let replace = async {
+        let pending = create().await;
+        if pending != Err(ConsumerError::Taken) {
+            return pending;
+        }
         // The consumer is left over from a lost connection or an earlier run. If it stays, the next attempt says so.
-        let _ = jetstream.delete_consumer_from_stream(name, stream).await;
-        pending = create().await;
+        let _ = jetstream().delete_consumer_from_stream(name, stream).await;
+        create().await
+    };
+    // No reply comes over a new connection. A request that is made without one is sent over the next.
+    let mut connects = bus.connects();
+    connects.mark_unchanged();
+    tokio::select! {
+     pending = replace => Ok((inbox, pending?)),
+     _ = connects.changed(), if is_machine && bus.is_connected() => Err(ConsumerError::Unreadable),
     }
-    Ok((inbox, pending?))
+}
+
+/// The interval of an idle consumer's heartbeats. Every machine that has joined follows the registry, which rarely changes.
+fn heartbeat(bus: &Bus, target: &StreamFilter) -> Duration {
+    if bus.feed.is_some() && target.stream == accounts::kv_stream(key::REGISTRY) {
+        6 * HEARTBEAT
+    } else {
+        HEARTBEAT
+    }
 }
 
 pub(super) type SendResult = Result<(), mpsc::error::SendError<StreamEvent>>;
@@ -160,7 +187,7 @@ async fn listen(
     let mut last = 0;
     loop {
         let next = tokio::select! {
-            next = timeout(SILENCE_LIMIT, inbox.next()) => next,
+            next = timeout(2 * heartbeat(bus, target) + LATE + bus.patience.extra(), inbox.next()) => next,
             _ = connects.changed() => return out.send(StreamEvent::Lost).await,
             () = out.closed() => return Ok(()),
         };
@@ -200,8 +227,11 @@ pub(crate) async fn read_all(
     let (mut found, mut length) = (Vec::new(), 0);
     for number in 1..=pending.min(most) {
         let entry = loop {
-            let next =
-                timeout(NEXT_LIMIT, inbox.next()).await.ok().flatten().ok_or(ConsumerError::Unreadable)?;
+            let next = timeout(NEXT_LIMIT + bus.patience.extra(), inbox.next())
+                .await
+                .ok()
+                .flatten()
+                .ok_or(ConsumerError::Unreadable)?;
             match delivered(bus, next).await {
                 Delivered::Entry { sequence, entry } if sequence == number => break entry,
                 Delivered::Stuck => return Box::pin(read_all(bus, target, policy, most, limit)).await,
@@ -221,7 +251,6 @@ pub(crate) async fn read_all(
     Ok(found)
 }
 
-/// Heartbeat interval of an idle consumer.
 const HEARTBEAT: Duration = Duration::from_secs(5);
 /// Time after which the broker deletes a consumer without subscribers.
 const INACTIVE: Duration = Duration::from_secs(30);

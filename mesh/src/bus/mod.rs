@@ -8,6 +8,7 @@ pub mod entries;
 mod feed;
 pub(crate) mod login;
 pub(crate) mod membership;
+mod patience;
 pub(crate) mod request;
 pub mod seen;
 
@@ -86,6 +87,7 @@ pub struct Bus {
     is_unpaced: Arc<AtomicBool>,
     /// The last version of a broker that was logged as too old.
     old_broker: Arc<Mutex<String>>,
+    patience: Arc<patience::Patience>,
 }
 
 /// Publishes the state of the connection.
@@ -189,6 +191,7 @@ impl Bus {
             has_jwt,
             is_unpaced: Arc::default(),
             old_broker: Arc::default(),
+            patience: Arc::default(),
         })
     }
 

@@ -95,12 +95,20 @@ async fn traffic(mesh: &FleetMesh) -> f64 {
     mesh.broker_figure("/varz", "in_bytes").await + mesh.broker_figure("/varz", "out_bytes").await
 }
 
-/// Starts the machines from `web1`, each process after those of the last one have joined.
+/// Starts the machines from `web1`, each process when the earlier ones have their files. Returns when all have joined.
 async fn start_machines(mesh: &mut FleetMesh, count: usize) -> Result<EmulatedMachines, StageError> {
     let token = mesh.run(&format!("invite web[1-{count}]")).await?;
     std::fs::write(mesh.dir.join(INVITATION), token).map_err(StageError::setup("the invitation"))?;
     let names: Vec<_> = (1..=count).map(|number| format!("web{number}")).collect();
-    for (first, some) in (1..).step_by(PER_PROCESS).zip(names.chunks(PER_PROCESS)) {
+    for (first, some) in (1_usize..).step_by(PER_PROCESS).zip(names.chunks(PER_PROCESS)) {
+        let earlier = EmulatedMachines::elsewhere(
+            &mesh.dir,
+            names.get((first - 1).saturating_sub(PER_PROCESS)..first - 1).unwrap_or_default(),
+        );
+        until(mesh, "the machines did not get their files", || {
+            earlier.count("first good") == earlier.folders.len()
+        })
+        .await?;
         let mut command = Command::new(std::env::current_exe().map_err(StageError::setup("the machines"))?);
         command
             .args(["bench-mesh", "--run-machines", &format!("web[{first}-{}]", first + some.len() - 1)])

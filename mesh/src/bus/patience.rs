@@ -1,0 +1,51 @@
+//! Makes a machine wait longer while its brokers are slow.
+//!
+//! A cluster creates consumers one after the other. When thousands of machines start, fixed timeouts would make all of them give
+//! up, delete their consumers and ask again, so that none ever gets one.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::lock;
+
+/// A request that takes longer shows that the brokers are busy.
+const SLOW: Duration = Duration::from_secs(2);
+const MAX_EXTRA: Duration = Duration::from_mins(1);
+/// How long a slow request is remembered.
+const MEMORY: Duration = Duration::from_mins(3);
+
+/// The time to add to timeouts, and when it was set.
+#[derive(Debug, Default)]
+pub(super) struct Patience(Mutex<Option<(Duration, Instant)>>);
+
+impl Patience {
+    pub fn extra(&self) -> Duration {
+        lock(&self.0).filter(|(_, since)| since.elapsed() < MEMORY).map_or(Duration::ZERO, |(extra, _)| extra)
+    }
+
+    /// Records how long a request took until its reply or its timeout.
+    pub fn note(&self, took: Duration) {
+        if took > SLOW {
+            let extra = (2 * took).min(MAX_EXTRA).max(self.extra());
+            *lock(&self.0) = Some((extra, Instant::now()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn timeouts_grow_with_slow_requests_and_return() {
+        let patience = Patience::default();
+        for (took, extra) in [(1, 0), (5, 10), (3, 10), (15, 30), (35, 60), (1, 60)] {
+            patience.note(Duration::from_secs(took));
+            assert_eq!(patience.extra().as_secs(), extra);
+        }
+        tokio::time::advance(MEMORY).await;
+        assert_eq!(patience.extra(), Duration::ZERO);
+    }
+}
