@@ -272,15 +272,13 @@ pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicN
                 BucketEvent::Deleted(key) if pins.is_empty() => {
                     drop(Kind::from_name(&key).and_then(|kind| entries.remove(&kind)));
                 }
-                BucketEvent::Loaded => is_complete = true,
+                // Its entries are signed, so those of a bucket that was restored or is being written back can be used.
+                BucketEvent::Loaded | BucketEvent::Held { .. } => is_complete = true,
                 BucketEvent::NoBucket if entries.is_empty() => {
                     is_complete = false;
                     node.set_registry(RegistryView::unknown(MissingReason::NoBucket));
                 }
-                BucketEvent::Deleted(_)
-                | BucketEvent::NoBucket
-                | BucketEvent::Held { .. }
-                | BucketEvent::Outdated(_) => {}
+                BucketEvent::Deleted(_) | BucketEvent::NoBucket | BucketEvent::Outdated(_) => {}
             }
         }
         if is_complete {

@@ -121,6 +121,10 @@ pub(crate) struct Access {
     pub list: AccessList,
     /// By the accounts' names.
     pub accounts: BTreeMap<String, String>,
+    /// That of the machines' account, issued a second earlier. A broker ignores a JWT that it has, so this one goes first to make it
+    /// check its connections again.
+    #[serde(default)]
+    pub earlier: Option<String>,
 }
 
 impl Access {

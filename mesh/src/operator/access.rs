@@ -102,7 +102,11 @@ impl OwnBroker {
     fn access(&self) -> Access {
         let list = self.settings.access.clone();
         let accounts = ACCOUNTS.map(|name| (name.to_owned(), self.account(name, list.updated.max(1))));
-        Access { accounts: accounts.into(), list }
+        Access {
+            accounts: accounts.into(),
+            earlier: Some(self.account("mesh", (list.updated - 1).max(1))),
+            list,
+        }
     }
 
     /// Changes the list on the broker by compare-and-swap, together with what only this folder knows. The brokers then close the

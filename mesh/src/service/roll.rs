@@ -284,6 +284,23 @@ impl Service {
         }
     }
 
+    /// Makes the brokers close the connections of revoked keys. They can miss one that is made while they get the revocation.
+    pub(super) async fn recheck_connections(&self) -> Result<(), MeshError> {
+        let newest = self.roll().newest_access().cloned();
+        let (Some(system), Some(access)) = (&self.system, newest) else { return Ok(()) };
+        let jwts = account_jwts(system, &self.settings.account).await?;
+        if jwts.iter().any(|jwt| {
+            unverified_claims::<Value>(jwt).get("iat").and_then(Value::as_i64) > Some(access.list.updated)
+        }) {
+            return Ok(());
+        }
+        tracing::warn!("a machine that was removed is connected, so the revoked keys are sent again");
+        let mut earlier = access.clone();
+        earlier.accounts = earlier.earlier.take().map(|jwt| ("mesh".to_owned(), jwt)).into_iter().collect();
+        send_accounts(system, &earlier).await?;
+        send_accounts(system, &access).await
+    }
+
     async fn send_if_older(&self, system: &Bus) -> Result<(), MeshError> {
         let jwts = account_jwts(system, &self.settings.account).await?;
         let issued: BTreeSet<_> = jwts

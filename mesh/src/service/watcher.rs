@@ -26,6 +26,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PER_MACHINE: Duration = Duration::from_millis(5);
 /// Number of machines that are asked at once to fetch a secret.
 const AT_ONCE: usize = 16;
+/// How often the brokers are made to check their connections while a removed machine has one.
+const RECHECK_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Memory {
@@ -34,6 +36,8 @@ struct Memory {
     /// The ephemeral machines that were forgotten in the last round. The other services have seen their markers by now.
     forgotten: Vec<String>,
     connection: u64,
+    /// When the brokers were last made to check their connections.
+    rechecked: Option<Instant>,
 }
 
 impl Service {
@@ -77,6 +81,10 @@ impl Service {
         status: &MeshStatus,
         memory: &mut Memory,
     ) -> Result<(), MeshError> {
+        if status.has_intruder && memory.rechecked.is_none_or(|at| at.elapsed() > RECHECK_EVERY) {
+            memory.rechecked = Some(Instant::now());
+            self.recheck_connections().await?;
+        }
         let state = &self.connections.state;
         for node in memory.forgotten.drain(..) {
             if !self.roll().members.contains_key(&node) {

@@ -60,6 +60,9 @@ pub(crate) struct MeshStatus {
     pub rollouts: Vec<RolloutView>,
     /// [`Self::SERVICES`], each with its problem if it has one.
     pub services: BTreeMap<&'static str, Option<String>>,
+    /// A machine that was removed is connected.
+    #[serde(skip)]
+    pub has_intruder: bool,
     /// The machines that should work.
     #[serde(skip)]
     pub views: BTreeMap<String, MachineView>,
@@ -105,6 +108,7 @@ impl MeshStatus {
                 _ => {}
             }
         }
+        let has_intruder = access.is_some();
         let pending = read_entries(state, MEMBERS, "pending.*").await?;
         machines.insert("pending", pending.iter().filter(|row| row.value.is_some()).count());
         if needs_controller(state).await? {
@@ -139,6 +143,7 @@ impl MeshStatus {
             findings,
             rollouts,
             services,
+            has_intruder,
             views,
             away,
         }

@@ -121,3 +121,22 @@ async fn an_export_and_the_keys_are_enough_after_a_total_loss() {
         (vec![false], "first")
     );
 }
+
+#[tokio::test]
+async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    drop(team.machines("web1", "first").await);
+    team.kill("");
+    team.sh("rm -rf mesh/broker");
+    team.start_brokers();
+    // This creates the buckets, and leaves the registry empty.
+    team.until("group list").await;
+    let machine = team.machines_in("machines", "web1", "").await;
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    team.start("serve", "serve --state-dir serve");
+    team.ok("config set @web app title second").await;
+    Fleet::all_have(&machine, "second").await;
+}
