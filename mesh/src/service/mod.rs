@@ -3,6 +3,7 @@
 //! Its state is on the broker, so several can run at once; one of them is the `leader`. It has neither the controller's key nor any
 //! secret of the vault.
 
+mod feed;
 mod joining;
 mod keeper;
 mod leader;
@@ -111,6 +112,7 @@ pub(crate) async fn run(
     let mut tasks = Tasks::default();
     tasks.add("state", &service, async |service| service.keep_state().await);
     tasks.add("members", &service, async |service| Box::pin(service.keep_members()).await);
+    tasks.add("feed", &service, async |service| service.keep_feed().await);
     tasks.add("joining", &service, async |service| service.let_machines_join().await);
     tasks.add("rollouts", &service, async |service| service.lead().await);
     tasks.add("survey", &service, async |service| service.watch_machines().await);

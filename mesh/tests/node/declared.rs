@@ -129,6 +129,11 @@ async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     team.write_site("web1", "first");
     team.ok("apply site").await;
     drop(team.machines("web1", "first").await);
+    Fleet::until(true, async || {
+        std::fs::read(team.at("serve/registry.json")).is_ok_and(|kept| kept.len() > 2)
+            && team.at("serve/archives").exists()
+    })
+    .await;
     team.kill("");
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
@@ -139,4 +144,18 @@ async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     team.start("serve", "serve --state-dir serve");
     team.ok("config set @web app title second").await;
     Fleet::all_have(&machine, "second").await;
+}
+
+#[tokio::test]
+async fn a_copy_for_machines_that_stays_behind_is_created_again() {
+    let fleet = Fleet::with_app(1, Value::Null).await;
+    let service = fleet.broker().service().connect(false).await.unwrap();
+    let mut copy = service.mesh.jetstream().get_stream("mesh-machines").await.unwrap();
+    while copy.info().await.unwrap().state.messages < 2 {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    copy.purge().await.unwrap();
+    let log = || std::fs::read_to_string(fleet.mesh.dir.join("serve.log")).unwrap();
+    Fleet::until(true, async || log().contains("is created again")).await;
+    fleet.machines("web1", "first good").await;
 }
