@@ -252,7 +252,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     }
     match follow_active(&operator, &done, &desired.modules(), folder.json, out).await? {
         Exit::Success => arrival(&operator, args, &desired, &done).await,
-        exit => Ok(exit),
+        failure => Ok(failure),
     }
 }
 

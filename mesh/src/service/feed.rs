@@ -35,19 +35,20 @@ impl Service {
 
     /// `stalled` has the last sequence number of a copy that lacks an entry, and since when it is the last.
     async fn check_feed(&self, stalled: &mut Option<(u64, Instant)>) -> Result<(), MeshError> {
-        let (mesh, lost) = (&self.connections.mesh, || MeshError::NoAnswer(MACHINES.to_owned()));
+        let (mesh, no_answer) = (&self.connections.mesh, || MeshError::NoAnswer(MACHINES.to_owned()));
         if has_last_entry(mesh, ASSIGNMENTS).await? && has_last_entry(mesh, CONFIG).await? {
             *stalled = None;
             return Ok(());
         }
-        let last = stream(mesh, MACHINES).await?.get_info().await.map_err(|_| lost())?.state.last_sequence;
+        let last =
+            stream(mesh, MACHINES).await?.get_info().await.map_err(|_| no_answer())?.state.last_sequence;
         stalled.take_if(|(known, _)| *known != last);
         if stalled.get_or_insert_with(|| (last, Instant::now())).1.elapsed() > STALL_LIMIT {
             *stalled = None;
             tracing::warn!(
                 "the broker no longer copies entries for the machines, so their stream is created again"
             );
-            mesh.jetstream().delete_stream(MACHINES).await.map_err(|_| lost())?;
+            mesh.jetstream().delete_stream(MACHINES).await.map_err(|_| no_answer())?;
             prepare_service(&self.connections, self.settings.replicas).await?;
         }
         Ok(())
