@@ -2,7 +2,7 @@
 //!
 //! It is one record on the broker, the [`Head`], which is changed by compare-and-swap. The head contains the signed
 //! [`Declaration`], which names its large parts by their digests: the groups, and the [`ModuleRevisions`] of each module. The
-//! [`StateStore`] reads and writes them, and keeps a copy from which it repairs a broker that has lost them. [`deliver`] makes the
+//! [`StateStore`] reads and writes them, and keeps a copy from which it repairs a broker that has lost them. [`deliver()`] makes the
 //! entries of machines match, without the controller's key and as often as necessary.
 
 mod copy;
