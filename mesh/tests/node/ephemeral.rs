@@ -22,7 +22,7 @@ async fn joins(team: &Team, name: &str) -> bool {
 
 #[tokio::test]
 async fn only_the_name_of_an_ephemeral_machine_that_stays_away_is_reused() {
-    let team = with_app("--reuse-after 5s", "web[1-4]").await;
+    let team = with_app("--reuse-after 10s", "web[1-4]").await;
     let gone = [
         team.machines_in("machines", "web[1-2]", "--ephemeral").await,
         team.machines("web3", "first good").await,
@@ -43,7 +43,7 @@ async fn only_the_name_of_an_ephemeral_machine_that_stays_away_is_reused() {
 
 #[tokio::test]
 async fn a_machine_that_stays_away_is_forgotten() {
-    let team = with_app("--reuse-after 2s --forget-after 2s", "web[1-2]").await;
+    let mut team = with_app("--reuse-after 10s --forget-after 10s", "web[1-2]").await;
     let (gone, _stays) = (
         team.machines_in("machines", "web1", "--ephemeral").await,
         team.machines("web2", "first good").await,
@@ -57,7 +57,8 @@ async fn a_machine_that_stays_away_is_forgotten() {
         Fleet::until((line, false), async || (line, team.ok(line).await.contains("web1"))).await;
     }
     team.ok("status --fail-on any").await;
-    // It was only switched off.
+    // It was only switched off. Its logins now last the usual time.
+    team.start("serve", "serve --state-dir serve");
     team.ok(&format!("join --dir machines/web1 < {}", team.ok("invite web1 --ephemeral").await)).await;
     team.ok("vault set own/app/key < better").await;
     team.machines("web1", "first better").await;

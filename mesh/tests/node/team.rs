@@ -131,9 +131,9 @@ async fn the_oldest_broker_in_the_manual_runs_a_mesh() {
     team.write("key", "good");
     team.until("apply site --secret own/app/key=key").await;
     let machines = team.machines("web[1-2]", "first good").await;
-    team.ok("remove web2").await;
+    team.until("remove web2").await;
     team.write_site("web[1-2]", "second");
-    team.ok("apply site --wait").await;
+    team.until("apply site --wait").await;
     assert_eq!(machines.files(), ["second good", "first good"]);
 }
 

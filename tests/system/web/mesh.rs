@@ -40,6 +40,8 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     for (width, height, scheme) in [(1280, 900, "light"), (360, 740, "dark")] {
         browser.looks(width, height, scheme).await;
         browser.go(&format!("http://127.0.0.1:{port}/")).await;
+        // The page is not reloaded while text is selected.
+        browser.value("getSelection().selectAllChildren(document.querySelector('.where'))").await;
         let barriers = browser.barriers(&axe).await;
         assert!(barriers.is_empty(), "{barriers:#?}");
     }

@@ -49,8 +49,9 @@ impl TestRequests {
                         format!("{name}={}", String::from_utf8_lossy(value.as_bytes()))
                     }
                     ValueState::Missing(why) => format!("{name} {}", why.name()),
-                    ValueState::Refused { reason, retry_at } => {
-                        format!("{name} refused {reason} until {}", retry_at.unwrap().seconds())
+                    ValueState::Refused { reason, retry_at: None } => format!("{name} refused {reason}"),
+                    ValueState::Refused { reason, retry_at: Some(at) } => {
+                        format!("{name} refused {reason} until {}", at.seconds())
                     }
                     ValueState::Unproven(reason) => format!("{name} unproven {reason}"),
                     other @ ValueState::Here(_) => panic!("{other:?}"),
@@ -320,7 +321,7 @@ fn a_value_that_is_older_than_what_an_earlier_run_used_is_not_taken() {
 }
 
 #[test]
-fn a_vault_that_does_not_know_the_machine_is_asked_again_soon_and_what_is_held_serves() {
+fn a_vault_that_does_not_know_the_machine_is_asked_again_soon_and_an_old_value_is_reported() {
     let mut drive = TestRequests::new(&[A]);
     drive.answer(VaultReply::Unproven("why".to_owned()));
     drive.check(&[ASK], &["own/forge/a unproven why"]);
@@ -329,5 +330,5 @@ fn a_vault_that_does_not_know_the_machine_is_asked_again_soon_and_what_is_held_s
     drive.value("x", 1);
     drive.changed(2);
     drive.answer(VaultReply::Unproven("why".to_owned()));
-    drive.check(&[ASK], &["own/forge/a=x"]);
+    drive.check(&[ASK], &["own/forge/a=x", "own/forge/a refused why"]);
 }
