@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::setup::prepare_bound;
 use super::{OwnBroker, prepare_service, publish_archive, register};
-use crate::bus::entries::{get, read_entries};
+use crate::bus::entries::{get, read_entries, serial_after};
 use crate::bus::login::Connections;
 use crate::error::MeshError;
 use crate::members::needs_controller;
@@ -16,6 +16,10 @@ use crate::wire::registry::{RegistryEntry, ValueSource};
 
 /// How often, and with what pause, a command asks for a `serve` that may be connecting to a restarted broker.
 const SERVE_TRIES: usize = 12;
+/// The same after the state was written back, while [`RESTORED_LATELY`] lasts.
+const RESTORED_TRIES: usize = 80;
+/// For this many milliseconds after that, a `serve` may still bring a newer state than that of an operator's copy.
+const RESTORED_LATELY: u64 = 20_000;
 const SERVE_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) struct Operator {
@@ -64,11 +68,17 @@ impl Operator {
 
     /// Call this before a change. It lets `serve` write back what the broker may just have lost.
     pub async fn catch_up(&self) -> Result<(), MeshError> {
-        for _ in 0..if self.has_missed_serve.get() { 0 } else { SERVE_TRIES } {
+        for tries in 0..if self.has_missed_serve.get() { 0 } else { RESTORED_TRIES } {
+            // A broker that has lost everything doesn't know that there is a `serve`.
+            let is_restored =
+                serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY);
             if self.connections.has_service().await
-                || get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none()
+                || (!is_restored && get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none())
             {
                 return self.revoke_leftovers().await;
+            }
+            if tries >= SERVE_TRIES && !is_restored {
+                break;
             }
             tokio::time::sleep(SERVE_PAUSE).await;
         }

@@ -122,7 +122,33 @@ async fn an_export_and_the_keys_are_enough_after_a_total_loss() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_older_copy_waits_for_serve_after_a_total_loss() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    team.copy_keys("other");
+    team.ok("config list --site other").await;
+    team.ok("config set web1 app title second").await;
+    team.until("status --fail-on services").await;
+
+    team.kill("");
+    team.sh("rm -rf mesh/broker");
+    team.start_brokers();
+    team.until("config list --site other").await;
+    let changes = ["one", "two"].map(|key| team.run(&format!("config set web1 app {key} x --site other")));
+    let start = async {
+        tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+        team.start("serve", "serve --state-dir serve");
+    };
+    let (changes, ()) = tokio::join!(join_all(changes), start);
+    assert!(changes.iter().all(|change| change.code == Some(0)), "{changes:?}");
+    let values = team.ok("config list").await;
+    assert!(["second", "one", "two"].iter().all(|word| values.contains(word)), "{values}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     let mut team = Team::running("").await;
     team.write_app("site", "${config:title}", Value::Null);
