@@ -33,6 +33,7 @@ nav:
       - rules.md
       - certificates.md
       - helpers.md
+      - admission.md
       - renewal.md
       - watching.md
       - control.md

@@ -21,6 +21,7 @@ const HOSTS: usize = 50_000;
 fn settings() -> RosterSettings {
     let minute = Duration::from_mins(1);
     RosterSettings {
+        max_pending: 1000,
         confirm_within: Duration::from_mins(2),
         queue: HOSTS,
         in_flight: 128,

@@ -264,6 +264,15 @@ groups:
           summary: '{{ $labels.instance }} has slowed down or stopped renewal'
           description: 'Servers did not serve again after their call, or the helper fails. `quartermaster status` names the cause.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
+      - alert: QuartermasterPendingAfterCall
+        expr: 'quartermaster_hosts_pending_after_call > 0'
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} has called back a server that is now pending'
+          description: 'The server is out of service, because it has not shown the host key to which its name is bound. Renewal has stopped.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpendingaftercall'
       - alert: QuartermasterDuplicates
         expr: 'increase(quartermaster_duplicates_total[30m]) > 0'
         for: 0m

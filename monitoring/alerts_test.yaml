@@ -780,6 +780,26 @@ tests:
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
   - interval: 1m
     input_series:
+      - series: 'quartermaster_hosts_pending_after_call{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuartermasterPendingAfterCall
+        exp_alerts: []
+      - eval_time: 80m
+        alertname: QuartermasterPendingAfterCall
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 has called back a server that is now pending'
+              description: 'The server is out of service, because it has not shown the host key to which its name is bound. Renewal has stopped.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpendingaftercall'
+  - interval: 1m
+    input_series:
       - series: 'quartermaster_duplicates_total{instance="prov1", job="quartermaster", site="lab"}'
         values: '0x70 1x40'
     alert_rule_test:

@@ -24,6 +24,7 @@ pub mod metrics;
 pub mod link;
 pub mod vault;
 
+pub mod admission;
 pub mod claim;
 pub mod election;
 pub mod service;

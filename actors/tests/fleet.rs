@@ -47,6 +47,7 @@ struct Site {
 
 fn roster() -> RosterSettings {
     RosterSettings {
+        max_pending: 1000,
         confirm_within: Duration::from_mins(2),
         queue: 50_000,
         in_flight: 16,

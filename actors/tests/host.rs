@@ -67,6 +67,7 @@ impl Handler<CycleReport> for Owner {
         self.note(match report.event {
             CycleEvent::Silent => Told::Silent,
             CycleEvent::Answered => Told::Answered,
+            CycleEvent::Admitted => return,
             CycleEvent::Ended(end) => Told::Finished(end.outcome.label()),
         });
     }

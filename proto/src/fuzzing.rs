@@ -12,6 +12,7 @@ use crate::choria::agents::{
 };
 use crate::choria::envelope::{self, OpenReply};
 use crate::choria::event::{self, EventFormat};
+use crate::choria::evidence::{AdmissionFacts, EVIDENCE_FACT, FreshKey, INVITATION_FACT, MachineKey};
 use crate::choria::identity::Identity;
 use crate::choria::ksuid::Ksuid;
 use crate::choria::{discovery, pem, rpc, subject, token, version};
@@ -30,7 +31,7 @@ pub use signing::{signed_names, signing_requests};
 pub type Body = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const BODIES: [Body; 19] = [
+pub const BODIES: [Body; 20] = [
     ("open_request", open_request),
     ("open_reply", open_reply),
     ("rpc_payload", rpc_payload),
@@ -43,6 +44,7 @@ pub const BODIES: [Body; 19] = [
     ("signing_requests", signing_requests),
     ("signed_names", signed_names),
     ("pem_blocks", pem_blocks),
+    ("evidence", evidence),
     ("provider_reply", provider_reply),
     ("provider_request", provider_request),
     ("provider_schema", provider_schema),
@@ -166,6 +168,33 @@ pub fn helper_reply(bytes: &[u8]) {
     match helper::decode_reply(bytes) {
         Ok(reply) => drop(format!("{reply:?}")),
         Err(error) => assert_printable(&error),
+    }
+}
+
+/// An inventory loses the two facts of admission and nothing else, and only the key that has signed can come of its evidence.
+/// The bytes are also tried as the signature of evidence that is otherwise right.
+pub fn evidence(bytes: &[u8]) {
+    let (Ok(text), Ok(name)) = (std::str::from_utf8(bytes), Identity::parse("web1.example.net")) else {
+        return;
+    };
+    let fresh = FreshKey::of_ed25519(&[7; 32]);
+    let statement = format!("{} {name}", fresh.as_str());
+    let signed = serde_json::json!({"facts": {EVIDENCE_FACT: {"kind": "ssh", "statement": statement, "signature": text}}});
+    for text in [text.to_owned(), signed.to_string()] {
+        let Ok(mut inventory) = serde_json::value::RawValue::from_string(text.clone()) else { continue };
+        match AdmissionFacts::take_from(&mut inventory).verify(&name, &fresh) {
+            Ok(key) => {
+                assert!(MachineKey::parse(&key.to_string()).is_some() && text.contains("SSH SIGNATURE"));
+            }
+            Err(error) => assert_printable(&error),
+        }
+        let parse = serde_json::from_str::<serde_json::Value>;
+        if let (Ok(mut before), true) = (parse(&text), text.contains("\"quartermaster_")) {
+            if let Some(facts) = before.get_mut("facts").and_then(|facts| facts.as_object_mut()) {
+                facts.retain(|name, _| name != EVIDENCE_FACT && name != INVITATION_FACT);
+            }
+            assert_eq!(parse(inventory.get()).ok(), Some(before));
+        }
     }
 }
 

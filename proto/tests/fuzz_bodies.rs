@@ -44,6 +44,12 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds.extend(exchange.lines().filter_map(|line| line.get(2..)).map(|line| line.as_bytes().to_vec()));
     seeds.extend(PROVIDER_SEEDS.map(|text| text.as_bytes().to_vec()));
     seeds.push(exchange.into_bytes());
+    for kind in ["ed25519", "rsa", "ecdsa"] {
+        let evidence = vector(&format!("evidence-{kind}.json"));
+        let fact = &serde_json::from_str::<serde_json::Value>(&evidence).unwrap()["quartermaster_evidence"];
+        seeds.push(fact["signature"].as_str().unwrap().into());
+        seeds.push(format!(r#"{{"facts":{evidence},"version":"1"}}"#).into_bytes());
+    }
     seeds.extend(hex::decode(SIGNED_NAMES));
     seeds
 }

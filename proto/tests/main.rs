@@ -1,6 +1,7 @@
 //! Tests parsers and encoders with recorded messages and random input. One program for all files is much faster to build.
 #![cfg(test)]
 
+mod evidence;
 mod fuzz_bodies;
 mod helper_vectors;
 mod hostile;

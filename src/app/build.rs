@@ -130,6 +130,8 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
     };
+    let shared =
+        config.staging.shared.then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link)));
     let rollout = Rollout::new(RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
@@ -139,10 +141,8 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         is_partial: config.cluster.mode != ClusterMode::Off && !config.staging.shared,
         token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
         instance: Arc::new(instance),
-        shared: config
-            .staging
-            .shared
-            .then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link))),
+        admissions: rollout::admissions(config, shared.as_ref(), &journal, &recorder),
+        shared,
         servers: config.fleet.is_some().then(|| {
             Arc::new(FleetLogin {
                 links,

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use futures::future::BoxFuture;
+use quartermaster_actors::admission::{AdmissionBucket, Admissions};
+use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle};
+use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::OwnCredential;
 use quartermaster_actors::rollout::{InstancePort, SharedStore};
 use quartermaster_actors::rules::Rules;
@@ -114,6 +117,19 @@ pub(super) fn shared_store(config: &Config, link: &LinkHandle) -> SharedStore {
     }
 }
 
+/// `None` without a section `admission`.
+pub(super) fn admissions(
+    config: &Config,
+    shared: Option<&SharedStore>,
+    journal: &JournalHandle,
+    recorder: &Recorder,
+) -> Option<Arc<Admissions>> {
+    let (settings, clock) = (config.admission.clone()?, Arc::new(quartermaster_runtime::clock::now));
+    let bucket = shared
+        .map(|shared| AdmissionBucket::new(shared.link.clone(), shared.bucket.clone(), &settings.secret));
+    Some(Arc::new(Admissions::new(settings, bucket, journal.clone(), recorder.clone(), clock)))
+}
+
 /// Inode, size and time of the last change of a file.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 /// The stamps of all files, and the digest of the rules.
@@ -143,6 +159,7 @@ impl RevisionDigest {
                 "monitor_port",
                 "logfile",
                 "web",
+                "admission",
             ] {
                 settings.remove(key);
             }

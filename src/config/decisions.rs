@@ -12,7 +12,7 @@ use super::keys::Config;
 const RECORD: &str = "issued-certificates.jsonl";
 
 impl Config {
-    fn folder(&self) -> PathBuf {
+    pub(super) fn folder(&self) -> PathBuf {
         self.yaml_file.parent().unwrap_or_else(|| Path::new("/")).to_owned()
     }
 

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
+use quartermaster_actors::admission::AdmissionSettings;
 use quartermaster_actors::fleet::RosterSettings;
 use quartermaster_actors::helper::HelperSettings;
 use quartermaster_actors::host::CycleSettings;
@@ -80,6 +81,8 @@ section! {
         /// (+) What happens to a machine in provisioning mode whose name is serving already, such as a clone: `allow` warns and
         /// provisions it, `wait` holds it back, and `shutdown` shuts it down. Needs `fleet`.
         duplicates: DuplicatePolicy = DuplicatePolicy::Allow;
+        /// (+) Binds each name to the SSH host key of its machine, see docs/admission.md. Any of its keys turns it on.
+        admission: Option<AdmissionSettings> = None;
 
         /// The keys that verify and sign tokens.
         vault as "": VaultSettings = VaultSettings::default();

@@ -4,6 +4,7 @@
 //! [`quartermaster_runtime::config`] explains how. `rules` checks combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks
 //! its values. [`load`] does all of this.
 
+mod admission;
 pub mod choria_cfg;
 pub mod compat;
 mod decisions;

@@ -52,6 +52,7 @@ impl Config {
         self.control.check(self.choria_insecure, faults);
         self.complete_cluster(faults);
         self.complete_rollout(faults);
+        self.complete_admission(faults);
         self.complete_listen(faults);
         self.complete_web(faults);
     }

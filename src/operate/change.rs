@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quartermaster_actors::admission::InvitationView;
 use quartermaster_actors::fleet::RetriedHosts;
 use quartermaster_actors::rollout::ReprovisionPlan;
 use quartermaster_runtime::clock::rfc3339;
@@ -21,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::report::{RunStateView, run_state_view};
 use super::verb::bad;
-use super::{OperateError, Operator, RequestFields};
+use super::{NewInvitation, OperateError, Operator, RequestFields};
 
 /// Maximum length of the requester's name, in characters.
 pub(crate) const MAX_WHO: usize = 200;
@@ -93,6 +94,7 @@ pub struct ChangeEffect {
     pub retried: Option<RetriedHosts>,
     pub reprovision: Option<ReprovisionPlan>,
     pub forgotten: Option<usize>,
+    pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
 }
 
@@ -121,6 +123,9 @@ pub struct ChangeReport {
     /// Number of hosts that `forget` has removed by a pattern or a filter. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forgotten: Option<usize>,
+    /// Result of `invite`. Missing for other changes, and if another instance makes the secret.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub invited: Option<NewInvitation>,
     /// Why the change may not last. Missing if it is stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -156,12 +161,15 @@ impl Operator {
             Err(ref error) => error.code(),
         };
         let [host, cause] = selected_hosts(fields);
+        let invited = done.as_ref().ok().and_then(|effect| effect.invited.as_ref());
+        let detail = detail(fields, invited);
         let (id, via) = (uuid::Uuid::new_v4().to_string(), via.as_str());
         let run_state = run_state_view(&self.control.state()).says;
         tracing::info!(
             component = "control",
             host,
             cause,
+            detail,
             who,
             why,
             via,
@@ -181,13 +189,14 @@ impl Operator {
             verb,
             host,
             cause,
+            detail,
             who,
             why,
             outcome,
             run_state,
         };
         self.audit.record(&record).await;
-        let ChangeEffect { changed, retried, reprovision, forgotten, warning } = done?;
+        let ChangeEffect { changed, retried, reprovision, forgotten, invited, warning } = done?;
         Ok(ChangeReport {
             instance: record.instance,
             verb: verb.to_owned(),
@@ -195,6 +204,7 @@ impl Operator {
             retried,
             reprovision,
             forgotten,
+            invited,
             warning,
             changed,
             run_state: run_state_view(&self.control.state()),
@@ -210,6 +220,18 @@ fn selected_hosts(fields: &RequestFields) -> [Option<String>; 2] {
     let names = names.map(|names| names.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" "));
     let expiry = text("expires_within").map(|time| format!("expires within {}", time.escape_debug()));
     [text("name").or(names), text("cause").or(expiry).or_else(|| text("state"))]
+}
+
+/// What a change has granted or cancelled.
+fn detail(fields: &RequestFields, invited: Option<&NewInvitation>) -> Option<String> {
+    if let Some(NewInvitation { invitation: InvitationView { id, uses, expires, labels, .. }, .. }) = invited
+    {
+        return Some(format!("invitation {id}, {uses} uses until {}, labels {labels:?}", rfc3339(*expires)));
+    }
+    let text = |name, what| Some(format!("{what} {}", fields.get(name)?.as_str()?.escape_debug()));
+    let without_key =
+        fields.get("without_key").filter(|flag| **flag == true).map(|_| "without key".to_owned());
+    text("key", "key").or_else(|| text("id", "invitation")).or(without_key)
 }
 
 /// Describes the result of retrying all servers that fail with one cause, without a final period.
@@ -265,6 +287,9 @@ pub struct AuditRecord {
     /// Failure cause or time until expiry, if the hosts are selected by it. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
+    /// The key that was accepted, or the invitation that was created or cancelled. Missing for other changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
     /// Person or program that requested the change.
     pub who: String,
     /// Reason for the change.

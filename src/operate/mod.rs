@@ -1,6 +1,7 @@
 //! The operations that an instance offers to operators. `verbs.rs` defines each of them once; the control service, the commands,
 //! the HTTP API and the web page are generated from it. Every change requires a name and a reason, and is logged and audited here.
 
+mod admission;
 mod change;
 pub mod compat;
 mod peers;
@@ -25,6 +26,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
 pub use self::change::Audit;
 pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
 pub use self::peers::Peers;

@@ -154,10 +154,12 @@ fn tidy(value: Value) -> Value {
 }
 
 impl RequestField {
-    /// The value of this text from a command line or a URL. Texts that are not a number are left for [`RequestField::check`].
+    /// The value of this text from a command line, a URL or a form. Texts that are not a number are left for [`RequestField::check`].
     pub fn value(&self, text: &str) -> Value {
         match (&self.kind, text.parse::<u64>()) {
             (FieldKind::Number { .. }, Ok(number)) => number.into(),
+            (FieldKind::Flag, _) if text == "true" => true.into(),
+            (FieldKind::List, _) => text.split_whitespace().collect(),
             _ => text.into(),
         }
     }

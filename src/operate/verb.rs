@@ -75,6 +75,12 @@ pub enum ButtonPlace {
         /// The message after the change.
         done: &'static str,
     },
+    /// The same, while the host is pending.
+    Pending { done: &'static str },
+    /// The same, if its name is bound.
+    Bound { done: &'static str },
+    /// On the page of the invitations.
+    Invitations,
 }
 
 impl fmt::Debug for Verb {

@@ -1,5 +1,5 @@
-//! All verbs: what operators can ask and change. Each has a row in [`VERBS`] and a function below. To add one, write both; the
-//! endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
+//! What operators can ask and change, besides the verbs about admission. Each verb has a row in [`VERBS`] and a function below.
+//! To add one, write both; the endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -25,7 +25,7 @@ const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
 const MAX_CAUSE: usize = 40;
 
 pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
-    vec![
+    let mut verbs = vec![
         Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
         Verb::query(
             "status",
@@ -134,7 +134,9 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             }),
             forget,
         ),
-    ]
+    ];
+    verbs.extend(super::admission::verbs());
+    verbs
 });
 
 pub(crate) fn find_verb(name: &str) -> Option<&'static Verb> {
@@ -144,13 +146,13 @@ pub(crate) fn find_verb(name: &str) -> Option<&'static Verb> {
 /// A request without fields.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct NoFields {}
+pub(super) struct NoFields {}
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-struct HostName {
+pub(super) struct HostName {
     /// Name of the host.
-    name: String,
+    pub name: String,
 }
 
 /// At least one of the fields. All that are given have to match.
@@ -314,7 +316,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     Ok(HostReport { instance: operator.instance.clone(), host: name, now, running, history })
 }
 
-fn identity(name: &str) -> Result<Identity, OperateError> {
+pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
     Identity::parse(name).or_else(|error| bad("/name", error.to_string()))
 }
 

@@ -45,7 +45,7 @@ pub fn run_for_cluster(
             "overview" => request.respond(&request.overview().await?),
             "hosts" => request.respond(&request.hosts().await?),
             "host" => request.respond(&request.host().await?),
-            "retry" | "forget" => request.respond(&request.change().await?),
+            "retry" | "forget" | "accept" | "remove" => request.respond(&request.change().await?),
             _ => verb.run(&request.operator, request.fields, Via::Web).await,
         }
     })

@@ -15,7 +15,9 @@ use super::access::{Denied, Visitor};
 use super::live::{FleetParameters, HostsParameters, LiveView};
 use super::pages::{self, PageKind, Shell, parts};
 use super::routes::{html, uncached};
-use crate::operate::{ButtonPlace, ChangeReport, OperateError, RequestFields, Verb, find_verb};
+use crate::operate::{
+    ButtonPlace, ChangeReport, NewInvitation, OperateError, RequestFields, Verb, find_verb,
+};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -111,8 +113,18 @@ pub(super) async fn host(
 /// The message after a change to a host.
 fn done(verb: &Verb) -> Option<&'static str> {
     match verb.button?.place {
-        ButtonPlace::Host { done } => Some(done),
-        ButtonPlace::Running | ButtonPlace::Paused => None,
+        ButtonPlace::Host { done } | ButtonPlace::Pending { done } | ButtonPlace::Bound { done } => {
+            Some(done)
+        }
+        ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => None,
+    }
+}
+
+/// `/invitations`
+pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    match site.access.reader(&request).await {
+        Ok(visitor) => Visit { site: &site, visitor }.invitations(None).await,
+        Err(denied) => refusal_page(&site, &denied),
     }
 }
 
@@ -160,6 +172,7 @@ pub(super) async fn logout(
 }
 
 /// `/change`, with `do=VERB`, `VERB=HOST` for a change to a host, or `cause=CAUSE` to retry all hosts that fail with it.
+/// `field.NAME` is a further field of the request, for the verbs that have it.
 pub(super) async fn change(
     site: web::Data<WebSite>,
     request: HttpRequest,
@@ -188,7 +201,15 @@ pub(super) async fn change(
         why => why,
     };
     fields.extend([("who".to_owned(), session.who.as_str().into()), ("why".to_owned(), why.into())]);
+    let further =
+        form.iter().filter_map(|(name, text)| Some((verb.field(name.strip_prefix("field.")?)?, text.trim())));
+    for (field, text) in further {
+        fields.entry(field.name.clone()).or_insert_with(|| field.value(text));
+    }
+    let visit = Visit { site: &site, visitor: Visitor { session: Some(session) } };
     match site.state.ask(verb.name, &fields).await {
+        Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
+        Ok(_) if button.place == ButtonPlace::Invitations => redirect("/invitations"),
         Ok(ChangeReport { host: Some(host), .. }) => {
             redirect(&format!("/hosts/{}?done={}", in_url(&host), verb.name))
         }
@@ -197,7 +218,7 @@ pub(super) async fn change(
             redirect(&format!("/?retried={hosts}&undecided={undecided}{more}"))
         }
         Ok(_) => redirect("/"),
-        Err(error) => Visit { site: &site, visitor: Visitor { session: Some(session) } }.error(&error).await,
+        Err(error) => visit.error(&error).await,
     }
 }
 
@@ -231,6 +252,16 @@ impl Visit<'_> {
         let data = site.page_data().await;
         let shell = Shell { place, title, data: Some(&data), visitor, has_login: site.access.has_login() };
         html(status, shell.page(&parts(&data, visitor.admin().is_some()), content))
+    }
+
+    async fn invitations(&self, created: Option<&NewInvitation>) -> HttpResponse {
+        match self.site.state.ask("invitations", &json!({})).await {
+            Ok(report) => {
+                let content = pages::invitations(&report, &self.visitor, created);
+                self.page(StatusCode::OK, PageKind::Invitations, "Invitations", &content).await
+            }
+            Err(error) => self.error(&error).await,
+        }
     }
 
     async fn message(&self, status: StatusCode, title: &str, what: &str) -> HttpResponse {

@@ -28,6 +28,7 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         .service(page("/").route(web::to(browse::overview)))
         .service(page("/hosts").route(web::to(browse::hosts)))
         .service(page("/hosts/{name}").route(web::to(browse::host)))
+        .service(page("/invitations").route(web::to(browse::invitations)))
         .service(
             web::resource("/login")
                 .route(web::get().to(browse::login_page))

@@ -15,7 +15,7 @@ fn joins(kind: Kind, options: &str) {
            --jwt OLD/servers/{WEB}/provisioning.jwt {options}",
         network.port()
     ));
-    assert!(!folder.file("offline").exists() && !folder.file("image").exists());
+    assert!(!folder.file("offline").exists() && !folder.file("image/provisioning.jwt").exists());
     network.start_server(WEB);
     folder.start("quartermaster run");
     network.tap().startup(WEB, "server", 1);

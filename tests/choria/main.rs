@@ -11,6 +11,7 @@
     reason = "a test may fail loudly anywhere, in its helpers too"
 )]
 
+mod admission;
 mod busy;
 mod control;
 mod dropin;

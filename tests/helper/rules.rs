@@ -55,9 +55,21 @@ fn init_protects_secrets_and_overwrites_nothing() {
         let dir = initialised(options);
         let before = files(dir.path());
         for (name, mode, text) in &before {
-            let is_public =
-                [".pem", ".public", "choria.cfg", "client.conf"].iter().any(|ending| name.ends_with(ending));
-            assert_eq!(*mode, if is_public { 0o644 } else { 0o600 }, "{name}");
+            let is_public = [".pem", ".public", "choria.cfg", "client.conf", ".path", ".service"]
+                .iter()
+                .any(|ending| name.ends_with(ending));
+            let is_script = text.starts_with("#!");
+            assert_eq!(
+                *mode,
+                if is_script {
+                    0o755
+                } else if is_public {
+                    0o644
+                } else {
+                    0o600
+                },
+                "{name}"
+            );
             let mut offline =
                 before.iter().filter(|(name, mode, _)| name.contains("/offline/") && *mode == 0o600);
             assert!(

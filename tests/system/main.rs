@@ -3,6 +3,7 @@
 //! nats-server is found or downloaded by `tools/get-nats-server`.
 #![cfg(test)]
 
+mod admission;
 mod cluster;
 mod control;
 mod daemon;

@@ -67,6 +67,7 @@ impl Sample {
         let records = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
         assert!(found.only_steps.is_empty(), "{}: {:?}", self.release, found.only_steps);
         let mut roster = Roster::new(RosterSettings {
+            max_pending: 1000,
             queue: 100,
             in_flight: 100,
             silent: 100,

@@ -153,6 +153,11 @@ impl FleetKeeper {
                 recorder.host_aged_out(identity.as_str());
                 return journal.change(|journal| journal.drop_vanished(identity, cycle));
             }
+            AfterCycle::Unlisted => {
+                recorder.pending_dropped();
+                recorder.cycle_ended(identity.as_str(), &outcome, attempt, now.duration_since(began), None);
+                return journal.change(|journal| journal.drop_vanished(identity, cycle));
+            }
             AfterCycle::Done { serves } => (None, serves),
             AfterCycle::Retry { retry_in } => (retry_in, false),
             AfterCycle::Requeued | AfterCycle::Elsewhere => (None, false),
@@ -160,7 +165,7 @@ impl FleetKeeper {
         let took = now.duration_since(began);
         let record = AttemptRecord {
             ending: outcome.result(),
-            cause: outcome.error().map(|error| error.cause().to_owned()),
+            cause: outcome.cause().map(str::to_owned),
             error: outcome.message(),
             ..progress.attempt(attempt, cycle, took, Clocks { now, ..clocks })
         };
@@ -225,6 +230,10 @@ impl Handler<CycleReport> for FleetKeeper {
                 self.roster_changed(ctx);
             }
             CycleEvent::Answered => self.roster().answered(cycle),
+            CycleEvent::Admitted => {
+                self.roster().admitted(cycle);
+                self.roster_changed(ctx);
+            }
             CycleEvent::Ended(end) => {
                 self.roster().note_end(cycle, end.unfinished, end.decision);
                 let running = self.running.remove(&cycle);

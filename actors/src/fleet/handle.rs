@@ -9,8 +9,8 @@ use quartermaster_runtime::supervise::{AskError, SendRefused, Slot};
 use tokio::sync::watch;
 
 use super::{
-    FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView, RetriedHosts,
-    now,
+    FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView, MachineView,
+    RetriedHosts, now,
 };
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
@@ -94,6 +94,11 @@ impl FleetHandle {
     /// Retries a server now, whatever it is waiting for. Returns false if the server is unknown.
     pub async fn retry(&self, identity: Identity) -> Result<bool, AskError> {
         self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
+    }
+
+    /// Asks the machine with this name again if it is pending, and returns what it has shown.
+    pub async fn retry_pending(&self, identity: Identity) -> Result<Option<MachineView>, AskError> {
+        self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
     }
 
     /// Retries all servers that fail with this cause, except those that need an operator's decision.

@@ -19,7 +19,7 @@ pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, Sightin
 pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
 pub use view::{
     CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
-    OldestWaiting, RetriedHosts, SlowestStep,
+    MachineView, OldestWaiting, RetriedHosts, SlowestStep,
 };
 
 use std::collections::HashMap;

@@ -11,9 +11,10 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 use super::recorded::shown_state;
 use super::{
     CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome,
-    HostPage, HostQuery, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry, ServerState,
-    SlowestStep, now,
+    HostPage, HostQuery, HostView, MachineView, OldestWaiting, RetriedHosts, Roster, RosterEntry,
+    ServerState, SlowestStep, now,
 };
+use crate::admission::NameBinding;
 use crate::host::StopCycle;
 use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
@@ -29,7 +30,7 @@ impl FleetKeeper {
         let (record, wall_ms) = (self.records().record(identity), (self.settings.cycles.wall_ms)());
         let state = shown_state(entry, || record.as_ref().map(|record| record.state));
         let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
-        let deciding = record.as_ref().filter(|_| entry.state.name() != Some(state));
+        let deciding = record.as_ref().filter(|_| entry.state.name() != Some(state) && !entry.is_asked_again);
         HostView {
             identity: identity.clone(),
             state,
@@ -46,7 +47,9 @@ impl FleetKeeper {
                 _ => whole_ms(entry.waited),
             },
             retry_in_ms: match entry.state {
-                ServerState::Retrying { until, .. } => Some(whole_ms(until.saturating_duration_since(now))),
+                ServerState::Retrying { until, .. } | ServerState::Pending { until, .. } => {
+                    Some(whole_ms(until.saturating_duration_since(now)))
+                }
                 _ => None,
             },
             first_seen_ms: since(entry.history.first_seen),
@@ -54,6 +57,11 @@ impl FleetKeeper {
                 .map_or(u64::MAX, |record| age(record.seen))
                 .min(since(entry.history.last_seen)),
             credential: record.and_then(|record| record.credential),
+            machine: self.records().admissions().map(|admissions| {
+                let NameBinding { key, labels, .. } = admissions.binding(identity);
+                let pending_key = entry.refusal().and(entry.shown_key.as_ref()).map(ToString::to_string);
+                MachineView { key: key.map(|key| key.to_string()), labels, pending_key }
+            }),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
@@ -78,6 +86,7 @@ impl FleetKeeper {
             }
             ServerState::Left { .. } if self.recount.sees_restarts => crate::rollout::NOT_SEEN,
             ServerState::Left { .. } => CANNOT_CONFIRM,
+            _ if state == HostState::Pending => return entry.refusal().map(|refusal| refusal.error.clone()),
             ServerState::Retrying { deferred: true, .. } => match entry.history.failure.as_deref() {
                 Some(failure) if !failure.error.is_empty() => {
                     return Some(format!("deferred by the helper: {}", failure.error));
@@ -218,6 +227,18 @@ impl FleetKeeper {
         }
         self.roster_changed(ctx);
         RetriedHosts { hosts: hosts.len(), undecided, unfinished: false }
+    }
+
+    /// Asks the machine with this name again if it was not admitted, and returns what it has shown.
+    pub(super) fn retry_pending(
+        &mut self,
+        identity: &Identity,
+        ctx: &mut Context<Self>,
+    ) -> Option<MachineView> {
+        self.roster().get(identity)?.refusal()?;
+        let machine = self.roster().get(identity).and_then(|entry| self.view(identity, entry, now()).machine);
+        self.retry(identity, ctx);
+        machine
     }
 
     fn requeue(&self, identity: &Identity) -> bool {

@@ -37,6 +37,7 @@ impl Recount {
 /// The state that operators see. A server that has left provisioning mode is unconfirmed unless its record knows better.
 pub(super) fn shown_state(entry: &RosterEntry, record: impl FnOnce() -> Option<HostState>) -> HostState {
     match entry.state {
+        _ if entry.is_asked_again => HostState::Pending,
         // The cycle only waits for a reply that was lost.
         ServerState::Provisioning { serves: true, .. } => {
             record().filter(|state| *state == HostState::Serving).unwrap_or(HostState::Provisioning)

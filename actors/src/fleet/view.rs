@@ -1,6 +1,6 @@
 //! The states of servers, and the queries for servers with their results, as published by the API and all other interfaces.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Serialize};
@@ -174,9 +174,30 @@ pub struct HostView {
     pub failure: Option<FailureView>,
     /// Token or certificate of the host. Null if its expiry is unknown.
     pub credential: Option<CredentialView>,
+    /// The machine behind the name. Null without a section `admission`.
+    #[serde(default)]
+    pub machine: Option<MachineView>,
+}
+
+/// The machine behind a name. Keys are fingerprints of SSH host keys.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MachineView {
+    /// Key of the machine to which the name belongs. Null if the name is not bound.
+    pub key: Option<String>,
+    /// Labels of the invitation with which the name was admitted.
+    pub labels: BTreeMap<String, String>,
+    /// Key of the machine that is pending, for `accept`. Null if there is none, or it shows no valid evidence.
+    pub pending_key: Option<String>,
 }
 
 impl HostView {
+    /// The command that admits a pending host.
+    pub fn accept_command(&self) -> Option<String> {
+        let key = self.machine.as_ref().filter(|_| self.state == HostState::Pending)?.pending_key.as_ref();
+        let key = key.map_or_else(|| "--without-key".to_owned(), |key| format!("--key {key}"));
+        Some(format!("quartermaster accept {} {key} --why checked", self.identity))
+    }
+
     /// Of several instances that list a server, the one with the lowest rank knows most: it works on it, or has done so.
     pub fn rank(&self) -> impl Ord + use<> {
         let is_recorded = matches!(

@@ -168,6 +168,10 @@ impl HelperHandle {
         HelperSnapshot { running: self.parts.running.get(), queued: self.parts.queued.get() }
     }
 
+    pub(crate) fn rules(&self) -> Option<&crate::rules::Rules> {
+        self.parts.rules()
+    }
+
     pub fn program(&self) -> &str {
         &self.parts.settings.program
     }

@@ -66,6 +66,10 @@ impl HelperParts {
         self
     }
 
+    pub(super) fn rules(&self) -> Option<&Rules> {
+        if let HelperKind::Rules(rules) = &self.kind { Some(rules) } else { None }
+    }
+
     /// Uses rules as the helper.
     #[must_use]
     pub fn ruled(mut self, rules: Arc<Rules>) -> Self {

@@ -219,6 +219,10 @@ impl Cycle {
         }
     }
 
+    pub(super) fn report(&self, event: CycleEvent) {
+        self.owner.do_send(CycleReport { cycle: self.number, event });
+    }
+
     pub(super) fn is_committed(&self) -> bool {
         self.commitment.is_made()
     }
@@ -393,7 +397,7 @@ impl Cycle {
         self.set_unfinished(false);
         if let Some(timer) = self.contact_timer.take() {
             timer.abort();
-            self.owner.do_send(CycleReport { cycle: self.number, event: CycleEvent::Answered });
+            self.report(CycleEvent::Answered);
         }
         match rpc::decode_reply(&payload).and_then(|reply| decode_output(&reply)) {
             Ok(output) => Ok(Ok(output)),
@@ -429,7 +433,10 @@ const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
         | CycleOutcome::Updating
         | CycleOutcome::ShutDown { .. }
         | CycleOutcome::AlreadyServing => ClaimEnd::Done,
-        CycleOutcome::Deferred { .. } | CycleOutcome::Busy | CycleOutcome::Failed(_) => ClaimEnd::Again,
+        CycleOutcome::Deferred { .. }
+        | CycleOutcome::Pending(_)
+        | CycleOutcome::Busy
+        | CycleOutcome::Failed(_) => ClaimEnd::Again,
         CycleOutcome::Interrupted | CycleOutcome::Elsewhere | CycleOutcome::Undone => ClaimEnd::Untouched,
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! `provision.rs` contains the steps and their sequence, and `cycle.rs` the code that all steps share.
 
+mod admission;
 mod commitment;
 mod cycle;
 mod decision;
@@ -130,10 +131,12 @@ pub struct CycleReport {
 
 #[derive(Debug)]
 pub enum CycleEvent {
-    /// The server has not answered its first call soon.
+    /// The server has not answered its first call soon, or its evidence is awaited.
     Silent,
-    /// The server has answered for the first time.
+    /// The server has answered for the first time, or the wait for its evidence is over.
     Answered,
+    /// The machine may have its name.
+    Admitted,
     Ended(CycleEnd),
 }
 

@@ -18,6 +18,7 @@ use crate::helper::{FailedRun, HelperError, HelperHandle, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
 use crate::model::RetryRule;
+use crate::rules::Rules;
 use crate::vault::{IssuedCertificate, SealedKey, VaultHandle};
 
 pub trait LinkPort: Send + Sync {
@@ -36,6 +37,11 @@ impl LinkPort for LinkHandle {
 pub trait HelperPort: Send + Sync {
     /// Runs the helper for a server once a slot is free.
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer>;
+
+    /// Whether it consists of rules that refer to `machine`.
+    fn reads_machine(&self) -> bool {
+        false
+    }
 }
 
 /// Result of a helper run.
@@ -67,6 +73,10 @@ impl From<&HelperError> for HelperFailure {
 }
 
 impl HelperPort for HelperHandle {
+    fn reads_machine(&self) -> bool {
+        self.rules().is_some_and(Rules::read_machine)
+    }
+
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer> {
         let handle = self.clone();
         Box::pin(async move {

@@ -14,6 +14,7 @@ use secrecy::ExposeSecret as _;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
+use super::SiteSteps;
 use super::cycle::{Cycle, CycleStop};
 use crate::model::{CycleError, CycleOutcome, Step};
 
@@ -158,6 +159,7 @@ impl Cycle {
             roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
         }
         roots.insert("helper".to_owned(), self.helper_root());
+        roots.extend(self.server.machine.as_ref().map(|machine| ("machine".to_owned(), machine.value())));
         Ok(roots)
     }
 
@@ -191,6 +193,15 @@ impl Cycle {
         ]
         .into_iter()
         .collect()
+    }
+}
+
+impl SiteSteps {
+    /// Whether a step refers to `machine`.
+    pub(super) fn read_machine(&self) -> bool {
+        references(&self.before)
+            .chain(references(&self.after))
+            .any(|reference| reference.below("machine").is_some())
     }
 }
 

@@ -12,9 +12,10 @@ use quartermaster_proto::choria::agents::{
 };
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::csr::{self, CheckedCsr};
+use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey};
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::{Identity, sign};
-use quartermaster_proto::helper::{HelperInput, HelperReply, ReplyTarget};
+use quartermaster_proto::helper::{HelperInput, HelperReply, ReplyTarget, VerifiedMachine};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
@@ -25,6 +26,7 @@ use super::decision::{
 };
 use super::ports::{HelperAnswer, HelperFailure};
 use super::{Material, Resume};
+use crate::admission::Applicant;
 use crate::model::{
     CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
@@ -48,13 +50,17 @@ pub(super) struct ServerData {
     pub(super) key: Option<ServerKey>,
     pub(super) inventory: Option<InventoryReply>,
     pub(super) csr: Option<CsrReply>,
+    pub(super) csr_key: Option<FreshKey>,
+    /// What its machine has shown, and what follows from that. `None` if nothing depends on it.
+    pub(super) applicant: Option<Applicant>,
+    pub(super) machine: Option<VerifiedMachine>,
 }
 
 /// The key pair that the server created in this cycle.
 pub(super) struct ServerKey {
     /// The fields that are passed to the helper.
     pub(super) reply: Gen25519Reply,
-    proven: [u8; 32],
+    pub(super) proven: [u8; 32],
     /// Number of late replies to `gen25519` when the server created this key. Each of them had replaced an earlier key.
     late: usize,
 }
@@ -77,9 +83,16 @@ impl Cycle {
         if features.ed25519 {
             self.gen25519().await?;
         }
-        self.inventory().await?;
+        // Evidence names the new key, so it can only be among the facts afterwards.
+        let needs_evidence = self.needs_evidence();
+        if !needs_evidence {
+            self.inventory().await?;
+        }
         if features.pki {
             self.gencsr().await?;
+        }
+        if needs_evidence {
+            self.identify_machine().await?;
         }
         self.refuse_duplicate(duplicate).await?;
         let digest = self.context.rollout.digest();
@@ -92,6 +105,7 @@ impl Cycle {
         if !upgrades {
             self.check_reply(&decision)?;
         }
+        self.bind_name(&decision).await?;
         let decision = self.with_certificate(decision).await?;
         let server_token = if features.ed25519 { Some(self.issue_token(&decision).await?) } else { None };
         let key = match &decision.key {
@@ -161,11 +175,12 @@ impl Cycle {
         self.server.key.as_ref().is_some_and(|key| self.conflict.late(GEN25519.name) > key.late)
     }
 
-    /// Fetches the server's facts and version.
-    async fn inventory(&mut self) -> Result<(), CycleStop> {
-        let reply: InventoryReply = self.call(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await?;
+    /// Fetches the server's facts and version. Returns those of admission, which nothing else may see.
+    pub(super) async fn inventory(&mut self) -> Result<AdmissionFacts, CycleStop> {
+        let mut reply: InventoryReply = self.call(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await?;
+        let facts = AdmissionFacts::take_from(&mut reply.raw);
         self.server.inventory = Some(reply);
-        Ok(())
+        Ok(facts)
     }
 
     /// Fetches a certificate request and checks it.
@@ -174,7 +189,7 @@ impl Cycle {
             CsrInput { token: self.token().into(), cn: self.identity.as_str().into(), ..CsrInput::default() }
                 .to_json();
         let reply: CsrReply = self.call(GENCSR, &input, None).await?;
-        let CheckedCsr { csr, public_key, names } =
+        let CheckedCsr { csr, public_key, names, fresh } =
             csr::check(&reply.csr, &self.identity, &self.context.settings.csr)
                 .map_err(|error| CycleError::Csr(error.to_string()))?;
         if let Some(name) = names.iter().find(|name| self.context.settings.reserved_names.contains(name)) {
@@ -184,6 +199,7 @@ impl Cycle {
             return Err(CycleError::Csr(why).into());
         }
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
+        self.server.csr_key = Some(fresh);
         Ok(())
     }
 
@@ -224,12 +240,14 @@ impl Cycle {
     /// What the helper and the provider steps learn about the server.
     pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, CycleError> {
         let claims = self.server.claims.as_ref().map(|claims| claims.helper_json());
+        let is_for_helper = self.context.settings.features.admission || self.context.helper.reads_machine();
         Ok(HelperInput {
             identity: self.identity.to_string(),
             csr: self.server.csr.clone(),
             ed25519_pubkey: self.server.key.as_ref().map(|key| key.reply.clone()),
             inventory,
             jwt: claims.transpose().map_err(|error| CycleError::Token(error.to_string()))?,
+            machine: self.server.machine.clone().filter(|_| is_for_helper),
         })
     }
 
@@ -328,7 +346,7 @@ impl Cycle {
         token: Option<&SecretString>,
     ) -> Result<(), CycleStop> {
         let rollout = Arc::clone(&self.context.rollout);
-        // If the helper was replaced in the meantime, its decision counts for neither version.
+        // If the helper was replaced in the meantime, staging sends the server back to the new one.
         let replaced = Some(rollout.digest()).filter(|digest| *digest != revision).unwrap_or_default();
         for part in [replaced, escape_bounded(&decision.revision, MAX_REVISION)] {
             if !part.is_empty() {

@@ -287,7 +287,7 @@ impl Journal {
         self.paused = pause;
     }
 
-    pub(super) fn set_value(&mut self, key: String, text: Option<String>) {
+    pub(crate) fn set_value(&mut self, key: String, text: Option<String>) {
         let old = match text.clone() {
             Some(text) => self.values.insert(key.clone(), text),
             None => self.values.remove(&key),

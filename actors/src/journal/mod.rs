@@ -277,6 +277,13 @@ impl JournalHandle {
         values
     }
 
+    /// The saved values whose key starts with `prefix`, as JSON, each with its whole key.
+    pub(crate) fn texts(&self, prefix: &str) -> Vec<(String, String)> {
+        let values = &self.lock().journal.values;
+        let found = values.iter().filter(|(key, _)| key.starts_with(prefix));
+        found.map(|(key, text)| (key.clone(), text.clone())).collect()
+    }
+
     /// The finished attempts of a host, oldest first.
     pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
         self.lock().journal.history.of(host)

@@ -4,6 +4,7 @@
 //! updates the metrics. The methods are in the file of their subject, such as `servers.rs`. The metrics are atomics, so
 //! recording never blocks, and nothing is lost when an actor restarts. The [`MetricsKeeper`] only renders them.
 
+mod admission;
 mod calls;
 mod cluster;
 mod compat;
@@ -26,6 +27,7 @@ use prometheus::{
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_providers::provider::{ProviderEvent, ProviderSink};
 
+use self::admission::AdmissionMetrics;
 use self::calls::CallMetrics;
 use self::cluster::{ClaimMetrics, ElectionMetrics};
 use self::instance::InstanceMetrics;
@@ -107,6 +109,7 @@ struct Metrics {
     registry: Registry,
     servers: ServerMetrics,
     rollout: RolloutMetrics,
+    admission: AdmissionMetrics,
     calls: CallMetrics,
     /// Provider steps by result.
     steps: IntCounterVec,
@@ -177,6 +180,7 @@ impl Metrics {
         Ok(Self {
             servers,
             rollout,
+            admission: AdmissionMetrics::new(&make)?,
             calls: CallMetrics::new(&make)?,
             steps: providers::step_counters(&make)?,
             instance: InstanceMetrics::new(&make)?,

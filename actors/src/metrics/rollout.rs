@@ -75,6 +75,7 @@ impl Recorder {
         now: i64,
     ) {
         self.metrics.rollout.blocked.set(is_blocked.into());
+        self.pending_counted(view.pending_after_call);
         self.metrics.rollout.count(view, pause, now);
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, set, text};
-use crate::model::{Counts, CycleOutcome, HostState};
+use crate::model::{Counts, CycleOutcome, HostState, PendingMachine};
 
 metric_group! {
     ServerMetrics {
@@ -119,6 +119,9 @@ impl Recorder {
                 metrics.provision_errors.inc();
                 log_event!(self, warn, host, message; "The helper deferred {host}: {message}";
                     cause = "deferred", retry_in);
+            }
+            CycleOutcome::Pending(PendingMachine { reason, .. }) => {
+                log_event!(self, warn, host, reason; "{host} is pending: {reason}"; cause = "pending", retry_in);
             }
             CycleOutcome::Busy => {
                 log_event!(self, warn, host; "Another provisioner holds the lock of {host}"; cause = "busy", retry_in);

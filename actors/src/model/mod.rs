@@ -10,7 +10,7 @@ mod steps;
 
 pub use link::LinkEvent;
 pub(crate) use outcome::CallFailure;
-pub use outcome::{CycleError, CycleOutcome, RetryRule};
+pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};
 pub use pause::PausedBy;
 pub use result::AttemptResult;
 pub(crate) use rollout::EXPIRY_DAYS;

@@ -1,6 +1,7 @@
 //! How a cycle can end, what each outcome is called, and whether the server is retried.
 
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_runtime::supervise::ExitCause;
 
 use crate::model::{AttemptResult, Step};
@@ -27,6 +28,8 @@ pub enum CycleOutcome {
         /// The helper's message, truncated and escaped.
         message: String,
     },
+    /// The machine was not admitted under its name.
+    Pending(PendingMachine),
     /// Another provisioner holds the server's provisioning lock.
     Busy,
     /// This instance was paused or is stopping. The server was not changed.
@@ -38,7 +41,20 @@ pub enum CycleOutcome {
     Failed(CycleError),
 }
 
+/// A machine that waits for an operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PendingMachine {
+    pub reason: String,
+    /// The host key that it has proven.
+    pub key: Option<MachineKey>,
+    /// The name is bound, or its server was called back. Such a machine is listed however many are pending.
+    pub is_known: bool,
+}
+
 impl CycleOutcome {
+    /// The cause with which the attempt of a pending machine is stored and counted.
+    pub const PENDING: &str = "pending";
+
     /// The result in the journal and in the API.
     pub const fn result(&self) -> AttemptResult {
         match self {
@@ -46,7 +62,7 @@ impl CycleOutcome {
             Self::Updating => AttemptResult::Updating,
             Self::ShutDown { .. } => AttemptResult::ShutDown,
             Self::AlreadyServing => AttemptResult::Serving,
-            Self::Deferred { .. } => AttemptResult::Deferred,
+            Self::Deferred { .. } | Self::Pending(_) => AttemptResult::Deferred,
             Self::Busy => AttemptResult::Busy,
             Self::Interrupted => AttemptResult::Interrupted,
             Self::Elsewhere => AttemptResult::Elsewhere,
@@ -57,7 +73,16 @@ impl CycleOutcome {
 
     /// The value of the metric label `cause`: the result, or the cause of the failure.
     pub const fn label(&self) -> &'static str {
-        if let Self::Failed(error) = self { error.cause() } else { self.result().name() }
+        if let Some(cause) = self.cause() { cause } else { self.result().name() }
+    }
+
+    /// Why the server was not provisioned, if the result doesn't say it.
+    pub const fn cause(&self) -> Option<&'static str> {
+        match self {
+            Self::Failed(error) => Some(error.cause()),
+            Self::Pending(_) => Some(Self::PENDING),
+            _ => None,
+        }
     }
 
     /// All values of the metric label `cause`.
@@ -69,7 +94,11 @@ impl CycleOutcome {
         // Provider steps have a cause of their own, and waiting for a slot doesn't fail.
         let steps =
             Step::ALL.into_iter().filter(|step| !matches!(step, Step::Before | Step::After | Step::Staging));
-        results.map(AttemptResult::name).chain(steps.map(Step::name)).chain(CycleError::CAUSES)
+        results
+            .map(AttemptResult::name)
+            .chain(steps.map(Step::name))
+            .chain(CycleError::CAUSES)
+            .chain([Self::PENDING])
     }
 
     /// The error, if the cycle failed.
@@ -81,6 +110,7 @@ impl CycleOutcome {
     pub fn message(&self) -> Option<String> {
         match self {
             Self::Failed(error) => Some(error.message()),
+            Self::Pending(machine) => Some(machine.reason.clone()),
             Self::Deferred { message } | Self::ShutDown { message } if !message.is_empty() => {
                 Some(message.clone())
             }

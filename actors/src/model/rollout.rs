@@ -28,6 +28,12 @@ pub struct RolloutView {
     pub is_partial: bool,
     /// Expiry of the hosts' tokens and certificates.
     pub credentials: CredentialsView,
+    /// True if names are bound to machines, because the configuration has a section `admission`.
+    #[serde(default)]
+    pub has_admission: bool,
+    /// Number of hosts that were called back and are pending. Renewal stops meanwhile.
+    #[serde(default)]
+    pub pending_after_call: usize,
 }
 
 /// Expiry of the hosts' tokens and certificates. Dates are Unix time in seconds.

@@ -27,6 +27,8 @@ named_enum! {
         Failed = "failed",
         /// Was serving, and has been silent for long although nothing was changed.
         Absent = "absent",
+        /// Not admitted under its name, until an operator accepts it.
+        Pending = "pending",
     }
 }
 
@@ -37,7 +39,7 @@ pub struct Counts {
     pub waiting: usize,
     /// Hosts being provisioned.
     pub provisioning: usize,
-    /// Hosts included in `provisioning` that have not answered yet and are overdue.
+    /// Hosts included in `provisioning` that have not answered yet and are overdue, or whose evidence is awaited.
     pub silent: usize,
     /// Hosts that were told to restart or to update themselves, and have not been seen since.
     pub restarting: usize,
@@ -54,6 +56,9 @@ pub struct Counts {
     /// Hosts that were serving, and have been silent for long although nothing was changed.
     #[serde(default)]
     pub absent: usize,
+    /// Hosts that are not admitted under their names, until an operator accepts them.
+    #[serde(default)]
+    pub pending: usize,
     /// Hosts whose provider steps still have to be undone after a failed or deferred attempt.
     pub pending_undo: usize,
     /// Hosts included in `pending_undo` that need an operator's decision.
@@ -90,6 +95,7 @@ impl Counts {
             HostState::Deferred => &mut self.deferred,
             HostState::Failed => &mut self.failed,
             HostState::Absent => &mut self.absent,
+            HostState::Pending => &mut self.pending,
         }
     }
 }

@@ -135,7 +135,7 @@ impl Rollout {
                         missing.push((host.clone(), state.records.running_name(host)));
                     }
                 }
-                RecordPhase::Absent => {
+                RecordPhase::Absent if !self.is_bound(host) => {
                     let keep = expires
                         .map_or(KEEP_ABSENT, |expires| expires.saturating_sub(issued).min(KEEP_ABSENT));
                     gone.extend(

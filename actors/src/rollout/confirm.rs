@@ -52,6 +52,9 @@ impl Rollout {
     /// Handles the end of a server's cycle. `may_be_configured`: the next cycle would only finish this one.
     pub(crate) fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
         let state = &mut *self.lock();
+        if let CycleOutcome::Pending(machine) = outcome {
+            return self.machine_pending(state, host, &machine.reason);
+        }
         let is_configured = *outcome == CycleOutcome::Provisioned || may_be_configured;
         let record = state.records.get(host);
         let is_refused_restart = outcome.error().is_some_and(CycleError::is_refused_restart);
@@ -102,9 +105,18 @@ impl Rollout {
 
     /// Handles a server that is still in provisioning mode after its restart.
     pub(crate) fn came_back(&self, host: &Identity) {
-        let (state, why) = (&mut *self.lock(), "still in provisioning mode after the restart");
+        let state = &mut *self.lock();
+        if self.is_bound(host) {
+            // Anybody can answer under its name.
+            state.doubted.insert(host.clone());
+        } else {
+            self.lose_unapplied(state, host);
+        }
+    }
+
+    pub(super) fn lose_unapplied(&self, state: &mut RolloutState, host: &Identity) {
         if matches!(state.records.phase(host), Some(RecordPhase::Restarting | RecordPhase::Unverified)) {
-            self.lose(state, host, why);
+            self.lose(state, host, "still in provisioning mode after the restart");
         }
     }
 

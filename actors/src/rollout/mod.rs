@@ -6,7 +6,7 @@
 //! further talk, and any of them can finish what another began.
 //!
 //! `slots.rs` lets cycles go on, `confirm.rs` waits for their servers, `census.rs` compares the records with what is running,
-//! `renew.rs` calls servers back, and `duplicates.rs` handles two machines with one name.
+//! `renew.rs` calls servers back, `duplicates.rs` handles two machines with one name, and `pending.rs` those that are not admitted.
 
 mod brake;
 mod bucket;
@@ -15,6 +15,7 @@ mod confirm;
 mod duplicates;
 mod lookup;
 mod pace;
+mod pending;
 mod record;
 mod records;
 mod renew;
@@ -58,6 +59,7 @@ use self::records::RecordTable;
 use self::schedule::RenewalSchedule;
 use self::slots::SlotRequest;
 use self::store::OperatorOrders;
+use crate::admission::Admissions;
 use crate::control::ControlHandle;
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::JournalHandle;
@@ -95,6 +97,8 @@ pub struct RolloutSettings {
     pub servers: Option<Arc<dyn RunningServers>>,
     /// `None` if the records are in the journal.
     pub shared: Option<SharedStore>,
+    /// `None` without a section `admission`.
+    pub admissions: Option<Arc<Admissions>>,
     /// Tells the fleet about confirmed servers and those that were called back.
     pub fleet: Arc<dyn SeenPort>,
     pub control: ControlHandle,
@@ -123,6 +127,8 @@ struct RolloutState {
     silent: HashMap<Identity, i64>,
     /// The names that several machines have answered to in the last census.
     cloned: BTreeSet<Identity>,
+    /// Bound names that have answered in provisioning mode after their restart. That only counts once the machine has shown its key.
+    doubted: BTreeSet<Identity>,
     /// Without the login `fleet`: a startup event has confirmed a server.
     has_seen_restart: bool,
     /// Why the last census failed.
@@ -180,6 +186,7 @@ impl Rollout {
                     rollout.take_censuses(),
                     rollout.share_records(),
                     rollout.report(),
+                    futures::future::OptionFuture::from(rollout.admissions().map(Admissions::run)),
                 );
                 Ok(())
             }
@@ -219,7 +226,14 @@ impl Rollout {
     /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
     fn replace(&self, state: &mut RolloutState, host: &Identity, record: Option<ServerRecord>) {
         let slot = record.as_ref().and_then(|record| record.slot);
+        let is_over = record.as_ref().is_none_or(|record| record.phase() == RecordPhase::Serving);
         let old = self.adopt(state, host, record);
+        let was_expected = |old: &ServerRecord| old.called_back || old.phase() == RecordPhase::Restarting;
+        if let Some(admissions) =
+            self.admissions().filter(|_| is_over && old.as_ref().is_some_and(was_expected))
+        {
+            admissions.close(host);
+        }
         if self.settings.shared.is_some() {
             let freed = old.as_ref().and_then(|old| old.slot).filter(|old| Some(*old) != slot);
             state.bucket.free_slots.extend(freed.map(|slot| slot.number));
@@ -236,6 +250,7 @@ impl Rollout {
     ) -> Option<ServerRecord> {
         let old = state.records.set(host, record);
         state.silent.remove(host);
+        state.doubted.remove(host);
         if old.as_ref().zip(state.records.get(host)).is_some_and(|(old, new)| new.confirms(old)) {
             self.tell_fleet(SeenHost::Confirmed(host.clone()));
         }

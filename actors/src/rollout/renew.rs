@@ -73,7 +73,8 @@ impl Rollout {
         }
     }
 
-    pub(super) fn is_responsible(&self) -> bool {
+    /// Whether this is the one instance that calls servers back.
+    pub fn is_responsible(&self) -> bool {
         self.settings.control.state().leading && self.settings.instance.renews()
     }
 
@@ -159,7 +160,9 @@ impl Rollout {
             let urgency = if is_behind { urgency.max(Urgency::Hurried) } else { urgency };
             state.records.pace.permits(urgency, &revision, is_suspect, self.now_ms(), &self.settings.staging)
         };
-        self.urgency(state, host).is_none_or(|urgency| permits(urgency) && !state.waits_for_first(host))
+        self.urgency(state, host).is_none_or(|urgency| {
+            permits(urgency) && !state.waits_for_first(host) && state.stops_renewal().is_none()
+        })
     }
 
     /// Returns the server if it is running, and no other machine with its name waits in provisioning mode.
@@ -245,7 +248,7 @@ impl Rollout {
             self.apply(state, &host, RecordEvent::Calling(change));
         }
         self.settings.journal.flushed().await;
-        let stored = self.write_record(&host).await;
+        let stored = self.note_call(&host, &running).await.and(self.write_record(&host).await);
         if let Err(error) = &stored {
             self.settings.recorder.call_skipped(host.as_str(), error);
         }

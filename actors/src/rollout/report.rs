@@ -46,6 +46,8 @@ impl Rollout {
             requested: state.requested.len(),
             renewal_held: self.renewal_hold(state, &digest),
             is_partial: self.settings.is_partial,
+            has_admission: self.admissions().is_some(),
+            pending_after_call: state.pending_after_call().count(),
             revision,
             credentials,
         }
@@ -63,7 +65,14 @@ impl Rollout {
         let suspect = suspect.map(|_| {
             "renewal only calls servers that are about to expire while this revision is paused".to_owned()
         });
-        signer.or(hold).or(suspect).filter(|_| self.settings.renewal.enabled || !state.requested.is_empty())
+        let pending = state.stops_renewal().map(|host| {
+            format!("renewal has stopped, because {host} is pending since it was called back: see `quartermaster host {host}`")
+        });
+        signer
+            .or(pending)
+            .or(hold)
+            .or(suspect)
+            .filter(|_| self.settings.renewal.enabled || !state.requested.is_empty())
     }
 
     pub(super) fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
@@ -170,6 +179,12 @@ impl Rollout {
         let (view, digest, mut warnings) = (self.view(), self.digest(), self.obstacles());
         let state = self.lock();
         warnings.extend(view.renewal_held);
+        if view.has_admission && !self.is_shared() && !self.settings.journal.is_durable() {
+            warnings.push(
+                "the bindings of names are in memory only, so a restart frees all names: check `state_dir`"
+                    .to_owned(),
+            );
+        }
         if view.is_partial {
             warnings.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
         }

@@ -57,6 +57,7 @@ impl RolloutSettings {
             instance: Arc::new(SingleInstance("4f2a".to_owned())),
             servers: None,
             shared: None,
+            admissions: None,
             fleet: Arc::new(SingleInstance("4f2a".to_owned())),
             control,
             journal,

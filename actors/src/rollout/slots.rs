@@ -218,7 +218,10 @@ impl Rollout {
             self.now_ms(),
             &self.settings.staging,
         );
-        state.inherited_pause.is_some() || hold.is_some() || self.applied_brake(&state, &digest).is_some()
+        state.inherited_pause.is_some()
+            || hold.is_some()
+            || state.stops_renewal().is_some()
+            || self.applied_brake(&state, &digest).is_some()
     }
 
     /// Shows the brake in the run state.
@@ -317,6 +320,10 @@ impl Rollout {
         }
         waiting.retain_mut(|request| {
             let revision = &request.planned.revision;
+            // The helper may have been replaced because of decisions like this one.
+            if is_replaced(revision) {
+                return false;
+            }
             let known = clearances.get(revision).copied();
             let clearance = known
                 .unwrap_or_else(|| *clearances.entry(revision.clone()).or_insert(clearance_of(revision)));
@@ -325,7 +332,7 @@ impl Rollout {
             request.is_outdated = was_outdated || clearance == Clearance::Paused;
             let every = match clearance {
                 Clearance::Open(_) => Duration::ZERO,
-                _ if is_draining || is_replaced(revision) => Duration::ZERO,
+                _ if is_draining => Duration::ZERO,
                 Clearance::Paused if is_latest_open => POLL_BUSY / 2,
                 Clearance::Probe => PROBE_REFRESH_EVERY,
                 Clearance::Paused => REFRESH_EVERY,

@@ -25,6 +25,8 @@ impl RuleSet {
     pub(super) fn check(&self, faults: &mut Faults) {
         let mut scope = Scope::default();
         scope.roots.insert("server".to_owned(), PartialValue::Unknown(object(SERVER, &Type::Any)));
+        let machine = object(["key", "evidence", "labels"], &Type::Any);
+        scope.roots.insert("machine".to_owned(), PartialValue::Unknown(machine));
         if let Some(lookup) = &self.lookup {
             report("lookup.key", lookup.key.evaluate(&scope).err().unwrap_or_default(), faults);
             let row = lookup.columns().map_or(Type::Any, |columns| object(columns, &Type::String));
@@ -54,7 +56,8 @@ impl RuleSet {
                     "decide by `names`, by a look-up of the name, or by `server.jwt`",
                 );
             }
-            has_asked_row |= conditions().any(|condition| refers_to(condition, "row"));
+            has_asked_row |=
+                conditions().any(|condition| refers_to(condition, "row") || refers_to(condition, "machine"));
             let is_for_all = rule.names.is_empty() || rule.names.iter().any(|name| name == "*");
             if let Some(earlier) = catches_all {
                 faults.warning(

@@ -57,7 +57,10 @@ impl RuleSet {
             rule.names.is_empty()
                 || name.as_ref().is_some_and(|name| rule.names.iter().any(|pattern| name.matches(pattern)))
         };
-        let mut scope = Scope::known(Members::from([("server".to_owned(), self.server(&input)?)]));
+        let mut scope = Scope::known(Members::from([
+            ("server".to_owned(), self.server(&input)?),
+            ("machine".to_owned(), input.machine.clone().unwrap_or_default().value()),
+        ]));
         for rule in &self.rules {
             let mut note =
                 |matches, why| verdicts.push(RuleVerdict { rule: rule.title.clone(), matches, why });
@@ -89,11 +92,15 @@ impl RuleSet {
         )
     }
 
+    pub(super) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {
+        self.rules.iter().flat_map(Rule::templates).chain(self.lookup.as_ref().map(|lookup| &lookup.key))
+    }
+
     fn server(&self, input: &HelperInput) -> Result<Value, RulesError> {
-        let templates =
-            self.rules.iter().flat_map(Rule::templates).chain(self.lookup.as_ref().map(|lookup| &lookup.key));
-        let paths =
-            templates.flat_map(StepTemplate::references).filter_map(|reference| reference.below("server"));
+        let paths = self
+            .templates()
+            .flat_map(StepTemplate::references)
+            .filter_map(|reference| reference.below("server"));
         Ok(input.server_value(&input.inventory, paths)?)
     }
 }

@@ -151,7 +151,8 @@ impl RuleSet {
             );
         }
         // Without a look-up, `row` is an unknown name.
-        let roots: &[&str] = if lookup.is_some() { &["server", "row"] } else { &["server"] };
+        let roots: &[&str] =
+            if lookup.is_some() { &["server", "machine", "row"] } else { &["server", "machine"] };
         let all = template("all", &all.0.into(), roots, faults);
         let rules: Vec<_> = written
             .into_iter()

@@ -72,7 +72,7 @@ impl LookupKeys {
         faults: &mut Faults,
         seen: &mut SeenFiles,
     ) -> Option<RowLookup> {
-        let key = template("lookup.key", &self.key.as_str().into(), &["server"], faults);
+        let key = template("lookup.key", &self.key.as_str().into(), &["server", "machine"], faults);
         let unused: &[&str] = if self.url.is_some() { &["column"] } else { &["token_file", "ca", "timeout"] };
         for key in unused.iter().map(|key| format!("lookup.{key}")) {
             if faults.is_set(&key) {

@@ -97,6 +97,11 @@ impl Rules {
         self.in_use().digest.clone()
     }
 
+    /// Whether the rules in use refer to `machine`.
+    pub fn read_machine(&self) -> bool {
+        self.in_use().templates().any(|template| evaluate::refers_to(template, "machine"))
+    }
+
     /// For `status`.
     pub fn warning(&self) -> Option<String> {
         self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()

@@ -134,6 +134,7 @@ impl BenchRun<'_> {
             self.follow(fleet, probe, [Usage::default(); 2], network, children).await
         } else {
             let mut probe = self.start_provisioner(setup, children).await?;
+            self.invite(network).await?;
             self.warm_up(network).await?;
             probe.ask().await;
             probe.forget();
@@ -158,6 +159,7 @@ impl BenchRun<'_> {
             "x509" => prepared.x509.clone(),
             _ => prepared.plain.clone(),
         };
+        self.configure_admission(&network)?;
         self.configure(&network)?;
         children.broker = Some(self.start_broker(&prepared, port).await?);
         Ok(BenchNetwork { network, monitor, port })
@@ -275,6 +277,7 @@ impl BenchRun<'_> {
         let mut command = Command::new(&self.programs.lab);
         command.arg("emulate").arg("--json").args(["--interval", "250ms"]).arg("--network").arg(&network.dir);
         command.args(["--servers", &servers.to_string(), "--identity-format", format]);
+        self.show_evidence(&mut command);
         command
     }
 

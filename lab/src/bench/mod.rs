@@ -1,6 +1,7 @@
 //! `quartermaster-lab bench`: runs broker, fleet and provisioner as processes on this machine, measures them, and compares the
 //! results with another provisioner.
 
+mod admission;
 mod chart;
 mod cluster;
 mod figures;
@@ -306,6 +307,10 @@ pub struct BenchSetting {
     /// Save the provisioner's state on disk (`state_dir`)
     #[arg(long = "on-disk")]
     pub(crate) state: bool,
+    /// Bind names to machines: each shows an invitation, and evidence this long after its key
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "0s", value_parser = parse_cfg_duration, conflicts_with_all = ["announce", "soak"])]
+    #[serde(rename = "evidence_ms", serialize_with = "as_millis", skip_serializing_if = "Option::is_none")]
+    pub(crate) admission: Option<Duration>,
     /// Add one server after all others and measure how long it waits
     #[arg(long)]
     pub(crate) lone: bool,

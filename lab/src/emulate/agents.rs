@@ -10,6 +10,7 @@ use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Request;
 use quartermaster_proto::choria::event::EventKind;
+use quartermaster_proto::choria::evidence::FreshKey;
 use quartermaster_proto::choria::pem::decrypt_private_key;
 use quartermaster_proto::choria::rpc::RpcRequest;
 use quartermaster_proto::choria::token::{VerifyKey, parse_server, verify_server};
@@ -21,6 +22,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use super::evidence::requested_key;
 use super::fault::ServerFault;
 use super::network::{CsrSubject, decode_claims};
 use super::record::{FleetEvent, ServerPhase};
@@ -94,7 +96,7 @@ pub(super) fn call(
 ) -> Outputs {
     match (request.agent.as_str(), call.action.as_str()) {
         ("rpcutil", "ping") => Ok(json!({"pong": now.seconds()}).to_string()),
-        ("rpcutil", "inventory") => Ok(inventory(server)),
+        ("rpcutil", "inventory") => Ok(inventory(server, now)),
         ("choria_provision", action) if ACTIONS.contains(&action) => {
             provision(server, request, action, &call.data, now)
         }
@@ -103,7 +105,7 @@ pub(super) fn call(
 }
 
 /// The nine keys in the order of real servers. The facts are passed on unchanged, so that numbers keep their digits.
-fn inventory(server: &EmulatedServer) -> String {
+fn inventory(server: &EmulatedServer, now: WallClock) -> String {
     let mut agents = AGENTS;
     agents.sort_unstable();
     let size = server.fault("inventory", |fault| match fault {
@@ -118,7 +120,7 @@ fn inventory(server: &EmulatedServer) -> String {
         ),
         agents = json!(agents),
         collective = COLLECTIVE,
-        facts = facts.as_ref().unwrap_or(&server.settings.facts),
+        facts = server.with_admission_facts(facts.as_ref().unwrap_or(&server.settings.facts), now),
         version = json!(server.version()),
         upgradable = server.settings.network.claims.update,
     )
@@ -164,8 +166,8 @@ fn provision(
     }
     match action {
         "jwt" => Ok(jwt(server)),
-        "gen25519" => Ok(gen25519(server, &arguments.nonce)),
-        "gencsr" => gencsr(server, arguments.subject),
+        "gen25519" => Ok(gen25519(server, &arguments.nonce, now)),
+        "gencsr" => gencsr(server, arguments.subject, now),
         "configure" => configure(server, &arguments, now),
         "restart" => restart(server, arguments.splay, now),
         "release_update" => release_update(server, &arguments.version, now),
@@ -186,17 +188,18 @@ fn jwt(server: &mut EmulatedServer) -> String {
     format!(r#"{{"jwt":{jwt},"ecdh_public":"{public}"}}"#)
 }
 
-fn gen25519(server: &mut EmulatedServer, nonce: &str) -> String {
+fn gen25519(server: &mut EmulatedServer, nonce: &str, now: WallClock) -> String {
     let seed = server.random.random();
     let key = SigningKey::from_bytes(&seed);
     server.disk.server_jwt = None;
     server.disk.seed = Some(seed);
+    server.made_key(|| Some(FreshKey::of_ed25519(key.verifying_key().as_bytes())), now);
     let public = hex::encode(key.verifying_key().to_bytes());
     let signature = hex::encode(key.sign(nonce.as_bytes()).to_bytes());
     format!(r#"{{"public_key":"{public}","directory":"{CONFIG_DIR}","signature":"{signature}"}}"#)
 }
 
-fn gencsr(server: &mut EmulatedServer, mut subject: CsrSubject) -> Outputs {
+fn gencsr(server: &mut EmulatedServer, mut subject: CsrSubject, now: WallClock) -> Outputs {
     if subject.cn.is_empty() {
         subject.cn = server.identity.to_string();
     }
@@ -204,6 +207,7 @@ fn gencsr(server: &mut EmulatedServer, mut subject: CsrSubject) -> Outputs {
     let request =
         request.map_err(|error| Refusal::failed(format!("Could not create private key: {error}")))?;
     let (csr, public_key) = (json!(request.csr), json!(request.public_key));
+    server.made_key(|| requested_key(&request.csr), now);
     server.disk.csr =
         Some(Box::new(CsrReply { csr: request.csr, public_key: String::new(), ssldir: SSL_DIR.to_owned() }));
     Ok(format!(r#"{{"csr":{csr},"public_key":{public_key},"ssldir":"{SSL_DIR}"}}"#))

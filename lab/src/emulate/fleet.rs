@@ -37,6 +37,10 @@ pub struct EmulatorSettings {
     pub identity_format: String,
     /// The facts, as a JSON object.
     pub facts: String,
+    /// How long after a new key a machine shows its evidence. `None`: never.
+    pub evidence: Option<Duration>,
+    /// The secret of the invitation that all machines show.
+    pub invitation: Option<String>,
     pub version: String,
     pub faults: FaultPlan,
     pub reply_delay: Duration,
@@ -71,6 +75,8 @@ impl EmulatorSettings {
             connections: 1,
             identity_format: "node{}.example.net".to_owned(),
             facts: r#"{"cores":2,"role":"web"}"#.to_owned(),
+            evidence: None,
+            invitation: None,
             version: "0.29.4".to_owned(),
             faults: FaultPlan::default(),
             reply_delay: Duration::ZERO,

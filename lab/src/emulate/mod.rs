@@ -5,6 +5,7 @@
 
 mod agents;
 mod connection;
+mod evidence;
 mod fault;
 mod fleet;
 mod group;
@@ -38,6 +39,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Generation;
+use quartermaster_proto::choria::evidence::INVITATION_FACT;
 use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use serde::{Deserialize, Serialize};
@@ -81,6 +83,12 @@ pub struct EmulateArgs {
     /// File with the facts, one JSON object
     #[arg(long, value_name = "FILE")]
     pub facts: Option<PathBuf>,
+    /// The machines show evidence this long after each new key; their host keys follow from --seed
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "0s", value_parser = parse_cfg_duration)]
+    pub evidence: Option<Duration>,
+    /// The file of `quartermaster invite`, which all machines show
+    #[arg(long, value_name = "FILE")]
+    pub invitation: Option<PathBuf>,
     /// The version of the servers
     #[arg(long, value_name = "VERSION", default_value = "0.29.4")]
     pub server_version: String,
@@ -155,6 +163,8 @@ enum EmulateError {
     Fleet(#[from] FleetError),
     #[error("could not read {}", path.display())]
     Read { path: PathBuf, source: io::Error },
+    #[error("{} is not the output of `quartermaster invite`", .0.display())]
+    Invitation(PathBuf),
     #[error("could not start the fleet")]
     Start(#[source] io::Error),
     #[error("could not write the report")]
@@ -226,6 +236,7 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
         ramp: args.ramp,
         together: args.together,
         seed: args.seed,
+        evidence: args.evidence,
         ..EmulatorSettings::new(network, "", args.servers)
     };
     if let Some(size) = args.old.rsa_keys {
@@ -233,6 +244,11 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
     }
     if let Some(file) = &args.facts {
         settings.facts = read(file)?;
+    }
+    if let Some(file) = &args.invitation {
+        let facts: serde_json::Value = serde_json::from_str(&read(file)?).unwrap_or_default();
+        let secret = facts.get(INVITATION_FACT).and_then(serde_json::Value::as_str);
+        settings.invitation = Some(secret.ok_or_else(|| EmulateError::Invitation(file.clone()))?.to_owned());
     }
     Ok(settings)
 }

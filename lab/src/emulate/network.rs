@@ -174,7 +174,7 @@ pub(super) fn provisioning_jwt(
     key: &SigningKey,
 ) -> Result<String, IssueError> {
     let extensions = serde_json::value::to_raw_value(&json!({"rack": "r1"})).ok();
-    ImageToken { token, urls, is_protocol_2: v2, is_upgradable: upgradable, extensions }
+    ImageToken { token, urls, is_protocol_2: v2, is_upgradable: upgradable, extensions, facts: "" }
         .sign(&signing(key), token_terms())
 }
 

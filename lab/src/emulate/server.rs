@@ -11,6 +11,7 @@ use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::choria::envelope::{OpenRequest, Request};
 use quartermaster_proto::choria::event::{self, Event, EventFormat, EventKind};
+use quartermaster_proto::choria::evidence::FreshKey;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::{Generation, discovery, ecdh, rpc, subject};
 use rand::RngExt as _;
@@ -100,6 +101,8 @@ pub(super) struct ServerDisk {
     pub(super) version: Option<String>,
     /// Its last certificate request.
     pub(super) csr: Option<Box<CsrReply>>,
+    /// Its last key, and when its evidence is written.
+    pub(super) fresh: Option<Box<(FreshKey, WallClock)>>,
     /// Why a real server would not come into service with these files.
     pub(super) defect: Option<String>,
 }

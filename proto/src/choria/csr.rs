@@ -65,6 +65,8 @@ pub struct CheckedCsr {
     pub public_key: String,
     /// The common name, followed by the alternative names.
     pub names: Vec<String>,
+    /// The same key, as evidence names it.
+    pub fresh: super::evidence::FreshKey,
 }
 
 /// Why a request was refused. Names in messages are escaped and shortened.
@@ -162,6 +164,7 @@ pub fn check(text: &str, identity: &Identity, policy: &CsrPolicy) -> Result<Chec
     Ok(CheckedCsr {
         csr: pem::write_block("CERTIFICATE REQUEST", &[], block.der()).to_string(),
         public_key: public_key(&info.subject_pki),
+        fresh: super::evidence::FreshKey::of_der(info.subject_pki.raw),
         names,
     })
 }

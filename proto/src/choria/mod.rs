@@ -10,6 +10,7 @@ pub mod discovery;
 pub mod ecdh;
 pub mod envelope;
 pub mod event;
+pub mod evidence;
 pub mod filter;
 pub mod identity;
 pub mod ksuid;

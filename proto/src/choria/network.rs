@@ -49,6 +49,8 @@ pub struct ImageToken<'a> {
     pub is_protocol_2: bool,
     pub is_upgradable: bool,
     pub extensions: Option<Box<RawValue>>,
+    /// The facts files of provisioning mode, separated by colons.
+    pub facts: &'a str,
 }
 
 impl ImageToken<'_> {
@@ -64,7 +66,7 @@ impl ImageToken<'_> {
             chsrv: String::new(),
             chpd: true,
             chrd: String::new(),
-            chf: String::new(),
+            chf: self.facts.to_owned(),
             chusr: String::new(),
             chpwd: String::new(),
             extensions: self.extensions,

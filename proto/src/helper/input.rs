@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::choria::agents::{CsrReply, Gen25519Reply};
+use crate::choria::evidence::{MachineKey, SSH};
 
 /// Which optional steps a site uses (`features` in the configuration).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,6 +26,37 @@ pub struct Features {
     pub upgrades: bool,
     /// Run provider steps before and after `configure`.
     pub steps: bool,
+    /// Bind names to machines, and tell the helper about the machine.
+    pub admission: bool,
+}
+
+/// What is known of the machine behind a name. Unlike its facts, it can't choose these values.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VerifiedMachine {
+    /// The fingerprint of its host key; `None` if it has shown no valid evidence.
+    pub key: Option<MachineKey>,
+    /// The kind of that evidence.
+    pub evidence: Option<String>,
+    /// The labels of the invitation with which its name was admitted.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl VerifiedMachine {
+    pub fn new(key: Option<MachineKey>, labels: BTreeMap<String, String>) -> Self {
+        Self { evidence: key.as_ref().map(|_| SSH.to_owned()), key, labels }
+    }
+
+    /// The value of `machine` in the expressions of steps and rules.
+    pub fn value(&self) -> Value {
+        let text = |text: Option<String>| text.map(Value::from).unwrap_or_default();
+        let labels = self.labels.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str())));
+        Value::object([
+            ("key", text(self.key.as_ref().map(ToString::to_string))),
+            ("evidence", text(self.evidence.clone())),
+            ("labels", labels.collect()),
+        ])
+    }
 }
 
 /// Everything that a helper receives about a host. It contains the claims of the host's token, but none of our own tokens, keys
@@ -42,6 +74,9 @@ pub struct HelperInput {
     pub inventory: String,
     /// The verified claims of the host's provisioning token, if it was fetched.
     pub jwt: Option<Box<RawValue>>,
+    /// Only with a section `admission`, and for rules.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<VerifiedMachine>,
 }
 
 impl std::fmt::Debug for HelperInput {
@@ -67,6 +102,7 @@ impl HelperInput {
             }),
             inventory: text(),
             jwt: claims.ok().filter(|_| features.jwt || features.ed25519),
+            machine: features.admission.then(VerifiedMachine::default),
         }
     }
 
@@ -89,7 +125,8 @@ impl HelperInput {
         let needs = |wanted: &str| {
             names.iter().any(|name| !matches!(name, Some(Segment::Key(name)) if name != wanted))
         };
-        let mut server = Self { inventory: String::new(), ..self.clone() }.members(&Limits::PROVIDER);
+        let mut server =
+            Self { inventory: String::new(), machine: None, ..self.clone() }.members(&Limits::PROVIDER);
         let mut parsed = Members::new();
         if !inventory.is_empty() && ["version", "facts", "inventory"].into_iter().any(needs) {
             // Objects take far more memory than their text, so they are counted first.
@@ -145,7 +182,7 @@ pub enum FactsError {
 pub const PROVISION: &str = "provision";
 
 /// The attributes of this action: the members of the helper's input. Attributes that are null or not declared are not sent.
-pub const ATTRS: [&str; 5] = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt"];
+pub const ATTRS: [&str; 6] = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt", "machine"];
 
 /// Why a provider with this schema can't be used as a helper with these features. Empty if it can.
 pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
@@ -187,7 +224,7 @@ fn missing(action: &ActionSchema, always: &Members) -> Vec<String> {
 
 /// An example of each attribute.
 fn examples() -> Members {
-    let all = Features { pki: true, jwt: true, ed25519: true, upgrades: true, steps: true };
+    let all = Features { pki: true, jwt: true, ed25519: true, upgrades: true, steps: true, admission: true };
     HelperInput::example(all).members(&Limits::PROVIDER)
 }
 

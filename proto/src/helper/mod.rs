@@ -4,6 +4,6 @@ mod input;
 mod needs;
 mod reply;
 
-pub use input::{ATTRS, FactsError, Features, HelperInput, PROVISION, schema_problems};
+pub use input::{ATTRS, FactsError, Features, HelperInput, PROVISION, VerifiedMachine, schema_problems};
 pub use needs::{NetworkTrust, ReplyProblems, ReplyTarget, ServerNetwork, judge_certificate, judge_reply};
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};

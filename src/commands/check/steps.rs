@@ -188,7 +188,10 @@ fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
         ("action_policies", texts()),
         ("opa_policies", texts()),
     ]);
-    [("server".to_owned(), object(server)), ("helper".to_owned(), object(helper))].into()
+    server.remove("machine");
+    let machine = BTreeMap::from([("key", Type::Any), ("evidence", Type::Any), ("labels", texts())]);
+    let roots = [("server", server), ("machine", machine), ("helper", helper)];
+    roots.map(|(name, fields)| (name.to_owned(), object(fields))).into()
 }
 
 fn object(fields: BTreeMap<&str, Type>) -> PartialValue {

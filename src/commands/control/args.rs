@@ -138,6 +138,11 @@ impl FromArgMatches for VerbCommand {
 
 fn definition(verb: &'static Verb) -> Command {
     let mut command = Command::new(verb.name).args(verb.fields.iter().map(argument));
+    if verb.name == "invite" {
+        // The command makes the secret itself.
+        command = command.mut_arg("why", |why| why.required(false).default_value("new machines"));
+        command = command.mut_arg("digest", |digest| digest.hide(true));
+    }
     if verb.one_of.contains(&"all") {
         let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
         command = command.arg(all.help(format!("Apply `{}` to all instances", verb.name)));
@@ -149,7 +154,7 @@ fn definition(verb: &'static Verb) -> Command {
     command
 }
 
-/// Names of hosts are positional arguments, all other fields are options.
+/// Names of hosts and IDs are positional arguments, all other fields are options.
 fn argument(field: &'static RequestField) -> Arg {
     let name = field.name.as_str();
     let arg = Arg::new(name).required(field.is_required).value_name(field.value_name.as_str());
@@ -157,7 +162,13 @@ fn argument(field: &'static RequestField) -> Arg {
     if name == "name" {
         return arg.add(ArgValueCompleter::new(complete_servers));
     }
+    if name == "id" {
+        return arg;
+    }
     let arg = match &field.kind {
+        FieldKind::List if name == "labels" => {
+            return arg.long("label").value_name("NAME=VALUE").action(ArgAction::Append);
+        }
         FieldKind::Choice(values) => {
             let shown = values.iter().map(|value| PossibleValue::new(value.as_str()));
             let hidden = hidden_values(name).filter(|value| !value.is_empty());
@@ -177,7 +188,7 @@ fn argument(field: &'static RequestField) -> Arg {
         // The command asks for as many pages as needed.
         "most" => arg.long(name).help("Maximum number of hosts of each instance; 0 = all [default: 100]"),
         "why" => arg.long(name).alias("reason"),
-        "expires_within" => arg.long(field.option.as_str()).value_name("TIME"),
+        "expires_within" | "valid_for" => arg.long(field.option.as_str()).value_name("TIME"),
         _ => arg.long(field.option.as_str()),
     }
 }

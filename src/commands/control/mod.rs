@@ -3,6 +3,7 @@
 //! `service` offers the verbs of `src/operate/verbs.rs` as endpoints. `args` makes commands of them, `ask` sends requests and collects
 //! the replies, and `show` formats them.
 
+mod admission;
 mod args;
 mod ask;
 mod show;
@@ -28,7 +29,7 @@ use crate::commands::check::{Style, render};
 use crate::config::{
     Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, initialised_file, load,
 };
-use crate::operate::RequestFields;
+use crate::operate::{RequestFields, invitation_file};
 
 /// Connects, runs `action`, and closes the connection.
 fn connected(
@@ -65,6 +66,9 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
     if let Some(notice) = crate::operate::compat::states::notice(&fields) {
         say(&notice);
     }
+    // All instances get the same invitation, and its secret stays on this machine.
+    let invitation = (verb.name == "invite" && !fields.contains_key("digest")).then(invitation_file);
+    fields.extend(invitation.iter().map(|(_, digest)| ("digest".to_owned(), digest.as_str().into())));
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
     connected(access, system, out, async |instances, out| {
         let replies = match verb.name {
@@ -76,6 +80,10 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
             Err(fault) => return failed(access, &fault.to_string(), out),
         };
         show::report_unreadable(verb.name, &mut replies);
+        let answers = replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok());
+        for invited in answers.filter_map(|answer| answer.get_mut("invited")?.as_object_mut()) {
+            invited.extend(invitation.iter().map(|(file, _)| ("file".to_owned(), file.as_str().into())));
+        }
         print(access, verb.name, &replies, out);
         if !access.json
             && replies.replies.iter().any(InstanceReply::is_unknown_host)
@@ -94,7 +102,7 @@ fn print(access: &AccessArgs, verb: &str, replies: &InstanceReplies, out: &mut O
         return;
     }
     out.text(&show::text(verb, replies));
-    for line in show::problems(replies) {
+    for line in admission::remarks(verb, replies).into_iter().chain(show::problems(replies)) {
         say(&format!("{line}\n"));
     }
 }

@@ -16,10 +16,12 @@ use quartermaster_runtime::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use super::admission;
 use super::ask::{InstanceReplies, InstanceReply};
 use crate::operate::compat::json::with_exit;
 use crate::operate::{
-    ChangeReport, ConfigReply, HostReport, HostsReport, StatusReply, counts_of, retry_summary,
+    ChangeReport, ConfigReply, HostReport, HostsReport, InvitationsReport, StatusReply, counts_of,
+    retry_summary,
 };
 
 /// All replies as one JSON object, for scripts.
@@ -63,6 +65,7 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
         "hosts" => read::<HostsReport>(body).err(),
         "host" => read::<HostReport>(body).err(),
         "config" => read::<ConfigReply>(body).err(),
+        "invitations" => read::<InvitationsReport>(body).err(),
         _ => read::<ChangeReport>(body).err(),
     };
     let errors = replies.replies.iter().filter_map(|reply| {
@@ -79,13 +82,19 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
         "hosts" => hosts(replies),
         "host" => each(replies, host),
         "config" => each(replies, |ConfigReply { instance, config }| format!("{instance}:\n{config:#}\n")),
+        "invite" => admission::file(replies),
+        "invitations" => admission::invitations(replies),
         _ => each(replies, change),
     }
 }
 
 /// Formats each response that can be read. [`report_unreadable`] handles the others.
 fn each<T: DeserializeOwned>(replies: &InstanceReplies, format: fn(&T) -> String) -> String {
-    replies.bodies().filter_map(|body| read(body).ok()).map(|report| format(&report)).collect()
+    readable(replies).map(|report| format(&report)).collect()
+}
+
+pub(super) fn readable<T: DeserializeOwned>(replies: &InstanceReplies) -> impl Iterator<Item = T> {
+    replies.bodies().filter_map(|body| read(body).ok())
 }
 
 fn read<T: DeserializeOwned>(body: &Value) -> Result<T, serde_json::Error> {
@@ -104,7 +113,7 @@ fn escaped(value: &Value) -> Value {
 
 /// The servers of all instances of one cluster, each once.
 fn total(replies: &InstanceReplies) -> Option<String> {
-    let all: Vec<StatusReply> = replies.bodies().filter_map(|body| read(body).ok()).collect();
+    let all: Vec<StatusReply> = readable(replies).collect();
     let (first, others) = all.split_first().filter(|(_, others)| !others.is_empty())?;
     let mut counts = first.status.fleet.counts;
     counts.join(&counts_of(others));
@@ -216,7 +225,7 @@ fn attention(overview: &FleetOverview) -> Vec<String> {
 }
 
 fn hosts(replies: &InstanceReplies) -> String {
-    let pages: Vec<HostsReport> = replies.bodies().filter_map(|body| read(body).ok()).collect();
+    let pages: Vec<HostsReport> = readable(replies).collect();
     let mut table =
         table(&["host", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
     // Instances that share their records all list a server. The one that has worked on it knows most.
@@ -227,7 +236,8 @@ fn hosts(replies: &InstanceReplies) -> String {
     rows.sort_by_key(|(host, _)| (&host.identity, host.rank()));
     rows.dedup_by_key(|(host, _)| &host.identity);
     for (host, instance) in rows {
-        let failure = host.failure.as_ref().map(|failure| failure.error.as_str());
+        let refusal = host.note.as_deref().filter(|_| host.state == HostState::Pending);
+        let failure = host.failure.as_ref().map(|failure| failure.error.as_str()).or(refusal);
         table.add_row([
             Cell::new(&host.identity),
             coloured(host.state),
@@ -252,7 +262,7 @@ fn coloured(state: HostState) -> Cell {
     let cell = Cell::new(state.name());
     match state {
         HostState::Serving => cell.fg(Color::Green),
-        HostState::Retrying | HostState::Unconfirmed => cell.fg(Color::Yellow),
+        HostState::Retrying | HostState::Unconfirmed | HostState::Pending => cell.fg(Color::Yellow),
         HostState::Failed => cell.fg(Color::Red),
         _ => cell,
     }
@@ -297,6 +307,7 @@ fn now_in_fleet(out: &mut String, now: &HostView) {
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
     }
+    admission::machine(out, now);
     if let Some(credential) = &now.credential {
         let renewal =
             credential.renews.map(|at| format!(", renewal due {}", rfc3339(at))).unwrap_or_default();

@@ -1,11 +1,14 @@
 //! Creates realistic input for `helper test`, with newly generated keys.
 
+use std::collections::BTreeMap;
+
 use ed25519_dalek::{Signer as _, SigningKey};
 use quartermaster_actors::host::Features;
 use quartermaster_kit::json;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
+use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::helper::HelperInput;
+use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_RSA_SHA256, PublicKeyData as _, RsaKeySize,
 };
@@ -16,6 +19,7 @@ use serde_json::value::{RawValue, to_raw_value};
 const SSLDIR: &str = "/etc/choria/ssl";
 /// The folder for its Ed25519 seed.
 const DIRECTORY: &str = "/etc/choria";
+const HOST_KEY: &str = "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU";
 const DAY: i64 = 24 * 60 * 60;
 
 /// Why the sample could not be created.
@@ -45,6 +49,8 @@ pub fn input(
     input.ed25519_pubkey = features.ed25519.then(public_key).transpose()?;
     input.inventory = inventory(features)?;
     input.jwt = features.jwt.then(|| claims(features, token, now)).transpose()?;
+    input.machine =
+        features.admission.then(|| VerifiedMachine::new(MachineKey::parse(HOST_KEY), BTreeMap::new()));
     Ok(input)
 }
 

@@ -14,7 +14,8 @@ use crate::redact::{REDACTED, redact};
 const NAME: &str = "web1.example.net";
 const NOW: i64 = 1_800_000_000;
 
-const PLAIN: Features = Features { pki: false, jwt: false, ed25519: false, upgrades: false, steps: false };
+const PLAIN: Features =
+    Features { pki: false, jwt: false, ed25519: false, upgrades: false, steps: false, admission: false };
 const ISSUER: Features = Features { jwt: true, ed25519: true, ..PLAIN };
 const UPGRADES: Features = Features { upgrades: true, ..PLAIN };
 

@@ -1,10 +1,11 @@
 //! `quartermaster init`: creates everything that a Choria network with Quartermaster needs, or renews its logins.
 //!
 //! `site` checks the command line, `network` decides on the files, `keys` makes their keys and `texts` their configuration, and
-//! `files` writes them.
+//! `files` writes them. `mesh` adds a mesh.
 
 mod files;
 mod keys;
+mod mesh;
 mod network;
 mod renew;
 mod site;
@@ -52,6 +53,12 @@ pub struct InitArgs {
     /// Let this Vault or OpenBao sign the certificates of servers
     #[arg(long, value_name = "URL", conflicts_with_all = ["issuer", "renew"])]
     vault: Option<String>,
+    /// Bind each name to one machine, and give new names only to machines with an invitation
+    #[arg(long, conflicts_with = "renew")]
+    admission: bool,
+    /// Also create a mesh with this broker, or with three; every server joins it
+    #[arg(long, value_name = "[tls://]HOST:PORT,...", conflicts_with = "renew")]
+    mesh: Option<String>,
     /// The folder for the files
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
@@ -118,6 +125,8 @@ enum InitError {
     Exists(PathBuf),
     #[error("cannot write {}", path.display())]
     Write { path: PathBuf, source: std::io::Error },
+    #[error("quartermaster-mesh could not create the mesh: {0}")]
+    Mesh(String),
     #[error("failed to create a key")]
     Key(#[from] rcgen::Error),
     #[error(transparent)]
@@ -148,7 +157,14 @@ pub fn run(args: &InitArgs, out: &mut Out) -> Exit {
 
 fn create(args: &InitArgs) -> Result<String, InitError> {
     let site = NetworkPlan::new(args)?;
-    let files = network::files(&site)?;
-    files.create(&site.dir, site.service_group())?;
-    Ok(texts::report(&site, &files))
+    let mesh = args.mesh.as_ref().map(|_| site.dir.join(mesh::FOLDER));
+    if let Some(folder) = mesh.as_ref().filter(|folder| folder.symlink_metadata().is_ok()) {
+        return Err(InitError::Exists(folder.clone()));
+    }
+    let files =
+        network::files(&site).and_then(|files| files.create(&site.dir, site.service_group()).map(|()| files));
+    if let Some(folder) = mesh.filter(|_| files.is_err()) {
+        drop(std::fs::remove_dir_all(folder));
+    }
+    Ok(texts::report(&site, &files?))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::authority::{Authority, CertificateUse};
 use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks};
+use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::network::{BrokerFile, ClientRole, ImageToken, broker_token};
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::{VerifyKey, verify_provisioning};
@@ -15,7 +16,7 @@ use zeroize::Zeroizing;
 use super::files::{NewFiles, read, unusable};
 use super::keys::{self, certificate_terms, password, token_terms};
 use super::site::NetworkPlan;
-use super::{InitError, texts};
+use super::{InitError, mesh, texts};
 
 const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
 /// The names of the provisioner and the first client. Servers only accept certificates of callers with this ending.
@@ -23,6 +24,13 @@ pub(super) const CERTIFIED: [&str; 2] = ["quartermaster.mcollective", "admin.mco
 /// The same with tokens.
 pub(super) const CALLERS: [&str; 2] = ["quartermaster", "admin"];
 pub(super) const SIGNER_NAME: &str = "Quartermaster server CA";
+
+/// Name, text and mode of the files with which a machine shows its evidence.
+const EVIDENCE: [(&str, &str, u32); 3] = [
+    ("quartermaster-evidence", include_str!("image/quartermaster-evidence"), 0o755),
+    ("quartermaster-evidence.path", include_str!("image/quartermaster-evidence.path"), 0o644),
+    ("quartermaster-evidence.service", include_str!("image/quartermaster-evidence.service"), 0o644),
+];
 
 /// What the configuration files have to agree on.
 pub(super) struct SharedValues {
@@ -85,7 +93,11 @@ pub(super) fn files(site: &NetworkPlan<'_>) -> Result<NewFiles, InitError> {
     files.secret("provisioner/admin.token", keys::password()?);
     files.secret("provisioner/provisioner.yaml", texts::provisioner(site, &shared));
     files.public("provisioner/choria.cfg", texts::provisioner_login(site, &shared));
-    files.secret("provisioner/rules.yaml", texts::rules(site));
+    let mesh = mesh::create(site, shared.issuer, trusted.as_deref())?;
+    files.secret("provisioner/rules.yaml", texts::rules(site, &mesh));
+    for (name, text, mode) in EVIDENCE {
+        files.add(format!("image/{name}"), text.to_owned(), mode);
+    }
     files.public("client/client.conf", texts::client_login(site, &shared));
     Ok(files)
 }
@@ -125,7 +137,14 @@ fn image(
         let jwt = read(file)?;
         let claims = VerifyKey::from_text(&key_text)
             .and_then(|key| verify_provisioning(jwt.trim(), &key, clock::now()));
-        return Ok((Zeroizing::new(claims.map_err(|error| unusable(file, causes(&error)))?.cht), key_text));
+        let claims = claims.map_err(|error| unusable(file, causes(&error)))?;
+        if site.args.admission && !claims.chf.split(':').any(|name| name.ends_with("/evidence.json")) {
+            return Err(unusable(
+                file,
+                format!("--admission needs one that was made with `--facts {FACTS_FILES}`"),
+            ));
+        }
+        return Ok((Zeroizing::new(claims.cht), key_text));
     }
     let own;
     let key = if let Some(issuer) = issuer {
@@ -141,6 +160,7 @@ fn image(
         is_protocol_2: issuer.is_some(),
         is_upgradable: false,
         extensions: None,
+        facts: FACTS_FILES,
     };
     // It never expires, because a server with an expired one can't be renewed.
     files.secret("image/provisioning.jwt", image.sign(key, token_terms(None)?)?);

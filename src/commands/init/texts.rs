@@ -1,5 +1,7 @@
 //! The configuration files that `init` writes, and what it tells the user.
 
+use std::collections::BTreeMap;
+
 use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
 use serde_json::json;
 
@@ -58,6 +60,7 @@ pub(super) fn provisioner(site: &NetworkPlan<'_>, shared: &SharedValues) -> Stri
         ]);
     }
     text.push("renewal: {enabled: true}\nduplicates: wait\n".to_owned());
+    text.extend(args.admission.then(|| "admission: {new: invited, machine_keys: required}\n".to_owned()));
     text.push(format!(
         "listen: {}\nweb:\n  admin_token_file: {}",
         json!(args.listen.to_string()),
@@ -118,7 +121,9 @@ pub(super) fn client_login(site: &NetworkPlan<'_>, shared: &SharedValues) -> Str
     lines(text)
 }
 
-pub(super) fn rules(site: &NetworkPlan<'_>) -> String {
+/// `mesh` has the settings with which servers join a mesh.
+pub(super) fn rules(site: &NetworkPlan<'_>, mesh: &BTreeMap<String, String>) -> String {
+    let mesh = lines(mesh.iter().map(|(key, value)| format!("    {key}: {}", json!(value))));
     let [_, admin] = names(site);
     format!(
         r#"# What each server becomes, see docs/rules.md. A change applies at once; `quartermaster helper test --identity NAME` tries it.
@@ -126,7 +131,7 @@ pub(super) fn rules(site: &NetworkPlan<'_>) -> String {
 all:
   configuration:
     plugin.actionpolicy.enable_default: true
-  action_policies:
+{mesh}  action_policies:
     # For every agent without a policy of its own. Tabs separate the fields.
     default.policy: "policy default deny\nallow\tchoria={admin}\t*\t*\t*\n"
 
@@ -199,13 +204,17 @@ pub(super) fn report(site: &NetworkPlan<'_>, files: &NewFiles) -> String {
         }
     };
     let mut text = vec![format!("Created the files of a network with {kind} in {}:\n", site.dir.display())];
+    let image = match (has("image/provisioning.jwt"), args.admission) {
+        (_, true) => "for the image of every server; docs/admission.md says where each file goes",
+        (true, false) => {
+            "provisioning.jwt is for every server, in /etc/choria; any machine that has it can join under an allowed name"
+        }
+        (false, false) => "only needed to bind names to machines, see docs/admission.md",
+    };
     let folders = [
         ("broker/", broker.as_str()),
         ("provisioner/", &provisioner),
-        (
-            "image/",
-            "provisioning.jwt is for every server, in /etc/choria; any machine that has it can join under an allowed name",
-        ),
+        ("image/", image),
         ("client/", &client),
         ("vault/", "setup.sh moves the CA for servers into Vault"),
         (
@@ -216,6 +225,9 @@ pub(super) fn report(site: &NetworkPlan<'_>, files: &NewFiles) -> String {
     text.extend(
         folders.into_iter().filter(|(name, _)| has(name)).map(|(name, about)| format!("  {name:<14}{about}")),
     );
+    text.extend(args.mesh.as_ref().map(|_| {
+        format!("  {:<14}the keys of the mesh and the files of its brokers, see docs/mesh.md", "mesh/")
+    }));
     if site.brokers.len() > 1 && !site.joins {
         let port = site.brokers.first().map_or(0, |(_, port)| port.saturating_add(PEER_PORT_OFFSET));
         text.push(format!("\nBrokers reach each other on port {port} without a login or TLS. Close it to all other machines."));
@@ -251,7 +263,12 @@ pub(super) fn report(site: &NetworkPlan<'_>, files: &NewFiles) -> String {
     } else {
         next("quartermaster run &");
     }
-    if has("image/") {
+    if args.admission {
+        next(&format!(
+            "quartermaster invite {} > invitation.json",
+            quoted(args.names.first().map_or("", String::as_str))
+        ));
+    } else if has("image/provisioning.jwt") {
         next("scp image/provisioning.jwt SERVER:/etc/choria/ && ssh SERVER systemctl restart choria-server");
     }
     next("quartermaster hosts");

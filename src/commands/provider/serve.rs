@@ -149,10 +149,13 @@ async fn provision(
     Ok(Executed { outputs: json_object(&text).map_err(invalid)?, undo: None })
 }
 
-/// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are `null`.
+/// Builds the helper's input: a JSON object with the members [`ATTRS`], in this order. Missing ones are `null`, except for
+/// `machine`, which a helper only gets with `admission`.
 fn input(attrs: &Members) -> Zeroizing<Vec<u8>> {
     let mut text = Zeroizing::new(String::from("{"));
-    for (index, name) in ATTRS.iter().enumerate() {
+    for (index, name) in
+        ATTRS.iter().filter(|name| **name != "machine" || attrs.contains_key(**name)).enumerate()
+    {
         let value = Zeroizing::new(attrs.get(*name).unwrap_or(&Value::Null).to_json());
         let comma = if index == 0 { "" } else { "," };
         for part in [comma, "\"", name, "\":", &value] {

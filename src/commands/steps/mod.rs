@@ -300,7 +300,9 @@ fn usable(faults: &Faults) -> Result<(), StepsError> {
 fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
     let mut sample = Members::new();
     if let Some(file) = &args.server {
-        sample.insert("server".to_owned(), server(read(file)?, file)?);
+        let mut input = read(file)?;
+        sample.extend(input.remove_entry("machine"));
+        sample.insert("server".to_owned(), server(input, file)?);
     }
     if let Some(file) = &args.helper {
         sample.insert("helper".to_owned(), read(file)?.into());

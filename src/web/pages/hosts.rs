@@ -123,13 +123,35 @@ pub(in crate::web) fn host(
     visitor: &Visitor,
     done: Option<&str>,
 ) -> Markup {
+    let machine = report.now.as_ref().and_then(|host| host.machine.as_ref());
+    let is_pending = report.now.as_ref().is_some_and(|host| host.state == HostState::Pending);
+    let is_here = |place| match place {
+        ButtonPlace::Host { .. } => true,
+        ButtonPlace::Pending { .. } => is_pending,
+        ButtonPlace::Bound { .. } => machine.is_some_and(|machine| machine.key.is_some()),
+        ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => false,
+    };
     html! {
         h1.host { (Text(&report.host)) }
         @if let Some(done) = done { p.notice.good role="status" { (Text(done)) } }
         div id="now" { (part(parts, "now")) }
         @if let Some(session) = visitor.admin().filter(|_| report.now.is_some()) {
             form.controls action="/change" method="post" {
-                (csrf(session)) (buttons(|place| matches!(place, ButtonPlace::Host { .. }), Some(&report.host)))
+                (csrf(session))
+                // The key that this page showed when it was loaded, whatever machine is pending by now.
+                @if is_pending {
+                    @match machine.and_then(|machine| machine.pending_key.as_ref()) {
+                        Some(key) => {
+                            input type="hidden" name="field.key" value=(Text(key));
+                            p { "Accept gives the name to the machine " code { (Text(key)) } "." }
+                        }
+                        None => {
+                            input type="hidden" name="field.without_key" value="true";
+                            p { "Accept gives the name to the next machine that claims it within an hour." }
+                        }
+                    }
+                }
+                (buttons(is_here, Some(&report.host)))
             }
         }
         section aria-labelledby="history-title" {
@@ -173,6 +195,7 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>) -> Markup {
             span.doing { (activity(&HostView { failure: None, ..host.clone() })) }
         }
         (facts)
+        @if let Some(machine) = &host.machine { (super::admission::machine(machine)) }
         @if let Some(failure) = host.failure.as_ref().filter(|failure| !is_shown(&failure.error)) {
             section.last-failure aria-label="Last failure" {
                 p.when { "Failed " (span(failure.ago_ms / 1000)) " ago" }

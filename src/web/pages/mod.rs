@@ -1,9 +1,11 @@
 //! Renders web pages. This file has what all of them share (header, navigation, footer and forms), the login page and messages.
 
+mod admission;
 mod chart;
 mod hosts;
 mod overview;
 
+pub(super) use self::admission::invitations;
 pub(super) use self::chart::chart;
 pub(super) use self::hosts::{host, host_parts, hosts, list};
 pub(crate) use self::overview::{PageData, Part, host_link};
@@ -22,6 +24,8 @@ pub(super) enum PageKind {
     Fleet,
     Hosts,
     Host,
+    /// It has no live updates.
+    Invitations,
     /// Any other page. It has no live updates.
     Other,
 }
@@ -53,7 +57,11 @@ impl Shell<'_> {
             main id="main" tabindex="-1" { (content) }
             (self.footer())
         };
-        document(&title, if self.place == PageKind::Other { "still" } else { "live" }, &body)
+        document(
+            &title,
+            if matches!(self.place, PageKind::Other | PageKind::Invitations) { "still" } else { "live" },
+            &body,
+        )
     }
 
     fn header(&self, data: &PageData, parts: &[Part]) -> Markup {
@@ -70,6 +78,9 @@ impl Shell<'_> {
             nav aria-label="Pages" {
                 a href="/" aria-current=(current(PageKind::Fleet)) { "Fleet" } " "
                 a href="/hosts" aria-current=(current(PageKind::Hosts)) { "Servers" } " "
+                @if data.status.rollout.has_admission {
+                    a href="/invitations" aria-current=(current(PageKind::Invitations)) { "Invitations" } " "
+                }
             }
             // The list of hosts has its own search field.
             @if self.place != PageKind::Hosts {
@@ -123,10 +134,10 @@ pub(super) fn csrf(session: &LoginSession) -> Markup {
 fn buttons(is_here: impl Fn(ButtonPlace) -> bool, host: Option<&str>) -> Markup {
     let offered = VERBS.iter().filter_map(|verb| Some((verb.name, verb.button?)));
     let offered: Vec<_> = offered.filter(|(_, button)| is_here(button.place)).collect();
+    let need_reason: Vec<_> =
+        offered.iter().filter(|(_, button)| button.needs_reason).map(|(verb, _)| *verb).collect();
     html! {
-        @if let Some((verb, _)) = offered.iter().find(|(_, button)| button.needs_reason) {
-            (reason_field(&format!("why {verb}?")))
-        }
+        @if !need_reason.is_empty() { (reason_field(&format!("why {}?", need_reason.join(" or ")))) }
         @for (verb, Button { class, label, .. }) in &offered {
             @let (name, value) = host.map_or(("do", *verb), |host| (*verb, host));
             button class=(class) name=(name) value=(Text(value)) { (label) } " "

@@ -169,6 +169,7 @@ pub(super) const fn state_label(state: HostState) -> (&'static str, &'static str
         HostState::Retrying => ("Retrying", "failed, will be retried"),
         HostState::Deferred => ("Deferred", "deferred by the helper"),
         HostState::Absent => ("Absent", "silent for long"),
+        HostState::Pending => ("Pending", "not admitted under its name"),
         HostState::Failed => ("Failed", "failed for too long"),
     }
 }
@@ -179,7 +180,7 @@ fn states(data: &PageData) -> Markup {
     html! {
         (bar(&HostState::ALL.map(|state| (state.name(), fleet.counts.of(state)))))
         ul.states {
-            @for state in HostState::ALL {
+            @for state in HostState::ALL.into_iter().filter(|state| *state != HostState::Pending || data.status.rollout.has_admission) {
                 @let ((label, meaning), number) = (state_label(state), fleet.counts.of(state));
                 li class=(if number > 0 { state.name() } else { "none" }) {
                     a href={ "/hosts?state=" (state.name()) } { span.dot.(state.name()) {} (label) } " "

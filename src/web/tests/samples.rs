@@ -25,6 +25,7 @@ fn helper() -> HelperRecord {
 fn plain(name: &str, state: HostState) -> HostView {
     HostView {
         credential: None,
+        machine: None,
         identity: Identity::parse(name).unwrap(),
         state,
         result: None,

@@ -122,6 +122,7 @@ impl FakeDesk {
         let StatusReport { instance, run_state, .. } = operator.status();
         let verb = verb.name.to_owned();
         let report = ChangeReport {
+            invited: None,
             forgotten: None,
             warning: None,
             reprovision: None,

@@ -18,6 +18,7 @@ const usage = `lab network plain|x509|issuer DIR NAME…   prepare a network in 
 lab broker DIR                            run the network's broker
 lab choria-broker FILE                    run a Choria broker with this configuration, for measurements
 lab server [--disable-tls] DIR/servers/NAME   run a server: provisioning mode until server.cfg says otherwise
+lab choria-server FILE                    the same with this configuration file and the machine's own name
 lab tap DIR                               print what passes, a JSON object a line, the first being {"ready":true}
 lab stranger DIR NAME                     take NAME's provisioning lock as somebody else (plain networks)
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
@@ -56,6 +57,9 @@ func run(args []string) error {
 		return runServer(untilOrphaned(), args[1], true)
 	case command == "server":
 		return runServer(untilOrphaned(), args[0], false)
+	case command == "choria-server":
+		ctx, _ := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
+		return runServerAs(ctx, args[0], "", false)
 	case command == "tap":
 		return tap(untilOrphaned(), args[0])
 	case command == "stranger" && len(args) == 2:

@@ -4,6 +4,7 @@ import (
 	"context"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 
 	"github.com/choria-io/go-choria/build"
@@ -22,7 +23,12 @@ import (
 // server needs its own process: the provisioning agent keeps its keys and lock in package variables, and its restart action
 // replaces the process.
 func runServer(ctx context.Context, dir string, disableTLS bool) error {
-	configFile := filepath.Join(dir, "server.cfg")
+	return runServerAs(ctx, filepath.Join(dir, "server.cfg"), filepath.Base(dir), disableTLS)
+}
+
+// runServerAs leaves it to Choria to find the host name if that is empty.
+func runServerAs(ctx context.Context, configFile, hostname string, disableTLS bool) error {
+	dir := filepath.Dir(configFile)
 	build.ProvisionModeDefault = "true"
 	build.ProvisionJWTFile = filepath.Join(dir, "provisioning.jwt")
 	build.ProvisionFacts = filepath.Join(dir, "facts.json")
@@ -37,8 +43,8 @@ func runServer(ctx context.Context, dir string, disableTLS bool) error {
 	if err != nil {
 		return err
 	}
-	if !cfg.HasOption("identity") {
-		cfg.Identity = filepath.Base(dir)
+	if !cfg.HasOption("identity") && hostname != "" {
+		cfg.Identity = hostname
 	}
 	cfg.OverrideCertname = cfg.Identity
 	cfg.ApplyBuildSettings(&build.Info{})
@@ -50,6 +56,8 @@ func runServer(ctx context.Context, dir string, disableTLS bool) error {
 		return err
 	}
 	fw.ConfigureProvisioning(ctx)
+	// The directory stands for /etc/choria, also in the facts files that provisioning.jwt names.
+	cfg.FactSourceFile = strings.ReplaceAll(cfg.FactSourceFile, "/etc/choria/", dir+"/")
 	srv, err := server.NewInstance(fw)
 	if err != nil {
 		return err

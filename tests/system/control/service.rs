@@ -35,7 +35,8 @@ async fn every_endpoint_answers_as_its_schemas_say() {
     let site = Site::new();
     site.yaml("retry:\n  first: 10m");
     let client = client(&site).await;
-    let mut instance = Instance::start(&site, ONE, "");
+    let admission = "admission: {new: anyone, machine_keys: optional, evidence_within: 100ms}";
+    let mut instance = Instance::start(&site, ONE, admission);
     instance.answers(&client).await;
     let fleet = site
         .servers("web", 4, |settings| {
@@ -55,6 +56,12 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         body
     };
     let ann = by("ann", "a test");
+    let with = |key: &str, value: Value| {
+        let mut body = ann.clone();
+        body[key] = value;
+        body
+    };
+    let invitation = good(&client, "quartermaster.invite", with("name", json!("db*"))).await;
     let asked = [
         ("ping", json!({})),
         ("status", json!({})),
@@ -71,6 +78,11 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         ("reprovision", json!({"cancel": true, "who": "ann", "why": "a test"})),
         ("config", json!({})),
         ("forget", named(ann.clone())),
+        ("invite", with("name", json!("web*"))),
+        ("invitations", json!({})),
+        ("uninvite", with("id", invitation["invited"]["id"].clone())),
+        ("accept", named(with("without_key", json!(true)))),
+        ("remove", named(ann.clone())),
         ("drain", ann.clone()),
     ];
     // It needs the login `fleet`.

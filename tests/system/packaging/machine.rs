@@ -104,7 +104,8 @@ impl Machine {
     pub fn until(&self, what: &str, script: &str) {
         let end = Instant::now() + Duration::from_mins(1);
         while !self.run(script).status.success() {
-            assert!(Instant::now() < end, "not within a minute: {what}\n{}", self.journal());
+            let logs = || self.must("journalctl --no-pager --lines=150; tail -n 40 /tmp/*.log; true");
+            assert!(Instant::now() < end, "not within a minute: {what}\n{:?}\n{}", self.run(script), logs());
             std::thread::sleep(Duration::from_millis(100));
         }
     }

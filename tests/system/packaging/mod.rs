@@ -4,11 +4,11 @@
 //! Needs Debian's tools and, for the service, root.
 mod content;
 mod documented;
-mod machine;
+pub mod machine;
 mod monitored;
 mod node_notified;
 mod node_service;
 mod notified;
 mod released;
 mod service;
-mod shipped;
+pub mod shipped;

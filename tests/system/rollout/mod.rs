@@ -3,6 +3,6 @@
 mod cluster;
 mod duplicates;
 mod running;
-mod staging;
+pub mod staging;
 mod upgrade;
 mod whole;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use thirtyfour::{By, Key};
 
 use super::browser::{TOKEN, Watched, log_in};
+use crate::admission::single::{secret_of, showing};
 use crate::support::browser::{Browser, browsers};
 use crate::support::eventually;
 
@@ -100,4 +101,45 @@ async fn everything_is_within_reach_of_the_keyboard() {
     browser.until(".notice.good", "1 server is being retried.").await;
     browser.quit().await;
     fleet.stop().await;
+}
+
+#[actix::test]
+async fn an_admin_invites_accepts_and_removes_without_barriers() {
+    let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
+    let (browsers, watched) = (browsers(), Watched::start_with("0", "admission: {new: invited}\n").await);
+    let browser = Browser::start(browsers).await;
+    browser.looks(360, 740, "dark").await;
+    browser.go(&watched.page("/login")).await;
+    log_in(&browser, TOKEN).await;
+    browser.click("nav a[href='/invitations']").await;
+    browser.enter("[name='field.name']", "node1.*").await;
+    browser.enter("[name='field.labels']", "role=<b>web").await;
+    browser.click("button[value=invite]").await;
+    browser.until("table", "role=<b>web").await;
+    assert_eq!(browser.barriers(&axe).await, [""; 0]);
+    let secret = secret_of(&browser.text("#invitation").await);
+    let fleet = watched.fleet_with(2, showing(1, Some(&secret))).await;
+    eventually("one is pending", || {
+        watched.status()["fleet"]["pending"] == 1 && fleet.stats().provisioned == 1
+    })
+    .await;
+
+    browser.go(&watched.page("/hosts/node2.example.net")).await;
+    browser.until("form.controls", "to the machine SHA256:").await;
+    assert_eq!(browser.barriers(&axe).await, [""; 0]);
+    browser.enter("#why", "it is ours").await;
+    browser.click("button[name=accept]").await;
+    eventually("it serves", || fleet.stats().provisioned == 2).await;
+    browser.go(&watched.page("/hosts/node1.example.net")).await;
+    browser.until("#now", "role=<b>web").await;
+    browser.enter("#why", "retired").await;
+    browser.click("button[name=remove]").await;
+    browser.until("main", "its name is free").await;
+
+    browser.go(&watched.page("/invitations")).await;
+    browser.enter("[name='field.name']", "db*").await;
+    browser.click("button[value=invite]").await;
+    browser.click("button[name='field.id']").await;
+    browser.until("main", "No invitation is valid").await;
+    browser.quit().await;
 }

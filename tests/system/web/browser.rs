@@ -29,6 +29,10 @@ pub struct Watched {
 
 impl Watched {
     pub async fn start(helper_seconds: &str) -> Self {
+        Self::start_with(helper_seconds, "").await
+    }
+
+    pub async fn start_with(helper_seconds: &str, yaml: &str) -> Self {
         let broker = BrokerOptions::new().start();
         let dir = tempfile::tempdir().unwrap();
         let settings = PrepareSettings {
@@ -49,7 +53,7 @@ impl Watched {
             "listen: 127.0.0.1:0\nin_flight: 24\nretry:\n  first: 10m\nweb:\n  admin_token_file: {}\n",
             token.display()
         );
-        append(&files.config, &web);
+        append(&files.config, &(web + yaml));
         let mut daemon = Daemon::start(&files);
         daemon.listens().await;
         let url = daemon.web_url();
@@ -58,10 +62,14 @@ impl Watched {
     }
 
     pub async fn fleet(&self, servers: usize, ramp: Duration) -> Fleet {
+        self.fleet_with(servers, |settings| settings.ramp = ramp).await
+    }
+
+    pub async fn fleet_with(&self, servers: usize, change: impl FnOnce(&mut EmulatorSettings)) -> Fleet {
         let network = Network::load(&self.files.dir).unwrap();
         let mut settings = EmulatorSettings::new(network, self.fleet_url.clone(), servers);
         settings.tls = false;
-        settings.ramp = ramp;
+        change(&mut settings);
         settings.restart_delay = Some(Duration::from_millis(50));
         Fleet::start(settings).await.unwrap()
     }

@@ -145,6 +145,8 @@ impl Roster {
             ServerState::Provisioning { .. } => {}
             ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
             _ if entry.needs_operator() => {}
+            ServerState::Pending { .. }
+                if entry.refusal().is_some_and(|refusal| now < refusal.at + self.settings.retry.first) => {}
             _ => self.enqueue(identity, now, Priority::Returned),
         }
     }
@@ -189,7 +191,7 @@ impl RosterEntry {
         match self.state {
             ServerState::Provisioning { .. } => self.must_continue(),
             ServerState::Retrying { .. } | ServerState::Failed { .. } => !self.must_undo(),
-            ServerState::Waiting { .. } | ServerState::Left { .. } => false,
+            ServerState::Waiting { .. } | ServerState::Left { .. } | ServerState::Pending { .. } => false,
         }
     }
 

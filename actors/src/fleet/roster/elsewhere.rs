@@ -30,6 +30,7 @@ impl Roster {
         {
             entry.is_hidden = true;
             *self.hidden.of_mut(state) += 1;
+            *self.asked_again.of_mut(state) -= usize::from(std::mem::take(&mut entry.is_asked_again));
         }
         yields
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::steps::StepLog;
 
@@ -10,7 +11,7 @@ use super::Sighting;
 use super::queue::QueuePosition;
 use crate::host::Commitment;
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
-use crate::model::{AttemptResult, CycleError, HostState};
+use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
 
 /// Whether the server in a cycle has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +51,8 @@ pub enum ServerState {
     Left { how: Departure, since: Instant, began: Instant },
     /// Waiting for the next attempt, after a failure or because the helper deferred the server.
     Retrying { since: Instant, until: Instant, began: Instant, deferred: bool },
+    /// Not admitted. It is asked again at `until`, because its evidence or its invitation may come late.
+    Pending { since: Instant, until: Instant },
     /// Not retried, until an operator requests it or the server sends a new startup event.
     Failed { since: Instant },
 }
@@ -64,6 +67,7 @@ impl ServerState {
             | Self::Retrying { deferred: true, .. } => HostState::Deferred,
             Self::Left { .. } => return None,
             Self::Retrying { .. } => HostState::Retrying,
+            Self::Pending { .. } => HostState::Pending,
             Self::Failed { .. } => HostState::Failed,
         })
     }
@@ -86,6 +90,7 @@ impl ServerState {
             | Self::Provisioning { since, .. }
             | Self::Left { since, .. }
             | Self::Retrying { since, .. }
+            | Self::Pending { since, .. }
             | Self::Failed { since } => *since,
         }
     }
@@ -106,6 +111,8 @@ impl AttemptFailure<Instant> {
 pub struct RosterEntry {
     pub state: ServerState,
     pub history: ServerHistory<Instant>,
+    /// The host key that it showed when it was last found pending.
+    pub shown_key: Option<MachineKey>,
     /// Time in the queue before the latest cycle.
     pub waited: Duration,
     /// The helper's decision, kept while another provisioner holds the server's lock.
@@ -117,6 +124,8 @@ pub struct RosterEntry {
     pub(super) counted: bool,
     /// Another instance has tried it since this one did, and reports it. See `elsewhere.rs`.
     pub is_hidden: bool,
+    /// It is asked again while it is pending, and has not been admitted. Operators still see it as pending.
+    pub is_asked_again: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,
     /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it, and anyone
@@ -133,12 +142,14 @@ impl RosterEntry {
         Self {
             state: ServerState::Left { how: Departure::Vanished, since: now, began: now },
             history: ServerHistory::new(now),
+            shown_key: None,
             waited: Duration::ZERO,
             decision: None,
             commitment: Commitment::default(),
             steps: None,
             counted: false,
             is_hidden: false,
+            is_asked_again: false,
             due: None,
             answered: false,
             announced_return: None,
@@ -186,9 +197,15 @@ impl RosterEntry {
         self.history.failure = Some(Box::new(failure));
     }
 
-    /// Why the last attempt failed. `None` if the helper deferred the server.
+    /// Why the last attempt failed. `None` if the helper deferred the server, or it was not admitted.
     pub(crate) fn last_failure(&self) -> Option<&AttemptFailure<Instant>> {
-        self.history.failure.as_deref().filter(|failure| failure.cause != AttemptFailure::DEFERRED)
+        let is_failure = |cause: &str| cause != AttemptFailure::DEFERRED && cause != CycleOutcome::PENDING;
+        self.history.failure.as_deref().filter(|failure| is_failure(&failure.cause))
+    }
+
+    /// Why the last attempt did not admit the machine.
+    pub(crate) fn refusal(&self) -> Option<&AttemptFailure<Instant>> {
+        self.history.failure.as_deref().filter(|failure| failure.cause == CycleOutcome::PENDING)
     }
 
     /// Why the server is retrying or failed. `None` in other states, and if another instance reports it.

@@ -7,6 +7,7 @@ mod elsewhere;
 mod entry;
 mod operator;
 mod outcomes;
+mod pending;
 mod provider_steps;
 mod queue;
 mod restore;
@@ -83,6 +84,8 @@ pub struct Roster {
     counts: Counts,
     /// The part of `counts` that another instance reports.
     hidden: Counts,
+    /// The part of `counts` that is shown as pending.
+    asked_again: Counts,
     /// Number of cycles that wait for the first answer of a server known only from its startup event.
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
@@ -106,6 +109,7 @@ impl Roster {
             keepers: 0,
             counts: Counts::default(),
             hidden: Counts::default(),
+            asked_again: Counts::default(),
             first_contacts: 0,
             departed: VecDeque::new(),
             removed: Vec::new(),
@@ -124,8 +128,10 @@ impl Roster {
     pub fn counts(&self) -> Counts {
         let mut counts = self.counts;
         for state in HostState::ALL {
-            *counts.of_mut(state) -= self.hidden.of(state);
+            *counts.of_mut(state) -= self.hidden.of(state) + self.asked_again.of(state);
+            counts.pending += self.asked_again.of(state);
         }
+        counts.silent = counts.silent.min(counts.provisioning);
         counts
     }
 
@@ -204,7 +210,7 @@ impl Roster {
         None
     }
 
-    /// Handles a server that has not answered soon: while its cycle keeps waiting, another server gets its slot.
+    /// Handles a server that has not answered soon, or lacks evidence: while its cycle keeps waiting, another server gets its slot.
     /// Vanished servers therefore don't delay the others.
     pub(crate) fn went_silent(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
@@ -213,9 +219,7 @@ impl Roster {
         let most = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
         if self.counts.silent < most {
             self.change(&identity, |entry| {
-                if let ServerState::Provisioning { phase: phase @ ContactPhase::Contacting, .. } =
-                    &mut entry.state
-                {
+                if let ServerState::Provisioning { phase, .. } = &mut entry.state {
                     *phase = ContactPhase::Silent;
                 }
             });
@@ -299,6 +303,11 @@ impl Roster {
         self.uncount(identity);
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         entry.is_hidden &= !matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. });
+        entry.is_asked_again = match state {
+            ServerState::Waiting { position, .. } => position.is_pending() && !entry.is_hidden,
+            ServerState::Provisioning { .. } => entry.is_asked_again,
+            _ => false,
+        };
         entry.state = state;
         entry.due = due;
         self.count(identity);
@@ -349,6 +358,7 @@ impl Roster {
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) += 1;
         *self.hidden.of_mut(state) += usize::from(entry.is_hidden);
+        *self.asked_again.of_mut(state) += usize::from(entry.is_asked_again);
         let (silent, first_contacts) = entry.contact_flags();
         self.counts.silent += usize::from(silent);
         self.first_contacts += usize::from(first_contacts);
@@ -370,6 +380,7 @@ impl Roster {
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) -= 1;
         *self.hidden.of_mut(state) -= usize::from(entry.is_hidden);
+        *self.asked_again.of_mut(state) -= usize::from(entry.is_asked_again);
         let (silent, first_contacts) = entry.contact_flags();
         self.counts.silent -= usize::from(silent);
         self.first_contacts -= usize::from(first_contacts);

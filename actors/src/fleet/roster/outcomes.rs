@@ -23,6 +23,8 @@ pub enum AfterCycle {
     },
     /// The server never answered and was removed. If it exists, the next discovery finds it again.
     Gone,
+    /// The machine was not admitted, and was removed because too many are pending.
+    Unlisted,
     /// The attempt failed, or the helper deferred the server.
     Retry {
         /// Delay before the next attempt. `None` if the server is given up.
@@ -112,6 +114,7 @@ impl Roster {
                 self.set(&identity, state, Some(until));
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
+            CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, now, random),
             CycleOutcome::Busy => {
                 let error = "another provisioner holds its lock".to_owned();
                 entry.note_failure(AttemptFailure::new("busy", error, now));

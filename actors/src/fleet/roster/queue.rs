@@ -23,10 +23,18 @@ pub enum Priority {
     Retry,
     /// Only a startup event is known of the server.
     Announced,
+    /// The machine was not admitted, and nothing is known to have changed.
+    Pending,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition(Priority, u64);
+
+impl QueuePosition {
+    pub(super) const fn is_pending(self) -> bool {
+        matches!(self.0, Priority::Pending)
+    }
+}
 
 impl QueuePosition {
     pub const fn priority(self) -> Priority {
@@ -110,18 +118,21 @@ impl Queue {
         let position = position
             .or_else(|| self.first(Priority::Answered))
             .or_else(|| self.first(Priority::Retry))
-            .or_else(|| self.first(Priority::Announced).filter(|_| announced))?;
+            .or_else(|| self.first(Priority::Announced).filter(|_| announced))
+            .or_else(|| self.first(Priority::Pending))?;
         self.waiting.remove(&position)
     }
 
-    /// The server to remove when another one that has answered needs its place: the last one known only from a startup
+    /// The server to remove when another one that has answered needs its place: a pending one, the last one known only from a startup
     /// event, otherwise the last one that answered only earlier discoveries.
     pub fn least(&self) -> Option<&Identity> {
         let last = |priority, below| {
             let positions = QueuePosition(priority, 0)..QueuePosition(priority, below);
             self.waiting.range(positions).next_back().map(|(_, identity)| identity)
         };
-        last(Priority::Announced, u64::MAX).or_else(|| last(Priority::Answered, self.discovery.first))
+        last(Priority::Pending, u64::MAX)
+            .or_else(|| last(Priority::Announced, u64::MAX))
+            .or_else(|| last(Priority::Answered, self.discovery.first))
     }
 
     /// The server of each priority that has waited longest.

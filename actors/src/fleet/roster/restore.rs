@@ -36,6 +36,13 @@ impl Roster {
                 began_ms: wall(began),
                 deferred,
             },
+            // The cause of its last attempt tells the two apart.
+            ServerState::Pending { since, until } => SavedState::Retrying {
+                since_ms: wall(since),
+                until_ms: wall(until),
+                began_ms: wall(since),
+                deferred: true,
+            },
             ServerState::Failed { since } => SavedState::Failed { since_ms: wall(since) },
         };
         let is_new =
@@ -127,6 +134,11 @@ impl Roster {
             SavedState::Retrying { since_ms, until_ms, began_ms, deferred } => {
                 let until = clocks.now + clocks.until(until_ms).max(MIN_RESTORED_DELAY);
                 let (since, began) = (past(since_ms), past(began_ms));
+                if self.hosts.get(host).is_some_and(|entry| entry.refusal().is_some()) {
+                    // Its key is not stored, so it is asked again soon.
+                    let until = clocks.now + MIN_RESTORED_DELAY;
+                    return self.set_pending(host, since, until, clocks.now);
+                }
                 self.set(host, ServerState::Retrying { since, until, began, deferred }, Some(until));
             }
             SavedState::Failed { since_ms } => {

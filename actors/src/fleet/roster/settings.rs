@@ -21,6 +21,8 @@ section! {
         silent: usize = 4096;
         /// Retry delay if another provisioner holds a server's lock. The server keeps the lock for two minutes.
         busy: Duration = Duration::from_mins(2);
+        /// `admission.max_pending`.
+        max_pending: usize = 1000;
         /// Time that a server has to come up after its restart.
         confirm_within: Duration = Duration::from_mins(2);
     }

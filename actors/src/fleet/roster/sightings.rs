@@ -116,6 +116,11 @@ impl Roster {
                 false
             }
             ServerState::Retrying { .. } => state_for >= self.settings.retry.first,
+            // An operator may have restarted it with an invitation.
+            ServerState::Pending { .. } => {
+                self.enqueue(identity, now, Priority::Pending);
+                return Some(SightingOutcome::Queued);
+            }
             ServerState::Failed { .. } => state_for >= self.settings.retry.cap && !entry.is_in_doubt(),
         };
         if !again {

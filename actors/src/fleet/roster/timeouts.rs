@@ -29,6 +29,9 @@ impl Roster {
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
         match entry.state {
             ServerState::Retrying { .. } if is_there => self.enqueue(identity, now, Priority::Retry),
+            ServerState::Pending { since, until } if is_there => {
+                self.ask_pending_again(identity, since, until, now);
+            }
             ServerState::Left { how, since, .. } => self.stays_away(identity, how, since, now),
             ServerState::Failed { .. } => {
                 let when = entry.history.last_seen + self.gone_after();
@@ -42,7 +45,9 @@ impl Roster {
                 }
             }
             // The server did not answer discovery, or has disappeared.
-            ServerState::Waiting { .. } | ServerState::Retrying { .. } => self.handle_vanished(identity, now),
+            ServerState::Waiting { .. } | ServerState::Retrying { .. } | ServerState::Pending { .. } => {
+                self.handle_vanished(identity, now);
+            }
             ServerState::Provisioning { .. } => {}
         }
     }

@@ -23,6 +23,7 @@ struct Bench {
 
 pub(super) fn settings() -> RosterSettings {
     RosterSettings {
+        max_pending: 1000,
         confirm_within: Duration::from_mins(2),
         queue: 10,
         in_flight: 2,

@@ -135,7 +135,7 @@ pub(super) fn pki() -> Features {
 }
 
 pub(super) fn all() -> Features {
-    Features { pki: false, jwt: true, ed25519: true, upgrades: true, steps: false }
+    Features { pki: false, jwt: true, ed25519: true, upgrades: true, ..Features::default() }
 }
 
 pub(super) fn world(features: Features) -> World {

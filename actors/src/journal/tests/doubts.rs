@@ -70,6 +70,7 @@ fn write(journal: &JournalHandle) {
 fn start(folder: &Path, now: Instant) -> (JournalHandle, Roster) {
     let (journal, found) = JournalHandle::open(folder, HistoryLimits::STANDARD, NOW).unwrap();
     let mut roster = Roster::new(RosterSettings {
+        max_pending: 1000,
         queue: 10,
         in_flight: 2,
         silent: 2,

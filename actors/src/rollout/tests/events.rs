@@ -103,7 +103,14 @@ fn updated_server_is_not_missed_while_it_waits() {
 fn released_server_keeps_only_its_expiry() {
     simulate(async {
         let site = configuring().await;
-        assert!(site.rollout().take_slot(&host(2), PlannedChange::default()).await);
+        assert!(
+            site.rollout()
+                .take_slot(
+                    &host(2),
+                    PlannedChange { revision: "4f2a".to_owned(), ..PlannedChange::default() }
+                )
+                .await
+        );
         for host in [host(1), host(2)] {
             site.rollout().cycle_ended(&host, &CycleOutcome::Provisioned, false);
             site.rollout().announced(&host, false);

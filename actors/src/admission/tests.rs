@@ -1,0 +1,191 @@
+//! Tests admission on one instance, with its journal on disk.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::evidence::EvidenceError;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::journal::HistoryLimits;
+
+const START: i64 = 1_800_000_000;
+
+fn name(text: &str) -> Identity {
+    Identity::parse(text).unwrap()
+}
+
+fn key(number: u8) -> MachineKey {
+    MachineKey::parse(&format!("SHA256:{number}{}", "A".repeat(42))).unwrap()
+}
+
+fn applicant(text: &str, number: Option<u8>) -> Applicant {
+    Applicant {
+        name: name(text),
+        key: number.map(key).ok_or(EvidenceError::Missing),
+        invitation: None,
+        is_called: false,
+    }
+}
+
+fn open(settings: AdmissionSettings, journal: JournalHandle, now: &Arc<AtomicI64>) -> Admissions {
+    let now = Arc::clone(now);
+    let clock = Arc::new(move || WallClock::from_seconds(now.load(Ordering::Relaxed)));
+    Admissions::new(settings, None, journal, Recorder::new("test").unwrap(), clock)
+}
+
+fn in_memory(settings: AdmissionSettings) -> (Admissions, Arc<AtomicI64>) {
+    let now = Arc::new(AtomicI64::new(START));
+    (open(settings, JournalHandle::in_memory(), &now), now)
+}
+
+async fn gets_name(admissions: &Admissions, applicant: &Applicant) -> bool {
+    let Ok(labels) = admissions.examine(applicant).await else { return false };
+    admissions.admit(applicant, &labels, None).await.unwrap()
+}
+
+async fn invite(admissions: &Admissions, uses: u32) -> InvitationDigest {
+    let (_, digest) = new_invitation();
+    let invitation =
+        Invitation { pattern: "web*".to_owned(), uses, expires: START + 60, ..Invitation::default() };
+    admissions.invite(&digest, invitation).await.unwrap();
+    digest
+}
+
+#[tokio::test]
+async fn new_names_follow_both_settings() {
+    use {MachineKeys::*, NewNames::*};
+    // With neither, with evidence, with an invitation, and with both.
+    for (new, machine_keys, expected) in [
+        (Invited, Required, [false, false, false, true]),
+        (Invited, Optional, [false, false, false, true]),
+        (Anyone, Required, [false, true, false, true]),
+        (Anyone, Optional, [true, true, true, true]),
+    ] {
+        let (admissions, _) =
+            in_memory(AdmissionSettings { new, machine_keys, ..AdmissionSettings::default() });
+        let digest = invite(&admissions, 9).await;
+        for (number, expected) in expected.into_iter().enumerate() {
+            let machine = applicant(&format!("web{number}"), (number % 2 == 1).then_some(1));
+            let machine = Applicant { invitation: (number >= 2).then(|| digest.clone()), ..machine };
+            assert_eq!(gets_name(&admissions, &machine).await, expected, "{new:?} {machine_keys:?} {number}");
+            assert_eq!(admissions.binding(&machine.name).key.is_some(), expected && machine.key.is_ok());
+        }
+        assert_eq!(admissions.invitations()[0].used, 1);
+    }
+}
+
+#[tokio::test]
+async fn the_last_use_goes_to_one_machine() {
+    let (admissions, _) = in_memory(AdmissionSettings::default());
+    let invitation = Some(invite(&admissions, 1).await);
+    let [first, second] =
+        ["web1", "web2"].map(|text| Applicant { invitation: invitation.clone(), ..applicant(text, Some(1)) });
+    let labels = admissions.examine(&first).await.and(admissions.examine(&second).await).unwrap();
+    assert_eq!(admissions.admit(&first, &labels, None).await, Ok(true));
+    assert_eq!(admissions.admit(&second, &labels, None).await, Err(PendingReason::UsedUp.into()));
+}
+
+#[tokio::test]
+async fn a_helper_cannot_rename_a_machine_to_a_bound_name() {
+    let (admissions, _) =
+        in_memory(AdmissionSettings { new: NewNames::Anyone, ..AdmissionSettings::default() });
+    let rename = async |text, number| {
+        admissions.admit(&applicant(text, Some(number)), &Labels::new(), Some(&name("db1"))).await
+    };
+    assert_eq!(rename("web1", 1).await, Ok(true));
+    assert_eq!(rename("web2", 2).await, Err(PendingReason::OtherKey(key(1)).into()));
+    assert!(!gets_name(&admissions, &applicant("DB1", Some(2))).await);
+    assert_eq!(admissions.binding(&name("web2")).key, None);
+}
+
+#[tokio::test]
+async fn acceptance_without_a_key_ends() {
+    let (admissions, now) = in_memory(AdmissionSettings::default());
+    let machine = applicant("web1", None);
+    admissions.accept(&machine.name, None).await.unwrap();
+    assert!(gets_name(&admissions, &machine).await);
+    admissions.close(&machine.name);
+    assert!(!gets_name(&admissions, &machine).await);
+    admissions.accept(&machine.name, None).await.unwrap();
+    now.fetch_add(3600, Ordering::Relaxed);
+    assert!(!gets_name(&admissions, &machine).await);
+}
+
+/// Compares with a model that only knows who owns each name, and how many uses are left.
+#[tokio::test]
+async fn random_events_never_give_a_name_to_another_machine() {
+    for seed in 0..200 {
+        let mut random = rand::rngs::StdRng::seed_from_u64(seed);
+        let (admissions, now) = in_memory(AdmissionSettings::default());
+        let (digest, mut left, mut owners) = (invite(&admissions, 4).await, 4, [None; 3]);
+        for step in 0..60 {
+            let (index, number) = (random.random_range(0..3), random.random_range(0..3));
+            let text = format!("{}{index}", if random.random() { "web" } else { "WEB" });
+            match random.random_range(0..20) {
+                0..3 => (_, owners[index]) = (admissions.remove(&name(&text)).await.unwrap(), None),
+                3..5 => {
+                    (_, owners[index]) =
+                        (admissions.accept(&name(&text), Some(key(number))).await.unwrap(), Some(number));
+                }
+                5 if step > 40 => (_, left) = (now.fetch_add(60, Ordering::Relaxed), 0),
+                6 if step > 40 => (_, left) = (admissions.uninvite(digest.as_str()).await.unwrap(), 0),
+                _ => {
+                    let (shown, is_invited) =
+                        (random.random_bool(0.8).then_some(number), random.random::<bool>());
+                    let is_new = owners[index].is_none() && shown.is_some() && is_invited && left > 0;
+                    let expected = is_new || (shown.is_some() && owners[index] == shown);
+                    let machine = Applicant {
+                        invitation: is_invited.then(|| digest.clone()),
+                        ..applicant(&text, shown)
+                    };
+                    assert_eq!(gets_name(&admissions, &machine).await, expected, "seed {seed}, step {step}");
+                    if is_new {
+                        (owners[index], left) = (shown, left - 1);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Opens a journal with these values, as they are stored.
+fn stored(dir: &Path, values: &[(&str, &str)]) -> Admissions {
+    let (journal, _) = JournalHandle::open(dir, HistoryLimits::STANDARD, 0).unwrap();
+    for (key, text) in values {
+        journal.change(|journal| journal.set_value((*key).to_owned(), Some((*text).to_owned())));
+    }
+    open(
+        AdmissionSettings { new: NewNames::Anyone, ..AdmissionSettings::default() },
+        journal,
+        &Arc::new(AtomicI64::new(START)),
+    )
+}
+
+#[tokio::test]
+async fn stored_values_open_and_unreadable_ones_keep_their_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let digest = InvitationDigest::of("abc");
+    let bound = format!(
+        r#"{{"version":5,"kind":"name","key":"{}","labels":{{"role":"web"}},"open_until":0,"is_called":false,"format":2}}"#,
+        key(1)
+    );
+    let invitation = r#"{"version":6,"kind":"invitation","pattern":"web*","uses":3,"used":2,"expires":1800000060,"labels":{},"by":"ann","is_cancelled":false,"format":2}"#;
+    let values = [
+        ("admission.name.web1", bound.as_str()),
+        ("admission.name.web2", "{"),
+        ("admission.name.web3", &bound.replace(r#""format":2"#, r#""format":99"#)),
+        (&invitation_key(&digest), invitation),
+    ];
+    let admissions = stored(dir.path(), &values);
+    assert_eq!(
+        admissions.examine(&applicant("web1", Some(1))).await,
+        Ok([("role".to_owned(), "web".to_owned())].into())
+    );
+    for text in ["web1", "web2", "web3"] {
+        assert!(!gets_name(&admissions, &applicant(text, Some(2))).await, "{text}");
+    }
+    assert_eq!(admissions.invitations().iter().map(|it| (it.used, it.uses)).collect::<Vec<_>>(), [(2, 3)]);
+}

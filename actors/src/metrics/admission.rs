@@ -1,0 +1,49 @@
+//! Events of names and their machines.
+
+use prometheus::{IntCounter, IntGauge};
+
+use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
+
+metric_group! {
+    AdmissionMetrics {
+        /// Names that were bound to a machine
+        bound: IntCounter = counter("quartermaster_names_bound_total"),
+        /// Hosts that were called back and are pending. Renewal stops meanwhile
+        called_back: IntGauge = gauge("quartermaster_hosts_pending_after_call"),
+        /// Machines that were refused without being listed, because `admission.max_pending` were pending
+        unlisted: IntCounter = counter("quartermaster_pending_dropped_total"),
+        /// Bindings and invitations that were missing or not authentic in the bucket, and were written back
+        restored: IntCounter = counter("quartermaster_admission_restored_total"),
+    }
+}
+
+impl Recorder {
+    pub(crate) fn name_bound(&self, host: &str, key: &str) {
+        self.metrics.admission.bound.inc();
+        log_event!(self, info, host, key; "The name {host} now belongs to the machine {key}");
+    }
+
+    pub(crate) fn pending_counted(&self, called_back: usize) {
+        set(&self.metrics.admission.called_back, called_back);
+    }
+
+    pub(crate) fn pending_dropped(&self) {
+        self.metrics.admission.unlisted.inc();
+    }
+
+    /// `is_forged`: the bucket had a value that is not authentic.
+    pub(crate) fn admission_restored(&self, key: &str, is_forged: bool) {
+        self.metrics.admission.restored.inc();
+        if is_forged {
+            log_event!(self, warn, "admission", key;
+                "Replaced {key} in the bucket: it was forged, or an instance has another admission.key_file");
+        } else {
+            log_event!(self, info, "admission", key; "Wrote {key} to the bucket, which lacked it");
+        }
+    }
+
+    pub(crate) fn admission_unreadable(&self, key: &str, error: &str) {
+        log_event!(self, error, "admission", key, error;
+            "{key} in the journal cannot be read, so it admits no machine until the name is accepted or removed: {error}");
+    }
+}

@@ -1,0 +1,87 @@
+//! What bound names change for the records, and which decisions get a slot.
+
+use quartermaster_proto::choria::evidence::MachineKey;
+
+use super::*;
+use crate::admission::{AdmissionSettings, Admissions};
+use crate::model::{HostState, PendingMachine};
+
+async fn site_with_bound(number: usize) -> Site {
+    let site = Site::start(|settings| {
+        let RolloutSettings { journal, recorder, clock, .. } = &*settings;
+        let admissions = Admissions::new(
+            AdmissionSettings::default(),
+            None,
+            journal.clone(),
+            recorder.clone(),
+            Arc::clone(clock),
+        );
+        settings.admissions = Some(Arc::new(admissions));
+    });
+    site.rollout().admissions().unwrap().accept(&host(number), Some(MachineKey::unknown())).await.unwrap();
+    site
+}
+
+#[test]
+fn a_bound_server_is_never_dropped_as_absent() {
+    simulate(async {
+        let site = site_with_bound(1).await;
+        (1..=3).for_each(|number| site.knows(&host(number), credential(START)));
+        site.world().serving.insert(host(3), String::new());
+        site.count_servers();
+        sleep(60 * MINUTE).await;
+        site.world().clock_jump = 2 * YEAR;
+        sleep(60 * MINUTE).await;
+        assert_eq!([1, 2].map(|number| site.rollout().state(&host(number))), [Some(HostState::Absent), None]);
+    });
+}
+
+#[test]
+fn only_the_machine_itself_can_say_that_its_restart_failed() {
+    simulate(async {
+        let site = site_with_bound(1).await;
+        site.world().broken = Some("web");
+        site.provision(1..2, Duration::from_secs(5)).await;
+        let (rollout, name) = (site.rollout(), host(1));
+        let impostor =
+            CycleOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
+        rollout.came_back(&name);
+        rollout.cycle_ended(&name, &impostor, false);
+        assert_eq!(rollout.state(&name), Some(HostState::Restarting));
+        rollout.came_back(&name);
+        rollout.machine_admitted(&name);
+        assert_eq!(rollout.state(&name), Some(HostState::Unconfirmed));
+    });
+}
+
+#[test]
+fn a_pending_server_stops_renewal_until_resume() {
+    simulate(async {
+        let site = Site::renewing(20);
+        let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
+        site.world().helper = Some(CycleOutcome::Pending(machine));
+        site.world().clock_jump = 364 * DAY;
+        sleep(MINUTE).await;
+        let called = site.world().calls[0].1.clone();
+        site.world().waiting.insert(called.clone());
+        site.world().helper = None;
+        sleep(60 * MINUTE).await;
+        let view = site.rollout().view();
+        assert_eq!((site.world().calls.len(), view.pending_after_call), (1, 1));
+        assert!(view.renewal_held.unwrap().contains(&format!("{called} is pending")));
+        site.rollout().resume(false).await.unwrap();
+        sleep(30 * MINUTE).await;
+        assert_eq!(site.world().calls.len(), 20);
+    });
+}
+
+#[test]
+fn a_decision_of_a_replaced_helper_gets_no_slot() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        for (revision, expected) in [("0bad", false), ("0bad+4f2a", false), ("4f2a", true)] {
+            let change = PlannedChange::new(revision.to_owned(), credential(START), None);
+            assert_eq!(site.rollout().take_slot(&host(1), change).await, expected, "{revision}");
+        }
+    });
+}

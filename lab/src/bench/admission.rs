@@ -1,0 +1,62 @@
+//! Runs in which names are bound to machines.
+
+use std::time::Duration;
+
+use quartermaster_kit::time::whole_ms;
+use serde_json::json;
+use tokio::process::Command;
+
+use super::files::set_key;
+use super::measure::BenchRun;
+use crate::emulate::NetworkFiles;
+use crate::stage::StageError;
+
+const INVITATION: &str = "invitation.json";
+/// The control service starts shortly after the web listener.
+const INVITE_TRIES: usize = 50;
+
+impl BenchRun<'_> {
+    /// The delay of the evidence; `None` without admission. Other provisioners have none.
+    fn evidence(&self) -> Option<Duration> {
+        self.setting.admission.filter(|_| self.other.is_none())
+    }
+
+    pub(super) fn configure_admission(&self, network: &NetworkFiles) -> Result<(), StageError> {
+        if self.evidence().is_none() {
+            return Ok(());
+        }
+        let key_file = self.dir.join("admission.key");
+        std::fs::write(&key_file, hex::encode(rand::random::<[u8; 32]>()))
+            .map_err(StageError::setup("the key of admission"))?;
+        set_key(&network.config, "admission", &json!({"new": "invited", "key_file": key_file}))
+    }
+
+    /// Asks the running provisioner for an invitation for all servers.
+    pub(super) async fn invite(&self, network: &NetworkFiles) -> Result<(), StageError> {
+        let mut log = Vec::new();
+        for _ in 0..self.evidence().map_or(0, |_| INVITE_TRIES) {
+            let mut invite = Command::new(&self.programs.provisioner);
+            invite
+                .args(["invite", "*", "--uses", "1000000", "--valid-for", "1d", "--config"])
+                .arg(&network.config);
+            let run = invite.arg("--choria-config").arg(&network.choria_config).output().await;
+            let run = run.map_err(|source| StageError::Start { name: "invite".to_owned(), source })?;
+            if run.status.success() {
+                return std::fs::write(self.dir.join(INVITATION), run.stdout)
+                    .map_err(StageError::setup("the invitation"));
+            }
+            log = vec![String::from_utf8_lossy(&run.stderr).into_owned()];
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        if log.is_empty() { Ok(()) } else { Err(StageError::Ended { how: "invite failed".to_owned(), log }) }
+    }
+
+    pub(super) fn show_evidence(&self, fleet: &mut Command) {
+        if let Some(delay) = self.evidence() {
+            fleet
+                .arg(format!("--evidence={}ms", whole_ms(delay)))
+                .arg("--invitation")
+                .arg(self.dir.join(INVITATION));
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The facts with which an emulated machine shows who it is, as the script of `quartermaster init` writes them.
+
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::evidence::{EVIDENCE_FACT, FreshKey, INVITATION_FACT, NAMESPACE, SSH};
+use rand::RngExt as _;
+use serde_json::json;
+use ssh_key::private::Ed25519Keypair;
+use ssh_key::{HashAlg, LineEnding, PrivateKey};
+
+use super::network::seeded;
+use super::server::{EmulatedServer, after};
+
+impl EmulatedServer {
+    /// Notes the key that the server has just made. `key` is only called if the machine shows evidence.
+    pub(super) fn made_key(&mut self, key: impl FnOnce() -> Option<FreshKey>, now: WallClock) {
+        self.disk.fresh =
+            self.settings.evidence.and_then(|delay| Some(Box::new((key()?, after(now, delay)))));
+    }
+
+    /// Adds the evidence and the invitation to `facts`, a JSON object.
+    pub(super) fn with_admission_facts(&self, facts: &str, now: WallClock) -> String {
+        let signed = self.disk.fresh.as_deref().filter(|(_, at)| *at <= now);
+        let evidence = signed.and_then(|(key, _)| self.evidence(key));
+        let invitation = self
+            .settings
+            .invitation
+            .as_ref()
+            .map(|secret| format!("\"{INVITATION_FACT}\":{}", json!(secret)));
+        let own = facts
+            .trim()
+            .strip_prefix('{')
+            .and_then(|rest| rest.strip_suffix('}'))
+            .filter(|own| !own.trim().is_empty());
+        let members: Vec<_> =
+            [own, evidence.as_deref(), invitation.as_deref()].into_iter().flatten().collect();
+        format!("{{{}}}", members.join(","))
+    }
+
+    /// The host key depends on name and seed, so a fleet with another seed consists of other machines.
+    fn evidence(&self, key: &FreshKey) -> Option<String> {
+        let seed = seeded(self.settings.seed, &format!("host key of {}", self.identity)).random();
+        let statement = format!("{} {}", key.as_str(), self.identity);
+        let signature = PrivateKey::from(Ed25519Keypair::from_seed(&seed)).sign(
+            NAMESPACE,
+            HashAlg::Sha512,
+            statement.as_bytes(),
+        );
+        let signature = signature.and_then(|signature| signature.to_pem(LineEnding::LF)).ok()?;
+        Some(format!(
+            "\"{EVIDENCE_FACT}\":{}",
+            json!({"kind": SSH, "statement": statement, "signature": signature})
+        ))
+    }
+}
+
+/// The key in a certificate request.
+pub(super) fn requested_key(csr: &str) -> Option<FreshKey> {
+    use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
+    let block = pem::parse(csr).ok()?;
+    let (_, request) = X509CertificationRequest::from_der(block.contents()).ok()?;
+    Some(FreshKey::of_der(request.certification_request_info.subject_pki.raw))
+}

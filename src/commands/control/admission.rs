@@ -1,0 +1,83 @@
+//! Formats invitations and the machines behind names.
+
+use std::fmt::Write as _;
+
+use quartermaster_actors::admission::{InvitationView, Labels};
+use quartermaster_actors::fleet::HostView;
+use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::clock::rfc3339;
+
+use super::ask::InstanceReplies;
+use super::show::readable;
+use crate::operate::{ChangeReport, HostsReport, InvitationsReport, NewInvitation};
+
+/// How many commands `hosts` prints below its list.
+const MAX_COMMANDS: usize = 5;
+
+fn labels(labels: &Labels) -> String {
+    labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+fn invited(replies: &InstanceReplies) -> Option<NewInvitation> {
+    readable::<ChangeReport>(replies).find_map(|report| report.invited)
+}
+
+/// The output of `invite`: only the file, so that it can be redirected.
+pub(super) fn file(replies: &InstanceReplies) -> String {
+    invited(replies).and_then(|invited| invited.file).map(|file| file + "\n").unwrap_or_default()
+}
+
+pub(super) fn invitations(replies: &InstanceReplies) -> String {
+    let mut all: Vec<_> =
+        readable::<InvitationsReport>(replies).flat_map(|report| report.invitations).collect();
+    all.sort_by(|a, b| (b.expires, &a.id, b.used).cmp(&(a.expires, &b.id, a.used)));
+    all.dedup_by(|a, b| a.id == b.id);
+    let mut table = table(&["id", "names", "used", "expires", "labels", "by"]);
+    for InvitationView { id, name, uses, used, expires, labels: given, by } in all {
+        table.add_row([id, name, format!("{used} of {uses}"), rfc3339(expires), labels(&given), by]);
+    }
+    list(table)
+}
+
+/// Lines for standard error.
+pub(super) fn remarks(verb: &str, replies: &InstanceReplies) -> Vec<String> {
+    match verb {
+        "invite" => {
+            let summary = invited(replies).map(|NewInvitation { invitation, .. }| {
+                let InvitationView { id, name, uses, expires, .. } = invitation;
+                let machines = if uses == 1 { "1 machine".to_owned() } else { format!("{uses} machines") };
+                format!("invitation {id} admits {machines} as {name} until {}; they need it as /etc/choria/invitation.json", rfc3339(expires))
+            });
+            let warnings = readable::<ChangeReport>(replies).filter_map(|report| report.warning);
+            summary.into_iter().chain(warnings.map(|warning| format!("warning: {warning}"))).collect()
+        }
+        "invitations" => {
+            match readable::<InvitationsReport>(replies).map(|it| (it.total, it.invitations.len())).max() {
+                Some((0, _)) => vec!["no invitation is valid".to_owned()],
+                Some((total, shown)) if shown < total => vec![format!("{shown} of {total} invitations")],
+                _ => Vec::new(),
+            }
+        }
+        "hosts" => {
+            let hosts = readable::<HostsReport>(replies).flat_map(|report| report.page.hosts);
+            let commands = hosts.filter_map(|host| host.accept_command()).take(MAX_COMMANDS);
+            commands.map(|command| format!("if this machine is yours: {command}")).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The lines of `host` about its machine.
+pub(super) fn machine(out: &mut String, host: &HostView) {
+    let Some(machine) = &host.machine else { return };
+    let _ = match &machine.key {
+        Some(key) => writeln!(out, "  the name belongs to the machine {key}"),
+        None => writeln!(out, "  the name is not bound to a machine"),
+    };
+    if !machine.labels.is_empty() {
+        let _ = writeln!(out, "  labels: {}", labels(&machine.labels));
+    }
+    if let Some(command) = host.accept_command() {
+        let _ = writeln!(out, "  if the pending machine is yours: {command}");
+    }
+}

@@ -1,0 +1,110 @@
+//! Follows docs/admission.md from power-on to a secret file: a real Choria broker and server, systemd, and the package.
+
+use std::fmt::Write as _;
+
+use quartermaster_testkit::require;
+use serde_json::Value;
+
+use crate::packaging::machine::Machine;
+use crate::packaging::shipped::package;
+use crate::support::free_port;
+
+#[expect(dead_code, reason = "the tests of tests/choria use the rest")]
+#[path = "../../choria/support/lab.rs"]
+mod lab;
+
+fn blocks(language: &str) -> Vec<String> {
+    let page = include_str!("../../../docs/admission.md");
+    page.split(&format!("```{language}\n"))
+        .skip(1)
+        .map(|rest| rest.split("```").next().unwrap().to_owned())
+        .collect()
+}
+
+/// What cloud-init does with the documented user data, as a script. PyYAML reads it, as in cloud-init.
+fn cloud_init(machine: &Machine, user_data: &str) -> String {
+    machine.put("/tmp/user-data", user_data);
+    let read = "/usr/bin/python3 -c 'import json, yaml; print(json.dumps(yaml.safe_load(open(\"/tmp/user-data\"))))'";
+    let data: Value = serde_json::from_str(&machine.must(read)).unwrap();
+    let mut script = format!("hostname {}\n", data["fqdn"]);
+    for file in data["write_files"].as_array().unwrap() {
+        let [path, content, mode] = ["path", "content", "permissions"].map(|key| file[key].as_str().unwrap());
+        writeln!(script, "install -m {mode} /dev/stdin {path} <<'END'\n{}\nEND", content.trim()).unwrap();
+    }
+    script + "rm -f /etc/ssh/ssh_host_*; ssh-keygen -A\n"
+}
+
+fn from_power_on_to_files(option: &str) {
+    require::programs(&["ssh-keygen", "openssl"]);
+    let (lab, nats, package) = (lab::lab().program().display(), require::nats_server(), package().display());
+    let (machine, blocks) = (Machine::boot(), blocks("sh"));
+    let [choria, mesh, page] = [(); 3].map(|()| free_port());
+    machine.must(&format!(
+        "dpkg --install --force-depends '{package}' && mkdir -p /srv/site /etc/choria /etc/ssh"
+    ));
+    machine.put("/usr/local/bin/choria", &format!("#!/bin/sh\nexec '{lab}' choria-broker \"$4\"\n"));
+    machine.must(&format!(
+        "chmod +x /usr/local/bin/choria && ln -s '{}' /usr/local/bin/nats-server",
+        nats.display()
+    ));
+    // The operator's programs run on the same machine. A command is repeated until the one before it has started.
+    let operator = |line: &str| {
+        let line = line.replace("choria.example.net", &format!("localhost:{choria}"));
+        let line = line.replace("mesh.example.net:4222", &format!("127.0.0.1:{mesh}"));
+        let line = line.replace("--admission", &format!("--admission --listen 127.0.0.1:{page} {option}"));
+        let line =
+            line.strip_suffix('&').map_or(line.clone(), |line| format!("{line} >> /tmp/operator.log 2>&1 &"));
+        machine.until(&line, &format!("cd /srv/site; export QM_MESH_SITE=$PWD/mesh USER=ann PATH=/usr/local/bin:/usr/bin:/bin; {line}"));
+    };
+    machine.must("cd /srv/site && mkdir -p site/modules/app/templates && printf hunter2 > password.txt");
+    machine.put("/srv/site/site/mesh.yaml", "assignments: {web1.example.net: [app]}\n");
+    machine.put("/srv/site/site/modules/app/templates/app.conf", "${secret:password}");
+    let module = r#"{"files": [{"path": "/etc/app.conf", "template": "app.conf", "owner-at-runtime": "owned"}], "secrets": [{"name": "password"}]}"#;
+    machine.put("/srv/site/site/modules/app/module.json", module);
+    let [image, network] = ["quartermaster-evidence.path", "--mesh"]
+        .map(|word| blocks.iter().find(|block| block.contains(word)).unwrap());
+    network.lines().filter(|line| !line.starts_with("export")).for_each(operator);
+    operator(&format!("{image}systemctl enable quartermaster-join"));
+
+    let user_data =
+        self::blocks("yaml").into_iter().find(|block| block.starts_with("#cloud-config")).unwrap();
+    let invitation = machine.must("cat /srv/site/invitation.json");
+    let user_data = user_data.replace(r#"{"quartermaster_invitation":"…"}"#, invitation.trim());
+    machine.put("/usr/local/bin/cloud-init", &cloud_init(&machine, &user_data));
+    let unit = |name: &str, text: &str| {
+        machine.put(
+            &format!("/etc/systemd/system/{name}.service"),
+            &format!("{text}\n[Install]\nWantedBy=multi-user.target\n"),
+        );
+        machine.must(&format!("systemctl enable {name}"));
+    };
+    unit(
+        "cloud-init",
+        "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/bin/sh -ec 'sleep 1; . /usr/local/bin/cloud-init'",
+    );
+    unit("choria-server", &format!("[Service]\nExecStart={lab} choria-server /etc/choria/server.conf"));
+
+    // The boot. From here on, the test only looks.
+    machine.must("systemctl start --no-block multi-user.target");
+    machine.until("the secret is in its file", "grep -qx hunter2 /etc/app.conf");
+    let host_key = machine.must("ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub");
+    operator(&format!(
+        "quartermaster host web1.example.net | grep -F 'belongs to the machine {}'",
+        host_key.split(' ').nth(1).unwrap()
+    ));
+    let (log, journal) = (machine.must("cat /tmp/operator.log"), machine.must("journalctl --no-pager"));
+    assert!(
+        !journal.contains("ordering cycle") && log.contains("Provisioned web1.example.net"),
+        "{journal}\n{log}"
+    );
+}
+
+#[test]
+fn with_tokens() {
+    from_power_on_to_files("");
+}
+
+#[test]
+fn with_certificates() {
+    from_power_on_to_files("--certificates");
+}
