@@ -6,7 +6,7 @@ export CARGO_INCREMENTAL ?= 0
 
 SLOW_TESTS = $(if $(filter 1,$(QM_REQUIRE_ALL)),$(if $(QM_LONG),,--ignore-default-filter))
 
-.PHONY: demo demo-node bench test test-long check build package deb docs fuzz
+.PHONY: demo demo-node bench figures test test-long check build package deb docs pictures fuzz
 
 build:
 	$(CARGO) build --release --workspace --bins
@@ -30,6 +30,11 @@ bench: build
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
 	  target/release/quartermaster-lab bench $(BENCH_ARGS)
 
+# The tables of docs/performance.md. With the Choria Provisioner beside them: make figures AGAINST=/opt/choria-provisioner
+figures: build
+	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
+	  target/release/quartermaster-lab figures $(if $(AGAINST),--against '$(AGAINST) --config {config} --choria-config {choria_config}')
+
 # What people install, into target/packages: a .deb, an .rpm, a tarball with static programs, and the Helm chart.
 package:
 	@tools/make-packages
@@ -41,6 +46,10 @@ deb:
 # The documentation as a web site, into target/docs. For a public copy: make docs SITE_URL=https://docs.example.net/quartermaster
 docs:
 	@tools/make-docs
+
+# The screenshots of the documentation. Needs Chromium.
+pictures:
+	@QM_PICTURES="$$PWD/docs/pictures" $(MAKE) test TEST_ARGS="--ignore-default-filter --run-ignored all pictures_for_the_docs"
 
 # Fuzzes everything that reads untrusted input, 300 seconds for each body of proto/src/fuzzing.
 # For some of them, or another time: make fuzz FUZZ="60 names tokens"

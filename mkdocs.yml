@@ -22,46 +22,58 @@ plugins:
 validation: {links: {anchors: warn}}
 nav:
   - Overview: index.md
-  - Tutorials:
+  - 'Get started':
       - tutorial.md
       - tutorial-mesh.md
-  - Provision servers:
+  - 'Concepts':
+      - concepts.md
+  - 'Tasks: set up':
       - operations.md
       - init.md
-      - upgrading.md
-      - configuration.md
       - rules.md
-      - certificates.md
       - helpers.md
+      - certificates.md
       - admission.md
       - renewal.md
-      - watching.md
-      - control.md
-      - troubleshooting.md
       - clusters.md
-      - steps.md
-      - differences.md
-  - Fill files on machines:
+      - upgrading.md
+  - 'Tasks: operate':
+      - control.md
+      - watching.md
+      - reasons.md
+      - troubleshooting.md
+      - performance.md
+  - 'Tasks: the mesh':
       - mesh.md
-      - node.md
       - modules.md
+      - node.md
       - vault.md
       - mesh-fixed.md
-  - Write providers:
-      - writing-a-provider.md
+  - 'Tasks: providers':
+      - steps.md
       - plan-apply-undo.md
-      - scenarios.md
-  - Test and measure:
-      - emulator.md
-      - performance.md
-      - faults.md
-  - Reference:
+      - writing-a-provider.md
+  - 'Reference':
       - commands.md
+      - configuration.md
       - reference/configuration.md
       - reference/metrics.md
-      - reference/faults.md
+      - reference/log.md
+      - reference/control.md
+      - differences.md
       - limits.md
-      - protocols.md
+      - reference/mesh.md
+      - reference/modules.md
+      - reference/provider-protocol.md
+      - reference/records.md
+      - scenarios.md
+      - reference/earlier-releases.md
+  - 'Development':
+      - development/emulator.md
+      - reference/faults.md
+      - development/benchmarks.md
+      - development/faults.md
+      - development/protocols.md
   - The project:
       - SECURITY.md
       - ARCHITECTURE.md

@@ -19,6 +19,8 @@ pub enum Command {
     Emulate(Box<emulate::EmulateArgs>),
     /// Measure the provisioner on this machine
     Bench(Box<bench::BenchArgs>),
+    /// Measure all figures of the manual, which takes about ten minutes
+    Figures(bench::table::FiguresArgs),
     /// Show two machines of a mesh on this one, live
     #[cfg(feature = "mesh")]
     DemoNode(mesh::demo::NodeDemoArgs),
@@ -42,6 +44,7 @@ impl Program for Command {
             Self::Demo(args) => demo::run(args),
             Self::Emulate(args) => emulate::run(args),
             Self::Bench(args) => bench::run(args),
+            Self::Figures(args) => bench::table::run(args),
             #[cfg(feature = "mesh")]
             Self::DemoNode(args) => mesh::demo::demo(args),
             #[cfg(feature = "mesh")]

@@ -23,7 +23,9 @@ pub enum MeshError {
     NoSeed(PathBuf),
     #[error("{} does not contain the settings of a mesh", .0.display())]
     Settings(PathBuf),
-    #[error("no broker is configured: use --server, or save it with `quartermaster-mesh init --server`")]
+    #[error(
+        "no broker is configured: use --server, or save it with `quartermaster-mesh init --server HOST:PORT`"
+    )]
     NoServers,
     #[error(
         "joining, groups and rollouts need a mesh with its own broker: run `quartermaster-mesh init --broker HOST:PORT`"

@@ -4,6 +4,7 @@
 //! panicking.
 
 pub mod choria;
+mod date;
 pub mod escape;
 pub mod fuzzing;
 pub mod helper;

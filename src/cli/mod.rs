@@ -148,7 +148,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     let system = machine::system_context();
     let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
         say(&format!(
-            "error: you own no {INITIALISED_FILE} here: use --config <FILE>, or run `quartermaster init` first\n"
+            "error: you own no {INITIALISED_FILE} here: use --config <FILE>, or run `quartermaster init --broker HOST --names PATTERN` first\n"
         ));
         return Exit::Usage;
     };

@@ -6,9 +6,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};
-use quartermaster_actors::journal::AttemptRecord;
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
+use quartermaster_actors::model::{AttemptResult, FailureReason, HostState};
 use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -21,8 +22,6 @@ use crate::operate::compat::states::HostsRequest;
 
 /// Timeout for the fleet's part of a status; the fleet keeper may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
-/// Maximum length of a failure cause.
-const MAX_CAUSE: usize = 40;
 
 pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
     let mut verbs = vec![
@@ -164,7 +163,7 @@ struct ForgetRequest {
     name: Option<String>,
     /// Only hosts in this state, such as `absent`.
     state: Option<HostState>,
-    /// Only hosts that are retrying or failed with this cause.
+    /// Only hosts that fail with this cause or reason.
     #[schema(max_length = 255)]
     cause: Option<String>,
 }
@@ -175,7 +174,7 @@ struct ForgetRequest {
 struct RetryRequest {
     /// Name of the host.
     name: Option<String>,
-    /// All hosts that are retrying or failed with this cause, except those that need an operator's decision.
+    /// All hosts that are retrying or failed with this cause or reason, except those that need an operator's decision.
     cause: Option<String>,
 }
 
@@ -253,6 +252,29 @@ pub struct HostReport {
     pub running: Option<AttemptRecord>,
     /// Finished attempts, oldest first. Old attempts are deleted.
     pub history: Vec<AttemptRecord>,
+    /// Its version and facts, and what it was sent. Null if they are not known.
+    #[serde(default)]
+    pub details: Option<ServerDetails>,
+}
+
+impl HostReport {
+    /// Whether this attempt was needed because the server returned to provisioning mode after a successful one.
+    pub fn came_back_before(&self, attempt: &AttemptRecord) -> bool {
+        let before = self.history.iter().rfind(|other| other.began_ms < attempt.began_ms);
+        attempt.attempt > 1 && before.is_some_and(|before| before.ending == AttemptResult::Provisioned)
+    }
+}
+
+/// Refuses a cause that no server can have. An empty one selects all servers.
+fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
+    let is_known =
+        |cause| FailureReason::selectors().chain(["", "take_back", "other"]).any(|known| known == cause);
+    let Some(cause) = cause.filter(|cause| !is_known(*cause)) else { return Ok(()) };
+    let advice = near(cause, FailureReason::selectors()).map_or_else(
+        || "`quartermaster status` shows the causes".to_owned(),
+        |near| format!("did you mean `{near}`?"),
+    );
+    bad("/cause", format!("there is no such cause; {advice}"))
 }
 
 async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, OperateError> {
@@ -282,6 +304,7 @@ async fn hosts(
     operator: Arc<Operator>,
     HostsRequest(query): HostsRequest,
 ) -> Result<HostsReport, OperateError> {
+    check_cause(query.cause.as_deref())?;
     let fleet = &operator.fleet;
     let mut page = match &query.expires_within {
         Some(time) => fleet.hosts_among(expiring(&operator, time)?, query).await?,
@@ -313,7 +336,8 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     if now.is_none() && history.is_empty() {
         return Err(OperateError::UnknownHost { name });
     }
-    Ok(HostReport { instance: operator.instance.clone(), host: name, now, running, history })
+    let details = operator.journal.details(&identity);
+    Ok(HostReport { instance: operator.instance.clone(), host: name, now, running, history, details })
 }
 
 pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
@@ -386,17 +410,12 @@ async fn retry(
             let known = fleet.retry(identity(&name)?).await?;
             if known { Ok(true.into()) } else { Err(OperateError::UnknownHost { name }) }
         }
-        (None, Some(cause)) => {
-            let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-            if cause.is_empty() || cause.len() > MAX_CAUSE || !cause.chars().all(is_name) {
-                return bad(
-                    "/cause",
-                    "it must be one word, such as `helper`: `quartermaster status` shows the causes",
-                );
-            }
+        (None, Some(cause)) if !cause.is_empty() => {
+            check_cause(Some(&cause))?;
             let retried = fleet.retry_cause(&cause).await?;
             Ok(ChangeEffect { retried: Some(retried), ..(retried.hosts > 0).into() })
         }
+        (None, Some(_)) => bad("/cause", "it is empty"),
         (None, None) => {
             bad("/name", "it is missing: name a host, or give a `cause` for all that fail with it")
         }
@@ -458,6 +477,7 @@ async fn forget(
             }
         }
         ForgetRequest { name, state, cause } => {
+            check_cause(cause.as_deref())?;
             let query = HostQuery { state, cause, pattern: name, ..HostQuery::default() };
             let forgotten = operator.fleet.forget_all(query).await?;
             Ok(ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() })

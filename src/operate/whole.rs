@@ -134,10 +134,12 @@ impl ClusterRequest {
         let mut history: Vec<_> =
             reports.iter_mut().flat_map(|report| std::mem::take(&mut report.history)).collect();
         history.sort_by_key(|attempt| attempt.began_ms);
+        let details =
+            reports.iter_mut().filter_map(|report| report.details.take()).max_by_key(|details| details.at);
         let best = reports
             .into_iter()
             .min_by_key(|report| (report.now.is_none(), report.now.as_ref().map(HostView::rank)));
-        best.map_or(own, |best| Ok(HostReport { history, ..best }))
+        best.map_or(own, |best| Ok(HostReport { history, details, ..best }))
     }
 
     /// Makes a change on every instance that knows the servers. Each audits it.

@@ -76,7 +76,7 @@ pub(super) async fn hosts(
     };
     match site.state.ask("hosts", &query).await {
         Ok(found) => {
-            let failures = site.page_data().await.overview.failures;
+            let failures = site.page_data().await.overview.problems;
             let content = pages::hosts(&query, &failures, &pages::list(&query, &found), &visit.visitor);
             visit.page(StatusCode::OK, PageKind::Hosts, "Servers", &content).await
         }
@@ -124,6 +124,18 @@ fn done(verb: &Verb) -> Option<&'static str> {
 pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor }.invitations(None).await,
+        Err(denied) => refusal_page(&site, &denied),
+    }
+}
+
+/// `/runbook`
+pub(super) async fn runbook(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    match site.access.reader(&request).await {
+        Ok(visitor) => {
+            Visit { site: &site, visitor }
+                .page(StatusCode::OK, PageKind::Other, "Runbook", &pages::runbooks())
+                .await
+        }
         Err(denied) => refusal_page(&site, &denied),
     }
 }

@@ -15,6 +15,7 @@ pub mod fuzzing;
 pub mod kv_lab;
 pub mod require;
 pub mod samples;
+pub mod terminal;
 pub mod wait;
 
 use std::path::Path;

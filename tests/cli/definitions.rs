@@ -41,3 +41,113 @@ fn commands_are_listed_under_headings() {
         assert!(help.contains(lines), "{lines}\n{help}");
     }
 }
+
+/// Why a command line that a message or a page recommends is refused. Words in braces or capitals stand for a value.
+fn refusal(line: &str) -> Option<String> {
+    let line =
+        line.replace("steps {name}", "steps --help").replace("quartermaster {name}", "quartermaster --help");
+    let line = regex::Regex::new(r"\{[^}]*\}").unwrap().replace_all(&line, "x");
+    let words = shell_words::split(&line).unwrap();
+    let parsed = match words[0].as_str() {
+        "quartermaster" => definition::<quartermaster::cli::Command>().try_get_matches_from(&words),
+        "quartermaster-lab" => {
+            definition::<quartermaster_lab::command::Command>().try_get_matches_from(&words)
+        }
+        _ => definition::<quartermaster_mesh::command::MeshCommand>().try_get_matches_from(&words),
+    };
+    let is_about_a_value = |error: &clap::Error| {
+        matches!(error.kind(), clap::error::ErrorKind::ValueValidation | clap::error::ErrorKind::DisplayHelp)
+    };
+    parsed
+        .err()
+        .filter(|error| !is_about_a_value(error))
+        .map(|error| format!("{line}: {}", error.to_string().lines().take(2).collect::<String>()))
+}
+
+#[test]
+fn recommended_commands_are_whole() {
+    let files = quartermaster_testkit::require::success(
+        "git",
+        std::process::Command::new("git").args(["ls-files", "*src/*.rs", ":!*test*", ":!*compat*", ":!lab"]),
+    );
+    let quoted = regex::Regex::new(r"`(quartermaster(?:-mesh)? [a-z][^`]*)`").unwrap();
+    let (mut lines, mut faults) = (Vec::new(), Vec::new());
+    for file in files.lines() {
+        let text = std::fs::read_to_string(file).unwrap();
+        let code = text
+            .split("#[cfg(test)]\nmod tests {")
+            .next()
+            .unwrap()
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"));
+        lines.extend(
+            code.flat_map(|line| quoted.captures_iter(line)).map(|found| (file, found[1].to_owned())),
+        );
+    }
+    for reason in quartermaster_actors::model::FailureReason::ALL {
+        let remedy = reason.remedy("web1.example.net");
+        lines.extend(remedy.find("quartermaster ").map(|at| (reason.name(), remedy[at..].to_owned())));
+    }
+    assert!(lines.len() > 80, "{lines:?}");
+    for (place, line) in lines {
+        faults.extend(refusal(&line).map(|why| format!("{place}: {why}")));
+    }
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+/// The tutorials, the README and the pages on certificates and admission are also run, in tests/choria and tests/system.
+#[test]
+fn commands_in_the_manual_are_valid() {
+    let pages = quartermaster_testkit::require::success(
+        "git",
+        std::process::Command::new("git").args(["ls-files", "README.md", "docs/*.md"]),
+    );
+    let command =
+        regex::Regex::new(r"(?m)(?:^(?:\$ )?|\| )(quartermaster(?:-mesh|-lab)? [a-z][^#|<>&\n]*)").unwrap();
+    let (mut count, mut faults) = (0, Vec::new());
+    for page in pages.lines() {
+        let text = std::fs::read_to_string(page).unwrap().replace("\\\n", " ");
+        let lines = text.split("```").skip(1).step_by(2).flat_map(|block| command.captures_iter(block));
+        // Lines with these characters describe a syntax, or leave something out.
+        for line in lines.filter(|line| !line[1].contains(['[', '…'])) {
+            count += 1;
+            faults.extend(refusal(&line[1]).map(|why| format!("{page}: {why}")));
+        }
+    }
+    assert!(count > 100 && faults.is_empty(), "{count}:\n{}", faults.join("\n"));
+}
+
+#[test]
+fn the_readme_lists_every_page() {
+    let pages = quartermaster_testkit::require::success(
+        "git",
+        std::process::Command::new("git").args(["ls-files", "docs/*.md"]),
+    );
+    let readme = std::fs::read_to_string("README.md").unwrap();
+    let (_, table) = readme.split_once("## Documentation").unwrap();
+    assert_eq!(
+        pages.lines().filter(|page| !table.contains(&format!("]({page})"))).collect::<Vec<_>>(),
+        [""; 0]
+    );
+}
+
+#[test]
+#[ignore = "long: builds the program from a clone"]
+fn cargo_installs_it_as_the_readme_says() {
+    let (readme, root) = (std::fs::read_to_string("README.md").unwrap(), tempfile::tempdir().unwrap());
+    let line =
+        readme.lines().find(|line| line.starts_with("cargo install")).unwrap().split('#').next().unwrap();
+    let line = line.replace("URL", &format!("file://{}", env!("CARGO_MANIFEST_DIR")));
+    let mut cargo = std::process::Command::new("cargo");
+    cargo.args(line.split_whitespace().skip(1)).args(["--debug", "--root"]).arg(root.path());
+    assert!(
+        cargo
+            .env("CARGO_TARGET_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/install"))
+            .status()
+            .unwrap()
+            .success()
+    );
+    let version =
+        std::process::Command::new(root.path().join("bin/quartermaster")).arg("--version").output().unwrap();
+    assert!(String::from_utf8(version.stdout).unwrap().contains(env!("CARGO_PKG_VERSION")));
+}

@@ -290,3 +290,12 @@ fn what_the_helper_leaves_behind_is_gone_with_it() {
     });
     assert_eq!(left.count(), 0);
 }
+
+#[test]
+fn characters_that_a_terminal_would_obey_are_escaped() {
+    let site = Site::new(r#"cat >/dev/null; printf '%s' '{"defer":true,"msg":"a\u009b2J\u202eb"}'"#, "");
+    for arguments in [&["--identity", IDENTITY][..], &["--identity", IDENTITY, "--json"]] {
+        let shown = text(&site.test(arguments));
+        assert!(shown.contains(r"a\u009b2J\u202eb") && !shown.contains(['\u{9b}', '\u{202e}']), "{shown}");
+    }
+}

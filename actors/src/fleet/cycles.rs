@@ -162,6 +162,9 @@ impl FleetKeeper {
             AfterCycle::Retry { retry_in } => (retry_in, false),
             AfterCycle::Requeued | AfterCycle::Elsewhere => (None, false),
         };
+        if let Some(details) = progress.take_details() {
+            journal.save_details(&identity, details);
+        }
         let took = now.duration_since(began);
         let record = AttemptRecord {
             ending: outcome.result(),

@@ -6,6 +6,7 @@
 
 mod cycles;
 mod handle;
+mod problems;
 mod queries;
 mod recorded;
 mod roster;
@@ -18,8 +19,8 @@ pub use handle::FleetHandle;
 pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
 pub use view::{
-    CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView,
-    MachineView, OldestWaiting, RetriedHosts, SlowestStep,
+    Advice, CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery,
+    HostView, MachineView, OldestWaiting, Problem, RetriedHosts, SlowestStep,
 };
 
 use std::collections::HashMap;

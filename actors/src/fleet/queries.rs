@@ -10,7 +10,7 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::recorded::shown_state;
 use super::{
-    CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome,
+    Advice, CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome,
     HostPage, HostQuery, HostView, MachineView, OldestWaiting, RetriedHosts, Roster, RosterEntry,
     ServerState, SlowestStep, now,
 };
@@ -65,6 +65,7 @@ impl FleetKeeper {
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
                 error: failure.error.clone(),
+                advice: Advice::new(failure.reason(), &failure.error, identity),
                 ago_ms: since(failure.at),
                 helper: failure.helper.clone(),
             }),
@@ -137,8 +138,8 @@ impl FleetKeeper {
     pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
         let (mut hosts, mut total) = (Vec::new(), 0);
         for host in names.iter().filter_map(|name| self.host(name)) {
-            if query.matches(&host.identity, host.state, host.failure.as_ref().map(|failure| &*failure.cause))
-            {
+            let causes = host.failure.as_ref().map(|failure| [&*failure.cause, &*failure.advice.reason]);
+            if query.matches(&host.identity, host.state, causes.as_slice().as_flattened()) {
                 total += 1;
                 if hosts.len() < query.page_size() && Some(host.identity.as_str()) > query.after.as_deref() {
                     hosts.push(host);
@@ -157,7 +158,7 @@ impl FleetKeeper {
     ) -> HostPage {
         let mut shared = 0;
         self.for_each_shared(|host, state| {
-            shared += usize::from(is_among(host) && query.matches(host, state, None));
+            shared += usize::from(is_among(host) && query.matches(host, state, &[]));
         });
         HostPage { next: query.next(&hosts), hosts, total, shared }
     }
@@ -182,8 +183,10 @@ impl FleetKeeper {
 
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
+        let problems = self.problems(now);
         let roster = self.roster();
         FleetOverview {
+            problems,
             counts: self.recount.with(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),

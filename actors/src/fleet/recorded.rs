@@ -47,23 +47,19 @@ pub(super) fn shown_state(entry: &RosterEntry, record: impl FnOnce() -> Option<H
 }
 
 impl FleetKeeper {
-    /// Calls `each` once for every server, with its state and the cause of its failure.
-    pub(super) fn for_each_host(
-        &self,
-        roster: &Roster,
-        mut each: impl FnMut(&Identity, HostState, Option<&str>),
-    ) {
+    /// Calls `each` once for every server, with its state and the cause and reason of its failure.
+    pub(super) fn for_each_host(&self, roster: &Roster, mut each: impl FnMut(&Identity, HostState, &[&str])) {
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
         self.records().read_states(|records| {
             for (host, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
-                let cause = entry.failing().map(|failure| &*failure.cause);
-                each(host, shown_state(entry, || records.get(host)), cause);
+                let causes = entry.problem().map(|failure| [&*failure.cause, failure.reason().name()]);
+                each(host, shown_state(entry, || records.get(host)), causes.as_slice().as_flattened());
             }
             if self.records().knows_fleet() {
                 records
                     .iter()
                     .filter(|(host, _)| !is_listed(host))
-                    .for_each(|(host, state)| each(host, state, None));
+                    .for_each(|(host, state)| each(host, state, &[]));
             }
         });
     }

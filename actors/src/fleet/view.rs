@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::journal::HelperRecord;
-use crate::model::{AttemptResult, Counts, CredentialView, HostState};
+use crate::model::{AttemptResult, Counts, CredentialView, FailureReason, HostState};
 
 /// Maximum number of servers per page.
 pub(crate) const MAX_PAGE: usize = 1000;
@@ -29,7 +29,7 @@ pub struct HostQuery {
     /// Only hosts whose name matches this, where `*` stands for any text.
     #[serde(skip)]
     pub pattern: Option<String>,
-    /// Only hosts that are retrying or failed with this cause.
+    /// Only hosts that fail with this cause or reason.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
     /// Only hosts whose name contains this text.
@@ -71,10 +71,10 @@ impl HostQuery {
         hosts.last().map(|host| host.identity.clone()).filter(|_| hosts.len() >= self.page_size())
     }
 
-    /// The names on the page, and the number of all matches. `list` has to pass every server with its state and cause.
+    /// The names on the page, and the number of all matches. `list` has to pass every server with its state and causes.
     pub(super) fn select(
         &self,
-        list: impl FnOnce(&mut dyn FnMut(&Identity, HostState, Option<&str>)),
+        list: impl FnOnce(&mut dyn FnMut(&Identity, HostState, &[&str])),
     ) -> (Vec<Identity>, usize) {
         let (mut first, mut total) = (BTreeSet::new(), 0);
         list(&mut |host, state, cause| {
@@ -93,11 +93,12 @@ impl HostQuery {
         (first.into_iter().collect(), total)
     }
 
-    /// `cause`: why the server is failing.
-    pub(super) fn matches(&self, identity: &Identity, state: HostState, cause: Option<&str>) -> bool {
+    /// `causes`: the cause and the reason for which the server is failing.
+    pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
+        let of_state = FailureReason::of_state(state).map(FailureReason::name);
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
-            && self.cause.as_deref().is_none_or(|wanted| Some(wanted) == cause)
+            && self.cause.as_deref().is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
             && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
     }
@@ -215,10 +216,52 @@ pub struct FailureView {
     pub cause: String,
     /// Full error message.
     pub error: String,
+    /// What has happened, and what to do.
+    #[serde(flatten)]
+    pub advice: Advice,
     /// Time since the failure, in milliseconds.
     pub ago_ms: u64,
     /// Run of the helper in the failed attempt. Null if the helper was not run.
     pub helper: Option<HelperRecord>,
+}
+
+/// What has happened to a host, and what to do.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Advice {
+    /// What has happened, one of a fixed set, such as `no_reply` or `wrong_token`.
+    #[serde(default)]
+    pub reason: String,
+    /// The message, with the reason first.
+    #[serde(default)]
+    pub detail: String,
+    /// What to do, as a sentence or a command.
+    #[serde(default)]
+    pub remedy: String,
+    /// URL of the section of the manual about this reason.
+    #[serde(default)]
+    pub runbook: String,
+}
+
+impl Advice {
+    pub fn new(reason: FailureReason, error: &str, host: &Identity) -> Self {
+        let (detail, remedy) = (reason.detail(error), reason.remedy(host.as_str()));
+        Self { reason: reason.name().to_owned(), detail, remedy, runbook: reason.runbook() }
+    }
+}
+
+/// Hosts that need attention for the same reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Problem {
+    /// Number of hosts. It includes those that are being retried at this moment.
+    pub hosts: usize,
+    /// Time since the first of them has this problem, in milliseconds.
+    pub since_ms: u64,
+    /// Name of the host to which `detail` and `remedy` refer.
+    #[schema(value_type = String)]
+    pub example: Identity,
+    /// What has happened, and what to do.
+    #[serde(flatten)]
+    pub advice: Advice,
 }
 
 /// Hosts that may need attention.
@@ -232,10 +275,13 @@ pub struct FleetOverview {
     pub slowest_step: Option<SlowestStep>,
     /// Hosts that are retrying or failed, grouped by cause. The most frequent cause comes first.
     pub failures: Vec<FailureGroup>,
+    /// Hosts that fail, are pending or were not seen after their restart, grouped by reason. The most frequent comes first.
+    #[serde(default)]
+    pub problems: Vec<Problem>,
 }
 
 impl FleetOverview {
-    /// Adds what needs attention on another instance. The counts are not changed.
+    /// Adds what needs attention on another instance. The counts must include that instance already.
     pub fn join(&mut self, other: Self) {
         let oldest = self.oldest_waiting.take().into_iter().chain(other.oldest_waiting);
         self.oldest_waiting = oldest.max_by_key(|oldest| oldest.waited_ms);
@@ -251,6 +297,23 @@ impl FleetOverview {
             }
         }
         self.failures.sort_by_key(|group| std::cmp::Reverse(group.hosts));
+        for problem in other.problems {
+            match self.problems.iter_mut().find(|own| own.advice.reason == problem.advice.reason) {
+                Some(own) => {
+                    own.hosts = own.hosts.saturating_add(problem.hosts);
+                    own.since_ms = own.since_ms.max(problem.since_ms);
+                }
+                None => self.problems.push(problem),
+            }
+        }
+        // Instances that share their records report the same hosts.
+        for problem in
+            self.problems.iter_mut().filter(|one| one.advice.reason == FailureReason::Unconfirmed.name())
+        {
+            problem.hosts = problem.hosts.min(self.counts.unconfirmed);
+        }
+        self.problems.retain(|problem| problem.hosts > 0);
+        self.problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
     }
 }
 

@@ -25,7 +25,7 @@ use super::provision::ServerData;
 use super::{Commitment, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
-use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step};
+use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
 
 /// How long to wait for the first answer before the roster gives the server's slot to another one.
 const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
@@ -35,9 +35,6 @@ const MAX_REASON: usize = 300;
 const MAX_REPLACED_KEYS: u32 = 3;
 /// Error message of a server that is not in provisioning mode.
 const NOT_PROVISIONING: &str = "not in provisioning mode";
-/// Error message for a wrong provisioning token. Not retried, because a retry would only add another line to the
-/// server's log.
-const WRONG_TOKEN: &str = "Incorrect provision token";
 
 /// The state of one server's cycle.
 pub(super) struct Cycle {
@@ -417,6 +414,7 @@ impl Cycle {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
+                // A retry would only add another line to the server's log.
                 let can_retry = !message.contains(WRONG_TOKEN);
                 (CallFailure::Refused, format!("the server refused: {message}"), can_retry)
             }

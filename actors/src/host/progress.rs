@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
-use crate::journal::{AttemptRecord, Clocks, HelperRecord, StepRecord};
+use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
 use crate::model::{AttemptResult, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
@@ -38,6 +38,7 @@ struct ProgressData {
     /// Provider steps and their undo.
     provider_steps: Vec<StepProgress>,
     helper: Option<HelperRecord>,
+    details: Option<ServerDetails>,
 }
 
 /// The progress of a cycle. Clones share the same data.
@@ -118,6 +119,14 @@ impl CycleProgress {
     /// Stores the record of the helper run.
     pub(crate) fn note_helper(&self, helper: Option<HelperRecord>) {
         self.lock().helper = helper;
+    }
+
+    pub(super) fn note_details(&self, details: ServerDetails) {
+        self.lock().details = Some(details);
+    }
+
+    pub(crate) fn take_details(&self) -> Option<ServerDetails> {
+        self.lock().details.take()
     }
 
     /// The running step.

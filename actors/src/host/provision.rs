@@ -27,6 +27,7 @@ use super::decision::{
 use super::ports::{HelperAnswer, HelperFailure};
 use super::{Material, Resume};
 use crate::admission::Applicant;
+use crate::journal::ServerDetails;
 use crate::model::{
     CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
@@ -95,6 +96,10 @@ impl Cycle {
             self.identify_machine().await?;
         }
         self.refuse_duplicate(duplicate).await?;
+        // Not before, or another machine could replace the facts of the one that has the name.
+        if let Some(inventory) = &self.server.inventory {
+            self.progress.note_details(ServerDetails::reported(inventory, (self.context.wall_ms)() / 1000));
+        }
         let digest = self.context.rollout.digest();
         let decision = self.ask_helper().await?;
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
@@ -425,8 +430,12 @@ impl Cycle {
             CycleError::Helper { reason, retry: RetryRule::Backoff }
         })?;
         input.token = self.token().into();
-        let input = input.to_json();
-        self.call::<MessageReply>(CONFIGURE, &input, Some(Resume::Configure(material))).await?;
+        let request = input.to_json();
+        let sent = ServerDetails::sent(&input);
+        self.call::<MessageReply>(CONFIGURE, &request, Some(Resume::Configure(material))).await?;
+        let (reported, sent_at) =
+            (self.progress.take_details().unwrap_or_default(), Some((self.context.wall_ms)() / 1000));
+        self.progress.note_details(ServerDetails { sent_at, sent, ..reported });
         if self.key_is_replaced() {
             // The configuration contains a token for a key that the server no longer has.
             return Err(CycleStop::KeyReplaced);

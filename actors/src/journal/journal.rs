@@ -126,8 +126,10 @@ pub struct Journal {
     pub(super) history: AttemptHistory,
     /// The encoded records of each host's provider steps, by position, until the steps are finished or undone.
     pub(super) steps: BTreeMap<Identity, BTreeMap<u32, String>>,
-    /// The values of staging and renewal, as JSON.
+    /// The values of staging, renewal and admission, and the details of servers, as JSON.
     pub(super) values: BTreeMap<String, String>,
+    /// How many bytes of details may be written before their size is checked.
+    pub(super) details_room: usize,
     pub(super) paused: Option<PausedBy>,
     last_cycle: u64,
     /// Rows that can't be read. A new file gets them, too.
@@ -276,6 +278,7 @@ impl Journal {
             self.drop_cycle(cycle);
         }
         self.drop_steps(host);
+        self.forget_details(host);
         self.save(host.clone(), None);
         is_known
     }

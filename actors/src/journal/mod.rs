@@ -6,6 +6,7 @@
 //! `migrate.rs` converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
 
 mod attempts;
+mod details;
 mod entry;
 mod folder;
 mod inspect;
@@ -20,6 +21,7 @@ mod tests;
 mod unreadable;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
+pub use details::ServerDetails;
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub use folder::{StateDirError, examine, is_in_use, read_key};

@@ -3,6 +3,7 @@
 mod link;
 mod outcome;
 mod pause;
+mod reason;
 mod result;
 mod rollout;
 mod states;
@@ -12,6 +13,8 @@ pub use link::LinkEvent;
 pub(crate) use outcome::CallFailure;
 pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};
 pub use pause::PausedBy;
+pub use reason::FailureReason;
+pub(crate) use reason::WRONG_TOKEN;
 pub use result::AttemptResult;
 pub(crate) use rollout::EXPIRY_DAYS;
 pub use rollout::{CredentialView, OwnCredential, RolloutView};

@@ -231,9 +231,7 @@ pub enum CycleError {
     )]
     Conflict,
     /// A running server has the same name.
-    #[error(
-        "a running server has the same name; rename one of them, or shut this one down with `quartermaster reject`"
-    )]
+    #[error("a running server has the same name; rename one of them, or reject this one")]
     Duplicate,
     /// The server was provisioned, but did not leave provisioning mode.
     #[error("it is still in provisioning mode after its restart")]

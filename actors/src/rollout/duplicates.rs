@@ -151,7 +151,7 @@ impl Rollout {
     ) -> Result<(), String> {
         if self.settings.duplicates == DuplicatePolicy::Allow {
             return Err(format!(
-                "another machine with its name is in provisioning mode: run `quartermaster reject {host}`"
+                "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"
             ));
         }
         self.reject(host).await.map_err(|error| format!("this instance is {error}"))?;

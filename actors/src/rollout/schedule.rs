@@ -18,7 +18,9 @@ pub(super) enum RenewalObstacle {
         "its provisioning.jwt has expired or is about to, so it could not return; replace the file on the server"
     )]
     ProvisioningExpired,
-    #[error("the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision` for it once")]
+    #[error(
+        "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --why REASON` once"
+    )]
     ProvisioningUnknown,
     #[error(
         "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
@@ -27,7 +29,7 @@ pub(super) enum RenewalObstacle {
     #[error("a new certificate would not last longer, because the CA expires; give the helper a new CA")]
     CaEndsFirst,
     #[error(
-        "its last renewal did not extend its credentials; correct the helper, then run `quartermaster reprovision`"
+        "its last renewal did not extend its credentials; correct the helper, then run `quartermaster reprovision NAME --why REASON`"
     )]
     NotExtended,
     #[error("it is being provisioned")]

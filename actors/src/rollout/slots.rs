@@ -20,6 +20,9 @@ use crate::link::GovernorUsage;
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);
 const POLL_IDLE: Duration = Duration::from_secs(1);
+/// The shortest time between two rounds while this many slots are in use.
+const MANY_SLOTS: usize = 256;
+const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
 /// During a pause, the helper is asked again for one server this often, because it may name a new revision.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// The same while a probe is due, which needs a new decision.
@@ -166,6 +169,11 @@ impl Rollout {
             // No cycle waits for the result, so many changes are judged together.
             if !self.settings.staging.has_brake() {
                 sleep(POLL_BUSY).await;
+            }
+            // Each round looks at all unconfirmed servers. If there are many, it should have many changes to judge.
+            let used = self.lock().records.slots().len();
+            if used >= MANY_SLOTS {
+                sleep(ROUND_WITH_MANY).await;
             }
         }
     }

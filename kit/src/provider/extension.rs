@@ -9,7 +9,7 @@ use crate::named_enum;
 pub const PROTOCOL: &str = "1";
 
 named_enum! {
-    /// An extension of the provider protocol, see docs/protocols.md.
+    /// An extension of the provider protocol, see docs/development/protocols.md.
     #[derive(PartialOrd, Ord)]
     pub enum Extension {
         /// Calls contain information about their origin.

@@ -30,14 +30,16 @@ impl BenchRun<'_> {
         let (network, mut ports) = (&setup.network, Vec::new());
         for number in 2..=self.instances() {
             let (name, port) = (format!("provisioner{number}"), free_port()?);
-            let [config, choria] = ["yaml", "cfg"].map(|ending| network.dir.join(format!("{name}.{ending}")));
+            let [config, choria] =
+                ["yaml", "cfg"].map(|ending| network.config.with_file_name(format!("{name}.{ending}")));
             std::fs::read_to_string(&network.choria_config)
-                .map(|text| text.replace("identity = provisioner.", &format!("identity = {name}.")))
+                .map(|text| text + format!("identity = {name}.example.net\n").as_str())
                 .and_then(|text| std::fs::write(&choria, text))
                 .and_then(|()| std::fs::copy(&network.config, &config))
                 .map_err(StageError::setup("the configuration"))?;
+            set_key(&config, "listen", &serde_json::Value::Null)?;
             set_key(&config, "monitor_port", &port.into())?;
-            if self.setting.state {
+            if self.setting.state || self.setting.network == "init" {
                 set_key(&config, "state_dir", &self.dir.join(&name).to_string_lossy().into())?;
             }
             children.peers.push(self.start(&name, self.quartermaster(&config, &choria), false)?);

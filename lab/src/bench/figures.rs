@@ -67,6 +67,8 @@ pub(crate) struct RunFigures {
     pub(crate) median_cycle_ms: Option<u64>,
     /// Seconds from the first announcement (with `--announce discovery`: the first request) to the last `configure`.
     pub(crate) elapsed_s: f64,
+    /// Seconds from the first announcement until the last server was back from its restart.
+    pub(crate) serving_s: f64,
     /// Servers per minute during `elapsed_s`.
     pub(crate) per_minute: f64,
     /// Without its helpers.

@@ -16,12 +16,17 @@ pub(super) fn filled(words: &[String], values: &[(&str, &str)]) -> Command {
     command
 }
 
-/// Sets a top-level key of the provisioner's configuration. Its old value must be on one line.
+/// Sets a top-level key of the provisioner's configuration. Null removes it.
 pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Result<(), StageError> {
-    let is_other = |line: &&str| line.strip_prefix(key).is_none_or(|rest| !rest.starts_with(':'));
+    let mut is_inside = false;
+    let is_other = |line: &&str| {
+        is_inside = (is_inside && line.starts_with(' '))
+            || line.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'));
+        !is_inside
+    };
     let changed = std::fs::read_to_string(file).map(|text| {
         let others: Vec<&str> = text.lines().filter(is_other).collect();
-        format!("{}\n{key}: {value}\n", others.join("\n"))
+        others.join("\n") + &if value.is_null() { "\n".to_owned() } else { format!("\n{key}: {value}\n") }
     });
     changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
 }

@@ -21,7 +21,7 @@ use crate::stage::{
 
 /// Time to stop. The provisioner finishes its current work first.
 pub(super) const GRACE: Duration = Duration::from_secs(15);
-const WARM_LIMIT: Duration = Duration::from_mins(2);
+pub(super) const WARM_LIMIT: Duration = Duration::from_mins(2);
 /// How often the provisioner is sampled.
 const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// How long the provisioner may take to notice that the last servers have restarted.
@@ -49,13 +49,17 @@ pub(crate) struct Children {
     pub(super) peers: Vec<ChildProcess>,
     pub(super) fleet: Option<ChildProcess>,
     lone: Option<ChildProcess>,
+    /// The servers that have proven the revision.
+    pub(super) proof: Option<ChildProcess>,
+    /// The other brokers of a cluster.
+    pub(super) brokers: Vec<ChildProcess>,
 }
 
 impl Children {
     pub(crate) async fn stop(&mut self) {
-        let fleets = [&mut self.lone, &mut self.fleet].into_iter().flatten();
+        let fleets = [&mut self.lone, &mut self.fleet, &mut self.proof].into_iter().flatten();
         let others = [&mut self.provisioner, &mut self.broker].into_iter().flatten();
-        for running in fleets.chain(&mut self.peers).chain(others) {
+        for running in fleets.chain(&mut self.peers).chain(others).chain(&mut self.brokers) {
             running.stop(GRACE).await;
         }
     }
@@ -136,6 +140,7 @@ impl BenchRun<'_> {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
             self.warm_up(network).await?;
+            self.prove(network, &mut probe, children).await?;
             probe.ask().await;
             probe.forget();
             let before = children.usage();
@@ -146,6 +151,12 @@ impl BenchRun<'_> {
 
     /// Writes the network's files and starts its broker.
     pub(crate) async fn stage(&self, children: &mut Children) -> Result<BenchNetwork, StageError> {
+        if self.setting.network == "init" {
+            let setup = self.initialise(children).await?;
+            self.configure_admission(&setup.network)?;
+            self.adapt_initialised(&setup)?;
+            return Ok(setup);
+        }
         let (port, monitor) = (free_port()?, free_port()?);
         let settings = PrepareSettings {
             broker: format!("127.0.0.1:{port}"),
@@ -392,6 +403,7 @@ impl BenchRun<'_> {
             helper_runs: since(&probe, HELPER_RUNS),
             median_cycle_ms: fleet.times.median_cycle_ms,
             elapsed_s,
+            serving_s: Duration::from_millis(fleet.times.back_ms.unwrap_or(0)).as_secs_f64(),
             per_minute: if elapsed_s > 0.0 { configured * 60.0 / elapsed_s } else { 0.0 },
             provisioner: Consumption::between(before[0], provisioner),
             helpers_cpu_s: provisioner.children_cpu.saturating_sub(before[0].children_cpu).as_secs_f64(),
@@ -412,7 +424,7 @@ impl BenchRun<'_> {
 
 const FAILURES: &str = "choria_provisioner_provision_errors";
 const HELPER_RUNS: &str = "choria_provisioner_helper_time_count";
-const CONFIRMED: &str = "quartermaster_hosts_confirmed_total";
+pub(super) const CONFIRMED: &str = "quartermaster_hosts_confirmed_total";
 
 fn usage(running: Option<&ChildProcess>) -> Usage {
     running.and_then(ChildProcess::usage).unwrap_or_default()

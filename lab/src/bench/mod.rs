@@ -7,11 +7,13 @@ mod cluster;
 mod figures;
 mod files;
 mod helpers;
+mod initialised;
 mod measure;
 mod probe;
 mod report;
 mod rules;
 mod soak;
+pub(crate) mod table;
 
 pub(crate) use figures::RunFigures;
 pub(crate) use measure::{BenchPrograms, BenchRun, Children};
@@ -97,6 +99,26 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
     if ["provider", "rules"].contains(&args.setting.helper.as_str()) && !args.setting.helper_delay.is_zero() {
         return Err("--helper-delay cannot be used with the long-running helper, or with rules".to_owned());
     }
+    let BenchSetting { network, helper, instances, brokers, helper_delay, .. } = &args.setting;
+    match network.as_str() {
+        "init"
+            if !["rules", "exec", "python"].contains(&helper.as_str())
+                || !helper_delay.is_zero()
+                || args.broker.is_some() =>
+        {
+            return Err(
+                "--network init takes the helpers rules, exec and python, and no --helper-delay or --broker"
+                    .to_owned(),
+            );
+        }
+        "issuer" | "x509" if *instances > 1 => {
+            return Err("--instances needs --network plain or init".to_owned());
+        }
+        "plain" | "issuer" | "x509" if *brokers > 1 => {
+            return Err("--brokers needs --network init".to_owned());
+        }
+        _ => {}
+    }
     let against = words("--against", args.against.as_deref(), &["{config}", "{choria_config}"])?;
     Ok([against, words("--broker", args.broker.as_deref(), &[])?])
 }
@@ -181,7 +203,7 @@ impl BenchRunner<'_> {
         let setting = self.args.setting.clone();
         // With discovery, the warm-up servers would be found together with the measured ones. With the fleet login, they would take
         // the place of the canary servers, and end before they are confirmed.
-        let warm_up = if setting.discovered() || staging == StagingMode::Fleet {
+        let warm_up = if setting.discovered() || setting.proven || staging == StagingMode::Fleet {
             0
         } else {
             setting.warm_up.min(servers)
@@ -267,8 +289,14 @@ pub struct BenchSetting {
     #[arg(long, value_name = "C", default_value_t = 1)]
     pub(crate) connections: usize,
     /// Instances of Quartermaster that share the work; the other provisioner always has one
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9), conflicts_with_all = ["soak", "broker", "network"])]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9), conflicts_with_all = ["soak", "broker"])]
     pub(crate) instances: u8,
+    /// With --network init: brokers that form a cluster
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5), conflicts_with = "broker")]
+    pub(crate) brokers: u8,
+    /// First provision enough servers for the highest limit of staging that the run can use
+    #[arg(long, conflicts_with_all = ["announce", "soak"])]
+    pub(crate) proven: bool,
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,
@@ -279,8 +307,8 @@ pub struct BenchSetting {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
     #[serde(rename = "helper_delay_ms", serialize_with = "as_millis")]
     pub(crate) helper_delay: Duration,
-    /// The kind of network
-    #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer", "x509"])]
+    /// The kind of network; init has the settings that `quartermaster init` writes, and takes the helpers rules, exec and python
+    #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer", "x509", "init"])]
     pub(crate) network: String,
     /// How servers are found: by their startup events (events), or by a discovery after the provisioner's start (discovery)
     #[arg(long, value_name = "HOW", default_value = "events", value_parser = ["events", "discovery"])]

@@ -190,6 +190,9 @@ pub struct FleetTimes {
     pub worked_ms: Option<u64>,
     /// Time from the first request to any server to the latest `configure`.
     pub served_ms: Option<u64>,
+    /// Time from the start of the first server until the latest one was back from its restart.
+    #[serde(default)]
+    pub back_ms: Option<u64>,
 }
 
 impl FleetStats {
@@ -260,6 +263,8 @@ pub(super) struct FleetFigures {
     asked: Option<Instant>,
     /// When the latest server was configured.
     configured: Option<Instant>,
+    /// When the latest server came back from its restart.
+    back: Option<Instant>,
 }
 
 impl Totals {
@@ -284,6 +289,7 @@ impl Totals {
             FleetEvent::Phase(ServerPhase::Down, _) => {
                 figures.started.get_or_insert_with(Instant::now);
             }
+            FleetEvent::Phase(_, ServerPhase::Provisioned) => figures.back = Some(Instant::now()),
             FleetEvent::Request => {
                 figures.asked.get_or_insert_with(Instant::now);
             }
@@ -307,6 +313,7 @@ impl FleetFigures {
             median_cycle_ms: cycles.get(cycles.len() / 2).copied(),
             worked_ms: until_configured(self.started),
             served_ms: until_configured(self.asked),
+            back_ms: self.back.zip(self.started).map(|(back, started)| whole_ms(back - started)),
         }
     }
 }

@@ -274,7 +274,7 @@ async fn arrival(
         let current = operator.store.latest().declared();
         if !differences(&current, &desired.applied_to(current.clone(), false), &BTreeMap::new()).is_empty() {
             return Ok(fail(
-                "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff`",
+                "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff DIR`",
             ));
         }
         let mut lacking = Vec::new();

@@ -204,7 +204,7 @@ pub(super) fn status(args: &NodeStatusArgs, out: &mut Out) -> Exit {
         status.modules.retain(|name, _| name == module);
     }
     if args.json {
-        out.text(&format!("{}\n", serde_json::to_string_pretty(&status).unwrap_or_default()));
+        out.escaped(&format!("{}\n", serde_json::to_string_pretty(&status).unwrap_or_default()));
     } else {
         out.text(&status_text(&status));
     }

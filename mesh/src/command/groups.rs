@@ -165,7 +165,9 @@ pub(super) async fn change_value(
                 && !after.groups.contains_key(target) =>
             {
                 let like = hint(near(target, after.groups.keys().map(String::as_str)));
-                format!("there is no group {target}: create it with `quartermaster-mesh group add`{like}")
+                format!(
+                    "there is no group {target}: create it with `quartermaster-mesh group add GROUP NODE`{like}"
+                )
             }
             _ => {
                 after.set(&setting, target, value.as_deref());

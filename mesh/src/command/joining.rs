@@ -115,7 +115,7 @@ pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> Comma
 
 fn read_invitation() -> Result<JoinSettings, MeshError> {
     if io::stdin().is_terminal() {
-        say("Paste the output of `quartermaster-mesh invite`, then press Enter and Ctrl-D:\n");
+        say("Paste the output of `quartermaster-mesh invite NAMES`, then press Enter and Ctrl-D:\n");
     }
     let mut token = Zeroizing::new(String::with_capacity(MAX_TOKEN.into()));
     io::stdin()

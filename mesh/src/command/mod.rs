@@ -48,7 +48,7 @@ use self::rollout::{RolloutCommand, rollout};
 use self::service::{ServeArgs, run_service};
 use self::show::{ShowArgs, show};
 use self::site::{Subcommands, WithSite, block_on, exit_code};
-use self::status::{StatusArgs, status};
+use self::status::{StatusArgs, WatchArgs, status, watch};
 use self::values::{ConfigCommand, config};
 use self::vault::{VaultArgs, vault};
 use crate::compat::{Translated, translate};
@@ -87,6 +87,8 @@ pub enum OperatorCommand {
     Export(WithSite<ExportArgs>),
     /// Ask all machines, and say whether the mesh is all right
     Status(WithSite<StatusArgs>),
+    /// Show the status again and again, until Ctrl-C
+    Watch(WithSite<WatchArgs>),
     /// Manage groups of machines
     Group(Subcommands<GroupCommand>),
     /// Show, pause and undo rollouts
@@ -168,6 +170,7 @@ impl OperatorCommand {
             Self::Apply(WithSite { site, args }) => block_on(apply(site, args, out)),
             Self::Export(WithSite { site, args }) => block_on(export(site, args, out)),
             Self::Status(WithSite { site, args }) => block_on(status(site, args, out)),
+            Self::Watch(WithSite { site, args }) => block_on(watch(site, args, out)),
             Self::Group(Subcommands { site, command }) => block_on(group(site, command, out)),
             Self::Rollout(Subcommands { site, command }) => block_on(rollout(site, command, out)),
             Self::Machine(Subcommands { site, command }) => block_on(machine(site, command, out)),

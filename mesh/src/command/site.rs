@@ -117,7 +117,7 @@ pub(super) fn counted(count: usize, what: &str) -> String {
 
 /// Prints a value as one line of JSON.
 pub(super) fn print_json(out: &mut Out, value: &Value) {
-    out.text(&format!("{value}\n"));
+    out.escaped(&format!("{value}\n"));
 }
 
 /// Prints the value as one line of JSON, or the text.

@@ -1,9 +1,13 @@
-//! `quartermaster-mesh status`, and what `report` and `show` learn from the machines themselves.
+//! `quartermaster-mesh status` and `watch`, and what `report` and `show` learn from the machines themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::screen::{ProblemRow, REDRAW, Screen, Terminal};
 use quartermaster_runtime::cli::{list, table};
+use quartermaster_runtime::clock::{now, rfc3339};
+use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
@@ -12,7 +16,7 @@ use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::error::MeshError;
 use crate::members::members;
 use crate::operator::{Operator, Selection};
-use crate::state::removed_machines;
+use crate::state::{RolloutView, removed_machines};
 use crate::survey::{Condition, Finding, MeshStatus, Standing, survey};
 
 /// Number of findings in the text.
@@ -26,6 +30,47 @@ pub struct StatusArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct WatchArgs {
+    /// Time between two looks, at least 1s. Each look asks all machines
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_cfg_duration)]
+    every: Duration,
+    /// Print JSON, one line for each look
+    #[arg(long)]
+    json: bool,
+}
+
+/// Shows the status until Ctrl-C. A look that fails is shown as that, and the next one is tried.
+pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out) -> CommandResult {
+    let operator = site_args.operator().await?;
+    let looks = async {
+        while !out.is_closed() {
+            let (value, shown) = match gather(&operator).await {
+                Ok(status) => (json!(status), text(&status)),
+                Err(error) => {
+                    let verdict = format!(
+                        "the state of the mesh is not known: {}",
+                        quartermaster_runtime::text::chain(&error)
+                    );
+                    (json!({"ok": false, "verdict": verdict}), format!("✗ {verdict}\n"))
+                }
+            };
+            let time = rfc3339(now().seconds());
+            let shown = match Terminal::of_stdout() {
+                Some(_) => format!("{REDRAW}{shown}\n{time}   Ctrl-C ends\n"),
+                None => format!("{time}\n{shown}\n"),
+            };
+            print(out, args.json, &value, &shown);
+            tokio::time::sleep(args.every.max(Duration::from_secs(1))).await;
+        }
+    };
+    tokio::select! {
+        _ = tokio::signal::ctrl_c() => {}
+        () = looks => {}
+    }
+    Ok(Exit::Success)
 }
 
 pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError> {
@@ -55,9 +100,14 @@ fn text(status: &MeshStatus) -> String {
     let machines = MeshStatus::MACHINE_STATES
         .map(|state| (state, status.machines.get(state).copied().unwrap_or_default()));
     let modules = status.modules.iter().rev().map(|(state, count)| (state.name(), *count));
+    let (machines, modules) = (counts(machines.into()), counts(modules.collect()));
+    if let Some(terminal) = Terminal::of_stdout() {
+        let counts = vec![format!("machines  {machines}"), format!("modules   {modules}")];
+        return Screen { counts, ..screen(status) }.render(terminal);
+    }
     let mut parts = vec![
         format!("{} {}\n", if status.ok { "✓" } else { "✗" }, status.verdict),
-        format!("machines  {}\nmodules   {}\n", counts(machines.into()), counts(modules.collect())),
+        format!("machines  {machines}\nmodules   {modules}\n"),
     ];
     let mut findings = table(&["machines", "module", "state", "example"]);
     for group in status.findings.iter().take(MAX_FINDINGS) {
@@ -75,11 +125,49 @@ fn text(status: &MeshStatus) -> String {
     );
     parts.push(status.rollouts.iter().map(rollout::text).collect());
     let service = |(name, problem): (&&str, &Option<String>)| {
-        format!("{name:<10}{}\n", problem.as_deref().map_or_else(|| "ok".to_owned(), escaped))
+        format!("{name:<10}{}\n", problem.as_deref().map_or_else(|| status.remark(name).to_owned(), escaped))
     };
     parts.push(status.services.iter().map(service).collect::<Vec<_>>().concat());
     parts.retain(|part| !part.is_empty());
     parts.join("\n")
+}
+
+fn screen(status: &MeshStatus) -> Screen {
+    let problems = status.findings.iter().take(MAX_FINDINGS).map(|group| ProblemRow {
+        count: group.machines.len(),
+        labels: [group.module.clone(), group.state.name().to_owned()],
+        example: format!("{}: {}", group.machines.first().map_or("", String::as_str), group.reason),
+        remedy: group.remedy.clone(),
+    });
+    let (mut troubles, mut notes) = (Vec::new(), Vec::new());
+    let more = status.findings.len().saturating_sub(MAX_FINDINGS);
+    notes.extend(
+        (more > 0).then(|| ("more", format!("{more} further problems: see `quartermaster-mesh show`"))),
+    );
+    notes.extend(status.rollouts.iter().flat_map(RolloutView::lines).map(|line| ("rollout", line)));
+    for (name, problem) in &status.services {
+        let Some(problem) = problem else {
+            notes.push((*name, status.remark(name).to_owned()));
+            continue;
+        };
+        let (text, remedy) = match (problem.rsplit_once(": run "), *name) {
+            (Some((text, command)), _) => (text, command.trim_matches('`')),
+            (None, "serve") => (problem.as_str(), "on its machine: systemctl status quartermaster-mesh"),
+            (None, "vault") => (problem.as_str(), "on its machine: systemctl status quartermaster-vault"),
+            (None, _) => (problem.as_str(), "read the logs of the brokers"),
+        };
+        troubles.push((format!("{name}: {text}"), remedy.to_owned()));
+    }
+    Screen {
+        is_good: status.ok,
+        verdict: status.verdict.clone(),
+        context: "mesh".to_owned(),
+        troubles,
+        counts: Vec::new(),
+        columns: ["machines", "module", "state"],
+        problems: problems.collect(),
+        notes,
+    }
 }
 
 /// The present states of modules, by machine and module.

@@ -141,7 +141,7 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
     };
     let ConfigArgs { node, module, key, change } = args;
     if value.as_ref().is_some_and(|value| value.get() == "null") {
-        let help = "to remove a value, run `quartermaster-mesh config unset`";
+        let help = "to remove a value, run `quartermaster-mesh config unset NODE MODULE KEY`";
         return Err(MeshError::refused(format!("null is not a valid value; {help}")));
     }
     if is_declared(site_args, node)? {

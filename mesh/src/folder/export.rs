@@ -56,7 +56,7 @@ pub(crate) async fn export(
             section.entry(target.clone()).or_default().entry(module.clone()).or_default().extend(lines);
         }
     }
-    let mut lines = vec!["# See `quartermaster-mesh diff` and `apply`.".to_owned(), "groups:".to_owned()];
+    let mut lines = vec!["# See `quartermaster-mesh diff DIR` and `apply`.".to_owned(), "groups:".to_owned()];
     for (name, group) in declared.ordered_groups() {
         lines.push(format!("  {}:", key(name.trim_start_matches('@'))));
         lines.extend((group.priority != 0).then(|| format!("    priority: {}", group.priority)));

@@ -81,8 +81,9 @@ impl JoinSettings {
     /// Reads an invitation. If it is for several machines, this one's name is its host name.
     pub fn from_invitation(token: &str) -> Result<Self, MeshError> {
         let json = Zeroizing::new(URL_SAFE_NO_PAD.decode(token.trim()).unwrap_or_default());
-        let InvitationToken { mesh, invitation, signature, key } = decode(&json)
-            .map_err(|_| MeshError::refused("this is not a complete token of `quartermaster-mesh invite`"))?;
+        let InvitationToken { mesh, invitation, signature, key } = decode(&json).map_err(|_| {
+            MeshError::refused("this is not a complete token of `quartermaster-mesh invite NAMES`")
+        })?;
         let node = match invitation.names.names().take(2).collect::<Vec<_>>().as_slice() {
             [only] => only.clone(),
             _ => rustix::system::uname().nodename().to_string_lossy().into_owned(),

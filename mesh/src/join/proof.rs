@@ -104,7 +104,8 @@ impl JoinTrust {
                 let Invitation { names, key, expires, .. } = invitation;
                 let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
                 ensure(is_ours, "the invitation is not signed by this mesh")?;
-                let reason = "the invitation has expired: create another with `quartermaster-mesh invite`";
+                let reason =
+                    "the invitation has expired: create another with `quartermaster-mesh invite NAMES`";
                 ensure(now.seconds() < *expires, reason)?;
                 let reason = format!("the invitation is only for {names}: use --node");
                 ensure(names.contains(&keys.node), &reason)?;

@@ -137,7 +137,7 @@ impl Site {
                 Account::Controller | Account::Vault | Account::Config => {
                     "create them with `quartermaster-mesh init`"
                 }
-                _ => "create them with `quartermaster-mesh machine add`",
+                _ => "create them with `quartermaster-mesh machine add NODE`",
             };
             return Err(MeshError::NoAccount { account: account.name(), help });
         }
@@ -322,7 +322,7 @@ mod tests {
         let error = site.login(&web1(), "x").unwrap_err().to_string();
         assert_eq!(
             error,
-            "the account provisioner.web1=2Eexample has no credentials: create them with `quartermaster-mesh machine add`"
+            "the account provisioner.web1=2Eexample has no credentials: create them with `quartermaster-mesh machine add NODE`"
         );
         assert!(site.login(&Account::Vault, "x").is_ok());
         fs::write(site.path_of(&Account::Vault), "x").unwrap();

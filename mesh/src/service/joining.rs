@@ -115,7 +115,7 @@ impl Service {
                 let (known, _) = load::<JoinRequest>(state, MEMBERS, &pending_key(machine)).await?;
                 save(state, MEMBERS, &pending_key(machine), &request, None).await?;
                 if known.is_none_or(|known| known.keys != keys) {
-                    tracing::warn!(machine, key = %keys.client, "a known machine has new keys: if it was reinstalled, run `quartermaster-mesh accept`");
+                    tracing::warn!(machine, key = %keys.client, "a known machine has new keys: if it was reinstalled, run `quartermaster-mesh accept NODE --key KEY`");
                 }
                 return Ok(JoinReply::Pending);
             }

@@ -102,6 +102,7 @@ fn details(status: &MeshStatus) -> Markup {
                                 td.why {
                                     span.badge.small.(if group.state <= Condition::Offline { "bad" } else { "warn" }) { (group.state.name()) }
                                     " " (Text(&group.reason))
+                                    p { "What to do: " (Text(&group.remedy)) }
                                     p.said.host {
                                         (Text(group.machines.get(..MAX_NAMED).unwrap_or(&group.machines).join(" ")))
                                         @if group.machines.len() > MAX_NAMED { " …" }
@@ -128,7 +129,7 @@ fn details(status: &MeshStatus) -> Markup {
         section #services {
             h2 { "Services" }
             @for (name, problem) in &status.services {
-                p.why { span.dot.(if problem.is_some() { "bad" } else { "good" }) {} b { (name) } ": " (Text(problem.as_deref().unwrap_or("no problem"))) }
+                p.why { span.dot.(if problem.is_some() { "bad" } else { "good" }) {} b { (name) } ": " (Text(problem.as_deref().unwrap_or(status.remark(name)))) }
             }
         }
         p.calm { "The machines were asked at " (clock(status.at)) "." }

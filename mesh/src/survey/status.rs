@@ -12,7 +12,7 @@ use crate::bus::entries::read_entries;
 use crate::bus::login::Connections;
 use crate::error::MeshError;
 use crate::members::needs_controller;
-use crate::state::{ALL, RolloutView, StateStore};
+use crate::state::{ALL, ModuleRolloutState, RolloutView, StateStore};
 use crate::wire::join::MeshMember;
 use crate::wire::key::MEMBERS;
 
@@ -42,6 +42,19 @@ pub(crate) struct FindingGroup {
     /// That of the first machine.
     pub reason: String,
     pub machines: Vec<String>,
+    /// What to do about the first machine.
+    pub remedy: String,
+}
+
+fn remedy(state: Condition, node: &str, module: &str) -> String {
+    match state {
+        Condition::Offline => format!("check that they are on, or: quartermaster-mesh remove {node}"),
+        Condition::Waiting => format!("set what it lacks; see: quartermaster-mesh show {node} {module}"),
+        Condition::Unknown => "upgrade their client, or start the vault".to_owned(),
+        Condition::Failed | Condition::Behind | Condition::Applied => {
+            format!("quartermaster-mesh show {node} {module}")
+        }
+    }
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -60,6 +73,8 @@ pub(crate) struct MeshStatus {
     pub rollouts: Vec<RolloutView>,
     /// [`Self::SERVICES`], each with its problem if it has one.
     pub services: BTreeMap<&'static str, Option<String>>,
+    /// Why a service without a problem is less than `ok`.
+    pub remarks: BTreeMap<&'static str, &'static str>,
     /// A machine that was removed is connected.
     #[serde(skip)]
     pub has_intruder: bool,
@@ -119,12 +134,16 @@ impl MeshStatus {
         for module in snapshot.modules.keys().filter(|module| snapshot.rollouts(module).active().is_some()) {
             rollouts.extend(RolloutView::load(store, snapshot, module, None).await?);
         }
-        let vault = match connections.vault_status().await {
-            Some(status) => status.problem,
-            None => {
+        let mut remarks = BTreeMap::from_iter(
+            (replicas <= 1).then_some(("replicas", "none: each stream is on one broker")),
+        );
+        let vault = connections.vault_status().await.map_or_else(
+            || {
+                remarks.insert("vault", "not running; no module needs it");
                 snapshot.needs_vault().then(|| "it does not respond, so machines get no secrets".to_owned())
-            }
-        };
+            },
+            |status| status.problem,
+        );
         let serve = (!connections.has_service().await).then(|| {
             "it does not respond, so no machine can join or renew its login, and rollouts wait".to_owned()
         });
@@ -132,7 +151,9 @@ impl MeshStatus {
             .too_old()
             .or(replica_problem(mesh, replicas).await?)
             .or(replica_problem(state, replicas).await?);
-        let services = Self::SERVICES.into_iter().zip([serve, vault, replicas, access]).collect();
+        let services: BTreeMap<_, _> =
+            Self::SERVICES.into_iter().zip([serve, vault, replicas, access]).collect();
+        remarks.retain(|name, _| services.get(name).is_some_and(Option::is_none));
         let (modules, findings, at) = (BTreeMap::new(), Vec::new(), now().seconds());
         Ok(Self {
             ok: true,
@@ -143,11 +164,17 @@ impl MeshStatus {
             findings,
             rollouts,
             services,
+            remarks,
             has_intruder,
             views,
             away,
         }
         .with_verdict())
+    }
+
+    /// The state of a service that has no problem.
+    pub fn remark(&self, service: &str) -> &'static str {
+        self.remarks.get(service).copied().unwrap_or("ok")
     }
 
     /// Single ephemeral machines may be away, but not all.
@@ -169,6 +196,7 @@ impl MeshStatus {
                         state: found.state,
                         reason: found.reason.clone(),
                         machines: Vec::new(),
+                        remedy: remedy(found.state, node, module),
                     };
                     groups
                         .entry((found.state, module, reason))
@@ -203,6 +231,9 @@ impl MeshStatus {
             (true, 0, 0) => "no machine has joined yet".to_owned(),
             (true, 0, 1) => "the only machine has what is declared".to_owned(),
             (true, 0, _) => format!("all {all} machines have what is declared"),
+            (true, ..) if self.rollouts.iter().any(|one| one.state == ModuleRolloutState::Paused) => {
+                "a rollout is paused, and no machine needs attention".to_owned()
+            }
             (true, 1, _) => "a rollout is under way, and no machine needs attention".to_owned(),
             (true, active, _) => format!("{active} rollouts are under way, and no machine needs attention"),
         };

@@ -48,6 +48,29 @@ async fn no_state_is_better_than_the_truth() {
     shows(&team, ["applied", "offline"]).await;
     team.fails("status --fail-on offline", "last seen 20").await;
     team.fails("report --fail-on offline", "offline").await;
+    let screen =
+        quartermaster_testkit::terminal::on_terminal(team.command("status").env("NO_COLOR", "1"), 160);
+    assert!(
+        screen.starts_with("✗ 1 of 2 machines needs attention  ") && screen.contains("WHAT TO DO"),
+        "{screen}"
+    );
+    assert!(
+        screen
+            .lines()
+            .any(|line| line.contains("offline") && line.ends_with("quartermaster-mesh remove web2")),
+        "{screen}"
+    );
+    let mut watch =
+        team.command("watch --every 1s --json").stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let looks = tokio::task::spawn_blocking(move || {
+        let looks: Vec<_> = std::io::BufRead::lines(std::io::BufReader::new(watch.stdout.take().unwrap()))
+            .take(2)
+            .map(Result::unwrap)
+            .collect();
+        (looks, watch.wait().unwrap().success())
+    });
+    let (looks, has_ended_well) = looks.await.unwrap();
+    assert!(has_ended_well && looks.len() == 2 && looks[1].contains("1 of 2 machines"), "{looks:?}");
     team.ok("status --fail-on failed,waiting,behind,services").await;
     let listed = team.json("machine list").await;
     assert!(

@@ -3,6 +3,7 @@
 //! The organisation's issuer signs the chain issuer (our own client token and its key), and the chain issuer signs server
 //! tokens. The signed data is always ASCII: ids and hex strings, joined by dots.
 
+use crate::date::rfc3339;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -36,10 +37,10 @@ pub enum ChainError {
     /// `tcs` is set, but `iss` is not a chain issuer.
     #[error("claim `tcs` is present but `iss` is not a chain issuer (`{CHAIN_PREFIX}…`)")]
     NotChained,
-    #[error("the token is expired: exp {at}, now {now} (Unix seconds)")]
+    #[error("the token is expired: it ended {}, and now is {}", rfc3339(*.at), rfc3339(*.now))]
     Expired { at: i64, now: i64 },
     /// The chain issuer's own token has expired.
-    #[error("the issuer's token is expired: exp {at}, now {now} (Unix seconds)")]
+    #[error("the issuer's token is expired: it ended {}, and now is {}", rfc3339(*.at), rfc3339(*.now))]
     IssuerExpired { at: i64, now: i64 },
     /// A claim has the wrong format.
     #[error("claim `{claim}` does not have the form of the chain of trust")]

@@ -1,4 +1,4 @@
-//! What a machine shows in its facts to get a name: evidence of who it is, and an invitation. See docs/protocols.md#evidence.
+//! What a machine shows in its facts to get a name: evidence of who it is, and an invitation. See docs/development/protocols.md#evidence.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The interface of helpers: their input on stdin and their reply on stdout. See docs/protocols.md.
+//! The interface of helpers: their input on stdin and their reply on stdout. See docs/development/protocols.md.
 
 mod input;
 mod needs;

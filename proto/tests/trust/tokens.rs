@@ -282,7 +282,10 @@ fn a_huge_token_is_refused_before_it_is_decoded() {
 fn a_token_is_expired_from_its_exp_on() {
     assert!(verify_at(&good_claims(), EXP - 1).is_ok());
     let error = verify_at(&good_claims(), EXP).unwrap_err();
-    assert_eq!(error.to_string(), format!("token is expired: exp {EXP}, now {EXP} (Unix seconds)"));
+    assert_eq!(
+        error.to_string(),
+        "token is expired: it ended 2026-11-30T18:23:22Z, and now is 2026-11-30T18:23:22Z"
+    );
     let last_moment = WallClock::from_nanos(EXP * 1_000_000_000 - 1);
     assert!(verify_provisioning(&signed(&good_claims()), &ed_verify(), last_moment).is_ok());
 }

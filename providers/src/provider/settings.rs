@@ -287,7 +287,7 @@ impl ProviderSettings {
             ProviderSource::Builtin(_) => {
                 for key in ["sha256", "pin", "wrapper", "install_hint", "confine"].map(key) {
                     if faults.is_set(&key) {
-                        let help = "remove it, or run the provider as a separate program: `quartermaster provider builtin`";
+                        let help = "remove it, or run the provider as a separate program: `quartermaster provider builtin NAME`";
                         faults.error(&key, "a builtin provider is not a separate program", help);
                     }
                 }
@@ -309,7 +309,7 @@ impl SettingType for ProgramDigest {
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let digest = Self::parse(&text(key, node, faults)?);
-        let help = "use the 64 hexadecimal digits that `quartermaster provider lock` prints";
+        let help = "use the 64 hexadecimal digits that `quartermaster provider lock PROGRAM` prints";
         digest.or_else(|| faults.reject(key, "it is not a SHA-256 digest", help))
     }
 

@@ -2,8 +2,9 @@
 
 pub mod out;
 mod program;
+pub mod screen;
 
-pub use self::out::{list, table};
+pub use self::out::{list, list_with_lines, table};
 pub use self::program::{
     AnyCommand, CommandLine, LogArgs, Program, definition, log_to_stderr, parse, skip_global_flags, start,
 };

@@ -1,5 +1,6 @@
 //! Writes to standard output and standard error, and formats tables for terminals and other programs.
 
+use std::fmt::Write as _;
 use std::io;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -7,6 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use comfy_table::{Attribute, Cell, ColumnConstraint, ContentArrangement, Row, Table, Width, presets};
 use rustix::fs::fstat;
 
+use crate::telemetry::is_harmful;
 pub use crate::telemetry::say;
 
 /// Writes to standard output until its reader closes it. Later output is discarded; the command continues and its exit code is
@@ -27,6 +29,20 @@ impl Out {
 
     pub fn text(&mut self, text: &str) {
         self.bytes(text.as_bytes());
+    }
+
+    /// Writes JSON, or a report with texts of others. Characters that JSON allows but a terminal would obey, such as U+009B and
+    /// U+202E, are written as JSON's escapes.
+    pub fn escaped(&mut self, text: &str) {
+        let mut safe = String::with_capacity(text.len());
+        for c in text.chars() {
+            if c > '~' && is_harmful(c) {
+                let _ = write!(safe, "\\u{:04x}", u32::from(c));
+            } else {
+                safe.push(c);
+            }
+        }
+        self.text(&safe);
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) {
@@ -74,7 +90,12 @@ pub fn table(columns: &[&str]) -> Table {
 
 /// Formats a list for standard output, one line per row. Terminals get aligned columns; long texts are truncated and empty
 /// columns hidden. Otherwise, rows contain the whole texts separated by tabs, without a header.
-pub fn list(mut table: Table) -> String {
+pub fn list(table: Table) -> String {
+    list_with_lines(table, 1)
+}
+
+/// Like [`list`], but a row may have this many lines on a terminal.
+pub fn list_with_lines(mut table: Table, lines: usize) -> String {
     if table.is_empty() {
         return String::new();
     }
@@ -83,7 +104,7 @@ pub fn list(mut table: Table) -> String {
         return table.row_iter().map(|row| line(row) + "\n").collect();
     };
     for row in table.row_iter_mut() {
-        row.max_height(1);
+        row.max_height(lines);
     }
     for at in 0..table.column_count() {
         let longest = table.column_cells_iter(at).flatten().map(|cell| cell.content().chars().count()).max();

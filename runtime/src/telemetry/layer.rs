@@ -317,7 +317,7 @@ const MAX_VALUE: usize = 8 * 1024;
 
 /// True for characters that could end a line, move the cursor or reorder text: control characters, line separators and
 /// bidirectional marks.
-fn is_harmful(c: char) -> bool {
+pub(crate) fn is_harmful(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{2028}' | '\u{2029}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }

@@ -20,6 +20,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 pub(crate) use self::layer::LogLayer;
+pub(crate) use self::layer::is_harmful;
 pub use self::layer::plain_text;
 pub use self::settings::{LogConfig, LogLevel, LogTarget};
 pub use self::sink::say;

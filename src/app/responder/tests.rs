@@ -63,7 +63,7 @@ const REFUSED: &[(&str, &str, &str, &str)] = &[
     ("status", "{\"a/b\":1}", "/a~1b", "this request has no fields"),
     ("retry", "{\"who\":\"a\",\"why\":\"b\"}", "/name", "missing"),
     ("retry", "{\"who\":\"a\",\"why\":\"b\",\"name\":\"c\",\"cause\":\"jwt\"}", "/cause", "either"),
-    ("retry", "{\"who\":\"a\",\"why\":\"b\",\"cause\":\"a b\"}", "/cause", "one word"),
+    ("retry", "{\"who\":\"a\",\"why\":\"b\",\"cause\":\"a b\"}", "/cause", "no such cause"),
     ("host", "{\"name\":\"a b\"}", "/name", "0x20"),
     ("hosts", "{\"state\":\"waitin\"}", "/state", "waiting"),
     ("hosts", "{\"most\":0}", "/most", "from 1 to 1000"),

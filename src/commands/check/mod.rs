@@ -108,7 +108,7 @@ pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
         }
     };
     if args.json {
-        out.text(&format!("{}\n", serde_json::to_string_pretty(&report).unwrap_or_default()));
+        out.escaped(&format!("{}\n", serde_json::to_string_pretty(&report).unwrap_or_default()));
     } else {
         let style = Style::of_terminal(std::io::stdout().is_terminal(), machine::system_context().env);
         out.text(&format!("{}{}", render(&report.faults, style), report.summary()));

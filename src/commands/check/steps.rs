@@ -89,7 +89,7 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
             Err(_) if is_reported(provider, faults) => {}
             Err(error) => {
                 let help = if provider.is_probed_by_describe() {
-                    "run `quartermaster provider check` to test the program"
+                    "run `quartermaster provider check PROGRAM` to test the program"
                 } else {
                     "run the program with the argument `schema` and check its output; if it does not \
                      support this, set `compat.schema_probe: describe`"
@@ -161,7 +161,7 @@ fn probed(providers: Vec<(ProviderSettings, bool)>) -> Vec<Result<SchemaWithWarn
 fn provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Faults) {
     let complaints = schema.config.check(&provider.config.0).err().unwrap_or_default();
     for ValidationError { path, message } in complaints {
-        let help = "`quartermaster provider schema` shows the settings of the provider";
+        let help = "`quartermaster provider schema PROGRAM` shows the settings of the provider";
         let key = format!("providers.{}.config.{path}", provider.name);
         let key =
             if faults.place(&key).is_some() { key } else { format!("providers.{}.source", provider.name) };

@@ -6,7 +6,9 @@
 mod admission;
 mod args;
 mod ask;
+mod hosts;
 mod show;
+mod status;
 
 use std::io::IsTerminal as _;
 use std::ops::ControlFlow;
@@ -21,13 +23,15 @@ use serde_json::Value;
 use self::args::similar_host;
 pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
 use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::cli::screen::REDRAW;
 use quartermaster_runtime::exit::Exit;
 
 use self::ask::{InstanceReplies, InstanceReply, Instances};
 use crate::app::Route;
 use crate::commands::check::{Style, render};
 use crate::config::{
-    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, initialised_file, load,
+    Brokers, ControlConfig, ListenAddress, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext,
+    initialised_file, load,
 };
 use crate::operate::{RequestFields, invitation_file};
 
@@ -48,12 +52,25 @@ fn connected(
     actix_rt::System::new().block_on(async {
         let instances = match Instances::connect(access, &route, prefix).await {
             Ok(instances) => instances,
-            Err(why) => return failed(access, &why, out),
+            Err(why) => return failed(access, &(why + listener_hint(&route).as_str()), out),
         };
         let exit = action(&instances, out).await;
         instances.client.close().await;
         exit
     })
+}
+
+/// The web listener of an instance answers without a broker.
+fn listener_hint(route: &Route) -> String {
+    let Route::Instance(config) = route else { return String::new() };
+    let address = match config.listen {
+        Some(ListenAddress::At(address)) if !address.ip().is_unspecified() => address.to_string(),
+        Some(ListenAddress::At(address)) => format!("localhost:{}", address.port()),
+        Some(ListenAddress::Everywhere { port }) => format!("localhost:{port}"),
+        None => return String::new(),
+    };
+    let scheme = if config.listen_tls.is_some() { "https" } else { "http" };
+    format!("; if the instance runs, {scheme}://{address}/ shows its state without the broker")
 }
 
 /// Sends the request of a command to running instances and prints their replies.
@@ -98,7 +115,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
 
 fn print(access: &AccessArgs, verb: &str, replies: &InstanceReplies, out: &mut Out) {
     if access.json {
-        out.text(&format!("{}\n", show::json(replies)));
+        out.escaped(&format!("{}\n", show::json(replies)));
         return;
     }
     out.text(&show::text(verb, replies));
@@ -179,8 +196,6 @@ fn login(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
     })
 }
 
-/// Moves the cursor to the upper left corner and clears everything below it.
-const REDRAW: &str = "\x1b[H\x1b[J";
 const CLEAR: &str = "\x1b[2J";
 
 pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
@@ -241,7 +256,7 @@ async fn print_replies(
     let now = quartermaster_runtime::clock::rfc3339(quartermaster_runtime::clock::now().seconds());
     out.text(&match (args.access.json, redraws) {
         (true, _) => format!("{shown}\n"),
-        (false, true) => format!("{REDRAW}{now}   Ctrl-C ends\n{shown}"),
+        (false, true) => format!("{REDRAW}{shown}\n{now}   Ctrl-C ends\n"),
         (false, false) => format!("{now}\n{shown}\n"),
     });
     ControlFlow::Continue(())

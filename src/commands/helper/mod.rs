@@ -91,7 +91,7 @@ pub fn run(args: &HelperTestArgs, out: &mut Out) -> Exit {
     let Some(config) = configuration(args) else { return Exit::Failure };
     match test(args, &config) {
         Ok(report) => {
-            out.text(&if args.json { report.json() } else { report.text() });
+            out.escaped(&if args.json { report.json() } else { report.text() });
             report.exit()
         }
         Err(error) => {

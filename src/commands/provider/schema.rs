@@ -39,7 +39,7 @@ pub async fn show(args: &SchemaArgs, out: &mut Out) -> CommandResult {
     for warning in warnings {
         say(&format!("warning: {warning}\n"));
     }
-    out.text(&if args.json { format!("{}\n", schema.to_value().to_json()) } else { schema.to_text() });
+    out.escaped(&if args.json { format!("{}\n", schema.to_value().to_json()) } else { schema.to_text() });
     Ok(Exit::Success)
 }
 

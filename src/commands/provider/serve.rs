@@ -38,7 +38,9 @@ pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
         return Ok(Exit::Success);
     }
     if std::io::stdin().is_terminal() {
-        say("a provider is started by its host; to see its schema, run `quartermaster provider schema`\n");
+        say(
+            "a provider is started by its host; to see its schema, run `quartermaster provider schema PROGRAM`\n",
+        );
         return Ok(Exit::Usage);
     }
     let surroundings =

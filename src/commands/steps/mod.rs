@@ -87,7 +87,7 @@ pub struct PlanArgs {
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     after_help = "If a step fails, or after SIGINT or SIGTERM, the finished steps are undone, like when a server is \
-provisioned. A second signal stops the undo; `quartermaster steps undo` continues it."
+provisioned. A second signal stops the undo; `quartermaster steps undo RECORD` continues it."
 )]
 pub struct ApplyArgs {
     #[command(flatten)]
@@ -182,7 +182,7 @@ fn show_plan(args: &PlanArgs, out: &mut Out) -> Result<Exit, StepsError> {
     let planned = plan(&config, &sample, &mut faults);
     usable(&faults)?;
     let text = if args.json { format!("{}\n", to_json(&planned.steps)) } else { to_text(&planned.steps) };
-    out.text(&secrets.mask(&text));
+    out.escaped(&secrets.mask(&text));
     Ok(Exit::Success)
 }
 

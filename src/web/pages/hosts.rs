@@ -1,14 +1,17 @@
-//! The list of hosts (`/hosts`), one host with its history (`/hosts/NAME`), and the failures of hosts by cause.
+//! The list of hosts (`/hosts`), and one host with its history (`/hosts/NAME`).
+
+use std::collections::BTreeMap;
 
 use maud::Markup;
 use maud::html;
-use quartermaster_actors::fleet::{FailureGroup, FailureView, HostQuery, HostView};
-use quartermaster_actors::journal::{AttemptRecord, HelperRecord};
+use quartermaster_actors::fleet::{FailureView, HostQuery, HostView, Problem};
+use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
 use quartermaster_runtime::page::{Text, clock, count, in_url, short_span, span};
 
 use super::chart::share_of_bar;
 use super::overview::{Part, facts, host_link, state_label};
+use super::verdict::{remedy, runbook};
 use super::{buttons, csrf, part, retry_all, table_head};
 use crate::operate::{ButtonPlace, HostReport, HostsReport};
 use crate::web::access::Visitor;
@@ -16,14 +19,15 @@ use crate::web::access::Visitor;
 /// The page with its filters. `failures` contains the causes to choose from.
 pub(in crate::web) fn hosts(
     search: &HostQuery,
-    failures: &[FailureGroup],
+    failures: &[Problem],
     parts: &[Part],
     visitor: &Visitor,
 ) -> Markup {
     let states = HostState::ALL.map(|state| (state.name(), state_label(state).0));
     let state = search.state.map_or("", HostState::name);
     let cause = search.cause.as_deref().unwrap_or_default();
-    let mut causes: Vec<_> = failures.iter().map(|group| (&*group.cause, &*group.cause)).collect();
+    let mut causes: Vec<_> =
+        failures.iter().map(|group| (&*group.advice.reason, &*group.advice.reason)).collect();
     if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
         causes.push((cause, cause));
     }
@@ -105,7 +109,7 @@ pub(super) fn activity(host: &HostView) -> Markup {
         }
         @if let Some(failure) = &host.failure {
             @if host.step.is_some() { " · before: " }
-            span.cause { (Text(&failure.cause)) } " " (Text(&failure.error)) " · " span.whole { "next try: " (next_try(host)) }
+            span.cause { (Text(&failure.advice.reason)) } " " (Text(&failure.advice.detail)) " · " span.whole { "next try: " (next_try(host)) }
         }
         @if let Some(note) = &host.note { (Text(note)) }
         @if let Some(credential) = &host.credential {
@@ -165,21 +169,27 @@ pub(in crate::web) fn host(
 pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
     let newest = report.history.last();
     let now = html! {
-        @if let Some(host) = &report.now { (current_state(host, newest)) }
+        @if let Some(host) = &report.now { (current_state(host, newest, report.details.as_ref())) }
         @else { p.calm { "This server is not in the fleet now; this is its history." } }
+        @if let Some(known) = &report.details { (details(known)) }
     };
     // Expand the last finished attempt as well as the running one, because it explains why there is another.
     let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.cycle);
     let history = html! {
-        @for attempt in report.running.iter().chain(report.history.iter().rev()) { (one_attempt(attempt, is_open(attempt))) }
+        @for attempt in report.running.iter().chain(report.history.iter().rev()) { (one_attempt(attempt, is_open(attempt), report.came_back_before(attempt))) }
         @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
     };
     vec![("now", now), ("history", history)]
 }
 
-fn current_state(host: &HostView, newest: Option<&AttemptRecord>) -> Markup {
+fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Option<&ServerDetails>) -> Markup {
     let is_planned = host.retry_in_ms.is_some() || host.failure.is_some();
     let facts = facts(&[
+        ("Choria", details.map_or_else(|| "not known".to_owned(), |details| details.version.clone())),
+        (
+            "credentials issued",
+            host.credential.as_ref().map_or_else(|| "–".to_owned(), |credential| clock(credential.issued)),
+        ),
         ("attempt", host.attempt.to_string()),
         ("failures in a row", host.failures.to_string()),
         ("next try", if is_planned { next_try(host) } else { "–".to_owned() }),
@@ -194,6 +204,10 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>) -> Markup {
             span.dot.(host.state.name()) {} b { (state_label(host.state).0) } " for " (span(host.in_state_ms / 1000)) " "
             span.doing { (activity(&HostView { failure: None, ..host.clone() })) }
         }
+        @if let Some(FailureView { advice, .. }) = &host.failure {
+            p.why { span.cause { (Text(&advice.reason)) } " " (Text(&advice.detail)) }
+            p.why { "What to do: " (remedy(&advice.remedy)) " · " (runbook(&advice.reason)) }
+        }
         (facts)
         @if let Some(machine) = &host.machine { (super::admission::machine(machine)) }
         @if let Some(failure) = host.failure.as_ref().filter(|failure| !is_shown(&failure.error)) {
@@ -205,14 +219,14 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>) -> Markup {
     }
 }
 
-fn one_attempt(attempt: &AttemptRecord, open: bool) -> Markup {
+fn one_attempt(attempt: &AttemptRecord, open: bool, came_back: bool) -> Markup {
     let AttemptRecord { cycle, ending, .. } = attempt;
     let [cause, error] = [&attempt.cause, &attempt.error].map(|text| text.as_deref().unwrap_or_default());
     html! {
         details.attempt data-key=(cycle) open[open] {
             summary {
                 "Attempt " (attempt.attempt) " " span.badge.small.(ending.colour()) { (ending.name().replace('_', " ")) } " "
-                span.when { (clock(attempt.began_ms.div_euclid(1000))) " · " (short_span(attempt.took_ms)) " · cycle " (cycle) }
+                span.when { (clock(attempt.began_ms.div_euclid(1000))) " · " (short_span(attempt.took_ms)) " · cycle " (cycle) @if came_back { " · after it came back to provisioning mode" } }
             }
             @if !cause.is_empty() || !error.is_empty() { p.why { span.cause { (Text(cause)) } " " (Text(error)) } }
             @if !attempt.steps.is_empty() { (steps(attempt)) }
@@ -247,38 +261,19 @@ fn steps(attempt: &AttemptRecord) -> Markup {
     }
 }
 
-/// Renders the failures. Users who can make changes get buttons; the page adds the form around them.
-pub(super) fn failures(groups: &[FailureGroup], admin: bool) -> Markup {
-    if groups.is_empty() {
-        return html! { p.calm { "No server is failing." } };
-    }
+/// Version and facts, and what the server was sent.
+fn details(details: &ServerDetails) -> Markup {
+    let list = |values: &BTreeMap<String, String>| {
+        html! { table.pairs { tbody { @for (name, value) in values { tr { th scope="row" { (Text(name)) } td.why { (Text(value)) } } } } } }
+    };
     html! {
-        table.failures {
-            thead { tr {
-                @for column in ["Cause", "Servers", "First", "For example"] { th scope="col" { (column) } }
-                th scope="col" { span.unseen { "What to do" } }
-            } }
-            tbody { @for group in groups { (row(group, admin)) } }
+        @if let Some(at) = details.sent_at {
+            details.attempt data-key="sent" { summary { "What was sent " span.when { (clock(at)) } } (list(&details.sent)) }
         }
-    }
-}
-
-fn row(group: &FailureGroup, admin: bool) -> Markup {
-    let FailureGroup { cause, hosts, since_ms, example } = group;
-    let with_cause = html! { span.unseen { " with cause " (Text(cause)) } };
-    html! {
-        tr {
-            th scope="row" { span.cause { (Text(cause)) } }
-            td.many { (count(*hosts)) }
-            td.time { (span(since_ms / 1000)) " ago" }
-            td.why {
-                (host_link(example.identity.as_str()))
-                div { @if let Some(failure) = &example.failure { (reason(failure, cause)) } }
-            }
-            td.next {
-                a href={ "/hosts?cause=" (in_url(cause)) } { "See all" (with_cause) }
-                @if admin { " " button.small name="cause" value=(Text(cause)) { "Retry all" (with_cause) } }
-            }
+        details.attempt data-key="facts" {
+            summary { "Facts " span.when { (clock(details.at)) " · " (count(details.facts.len())) } }
+            (list(&details.facts))
+            @if details.more_facts > 0 { p.calm { (count(details.more_facts)) " more are not kept." } }
         }
     }
 }

@@ -4,12 +4,14 @@ mod admission;
 mod chart;
 mod hosts;
 mod overview;
+mod verdict;
 
 pub(super) use self::admission::invitations;
 pub(super) use self::chart::chart;
 pub(super) use self::hosts::{host, host_parts, hosts, list};
 pub(crate) use self::overview::{PageData, Part, host_link};
 pub(super) use self::overview::{overview, parts, slowest_step, title};
+pub(super) use self::verdict::runbooks;
 use maud::Markup;
 use maud::html;
 use quartermaster_runtime::page::{Text, clock, document};
@@ -53,7 +55,12 @@ impl Shell<'_> {
                 a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; "Quartermaster" }
                 @if let Some(data) = self.data { (self.header(data, parts)) }
             }
-            div id="notices" role="status" { (part(parts, "notices")) }
+            @let notices = html! { div id="notices" role="status" { (part(parts, "notices")) } };
+            @if let Some(session) = self.visitor.admin() {
+                form action="/change" method="post" { (csrf(session)) (notices) }
+            } @else {
+                (notices)
+            }
             main id="main" tabindex="-1" { (content) }
             (self.footer())
         };

@@ -8,7 +8,7 @@ use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::page::{Text, clock, count, grouped, in_url, short_span, span};
 
 use super::chart::{bar, ranges, share_of_bar};
-use super::hosts::failures;
+use super::verdict::{banner, problems, verdict};
 use super::{buttons, csrf, part};
 use crate::operate::{ButtonPlace, StatusReport, retry_summary};
 use crate::web::access::Visitor;
@@ -24,10 +24,6 @@ pub(in crate::web) fn overview(
     html! {
         h1.unseen { "Fleet" }
         @if let Some(retried) = retried { p.notice.good role="status" { (upper_first(&retry_summary(retried))) "." } }
-        section aria-labelledby="by-state" {
-            h2 id="by-state" { "Servers by state" }
-            div id="states" { (part(parts, "states")) }
-        }
         section aria-labelledby="failing" {
             h2 id="failing" { "Failures by cause" }
             @if let Some(session) = visitor.admin() {
@@ -35,6 +31,10 @@ pub(in crate::web) fn overview(
             } @else {
                 (failures)
             }
+        }
+        section aria-labelledby="by-state" {
+            h2 id="by-state" { "Servers by state" }
+            div id="states" { (part(parts, "states")) }
         }
         @if let Some(session) = visitor.admin() {
             form.controls action="/change" method="post" aria-label="Control" {
@@ -54,7 +54,7 @@ pub(in crate::web) fn overview(
     }
 }
 
-fn upper_first(text: &str) -> String {
+pub(super) fn upper_first(text: &str) -> String {
     let mut chars = text.chars();
     chars.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(chars).collect()
 }
@@ -78,9 +78,9 @@ pub(crate) type Part = (&'static str, Markup);
 pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
     vec![
         ("state", state(data)),
-        ("notices", notices(data)),
+        ("notices", banner(data, admin)),
         ("states", states(data)),
-        ("failures", failures(&data.overview.failures, admin)),
+        ("failures", problems(&data.overview.problems, admin)),
         ("rate", rate(data.rate)),
         ("rollout", rollout(&data.status.rollout)),
         ("controls", controls(&data.status, admin)),
@@ -92,15 +92,16 @@ pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
 pub(in crate::web) fn title(data: &PageData) -> Markup {
     let (_, state) = badge(&data.status);
     let rate = grouped(data.rate.provisioned);
-    html! { (state) " · " (rate) "/min · " (Text(&data.status.instance)) }
+    let verdict = verdict(data);
+    html! { (state) " · " @if !verdict.is_good { (Text(&verdict.headline)) " · " } (rate) "/min · " (Text(&data.status.instance)) }
 }
 
 /// CSS class and label for the state of the instance.
 fn badge(status: &StatusReport) -> (&'static str, &'static str) {
     match status.ready.role.as_str() {
         "draining" => ("busy", "Draining"),
-        "paused" => ("warn", "Paused"),
         _ if !status.link.connected => ("bad", "Not connected"),
+        "paused" => ("warn", "Paused"),
         _ if !status.ready.ready => ("bad", "Not ready"),
         "standby" => ("idle", "Standby"),
         _ if status.cluster == "election" => ("good", "Leading"),
@@ -110,6 +111,7 @@ fn badge(status: &StatusReport) -> (&'static str, &'static str) {
 
 fn state(data: &PageData) -> Markup {
     let (class, word) = badge(&data.status);
+    let class = if class == "good" && !verdict(data).is_good { "warn" } else { class };
     html! {
         span.badge.(class) { (word) } " "
         span.told {
@@ -120,27 +122,6 @@ fn state(data: &PageData) -> Markup {
                 ("election", None) => { "no leader is known" }
                 ("shared", _) => { "shares the work with other instances" }
                 _ => {}
-            }
-        }
-    }
-}
-
-/// Important messages: a pause, why this instance isn't ready, and what its operator should fix.
-fn notices(data: &PageData) -> Markup {
-    let status = &data.status;
-    html! {
-        @if let Some(paused) = &status.run_state.paused {
-            p.notice.warn { strong { "Paused" } " by " (Text(&paused.who)) " since " (clock(paused.since)) ": " (Text(&paused.why)) }
-        }
-        @if !status.rollout.not_serving.is_empty() {
-            p.notice.bad { strong { "Not serving:" } @for host in &status.rollout.not_serving { " " (host_link(host)) } }
-        }
-        @for reason in &status.ready.reasons { p.notice.bad { strong { "Not ready:" } " " (Text(reason)) } }
-        @for warning in &status.warnings { p.notice.warn { strong { "Warning:" } " " (Text(warning)) } }
-        @if !data.overview_is_fresh {
-            p.notice.warn {
-                strong { "Older figures:" }
-                " the current figures are not available; failures, the oldest waiting host and the slowest step may be outdated"
             }
         }
     }
@@ -222,11 +203,11 @@ fn rollout(view: &RolloutView) -> Markup {
     html! {
         (figures)
         @if most > 0 {
-            p.calm { "Servers by expiry, in weeks from now" }
+            p.calm { "When the credentials of servers expire" }
             ul.weeks {
                 @for (week, hosts) in weeks.enumerate().filter(|(_, hosts)| **hosts > 0) {
                     li {
-                        a href={ "/hosts?expires=" (week) "w" } { @if week == 0 { "Stranded" } @else { "In week " (week) } } " "
+                        a href={ "/hosts?expires=" (week) "w" } { @if week == 0 { "Stranded" } @else if week == 1 { "Within a week" } @else { "Within " (week) " weeks" } } " "
                         b { (count(*hosts)) } (share_of_bar(*hosts as u64, most as u64))
                     }
                 }
@@ -286,14 +267,16 @@ fn process(data: &PageData) -> Markup {
             p.bad { span.dot.bad {} "not connected for " (since) ": " (Text(link.last_error.as_deref().unwrap_or_default())) }
         }
         (facts(&numbers.map(|(name, number)| (name, grouped(number)))))
-        h2 id="actors" { "Parts of this process" }
-        ul.actors {
-            @for actor in &data.status.actors {
-                li {
-                    span.dot.(if actor.state == "running" { "good" } else { "bad" }) {} (Text(&actor.name)) " "
-                    span.meaning {
-                        (Text(&actor.state))
-                        @if actor.lives > 1 { ", life " (actor.lives) ": " (Text(&actor.last_decision)) }
+        details data-key="actors" open[data.status.actors.iter().any(|actor| actor.state != "running")] {
+            summary id="actors" { "Internal parts, for bug reports" }
+            ul.actors {
+                @for actor in &data.status.actors {
+                    li {
+                        span.dot.(if actor.state == "running" { "good" } else { "bad" }) {} (Text(&actor.name)) " "
+                        span.meaning {
+                            (Text(&actor.state))
+                            @if actor.lives > 1 { ", life " (actor.lives) ": " (Text(&actor.last_decision)) }
+                        }
                     }
                 }
             }

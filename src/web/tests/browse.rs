@@ -88,8 +88,9 @@ async fn the_fleet_is_told_at_a_glance() {
         "<rect class=\"serving\"",
         "<span class=\"cause\">helper</span></th><td class=\"many\">2</td><td class=\"time\">42 min ago</td>",
         "web-3.example.net",
-        "helper exited with status 1 after 2.3 s",
-        "asking the inventory",
+        "✗ 2 of 16 servers need attention",
+        "<code>quartermaster helper test --identity web-3.example.net</code>",
+        "<a href=\"/runbook#helper\">",
         "<a href=\"/hosts?cause=helper\">See all<",
         "<a href=\"/?range=6h#rate-title\" aria-current=\"false\">6 h</a>",
         "broker.example.net:4222",
@@ -107,9 +108,17 @@ async fn a_pause_and_a_lost_broker_are_seen_first() {
     site.run_state.send_replace(paused());
     *site.link.lock().unwrap() = connecting("connection refused", false);
     let page = site.get("/").await.body;
-    assert!(page.contains("<span class=\"badge warn\">Paused</span>"), "{page}");
-    assert!(page.contains("<strong>Paused</strong> by kim") && page.contains("2023-11-14 22:13:20 UTC"));
-    assert!(page.contains("<strong>Not ready:</strong> not connected to a broker: connection refused"));
+    assert!(page.contains("<span class=\"badge bad\">Not connected</span>"), "{page}");
+    let (banner, folded) = page.split_once("<details class=\"more\"").unwrap();
+    assert!(
+        banner.contains("✗ The broker is not connected")
+            && banner.contains("not connected to a broker: connection refused")
+    );
+    assert!(
+        !banner.contains("kim")
+            && folded.contains("Paused by kim")
+            && folded.contains("2023-11-14T22:13:20Z")
+    );
     site.close().await;
 }
 

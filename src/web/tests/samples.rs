@@ -1,10 +1,10 @@
 //! Sample hosts, some with hostile text.
 
 use quartermaster_actors::fleet::{
-    FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, SlowestStep,
+    Advice, FailureGroup, FailureView, FleetOverview, HostView, OldestWaiting, Problem, SlowestStep,
 };
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
-use quartermaster_actors::model::{AttemptResult, Counts, HostState};
+use quartermaster_actors::model::{AttemptResult, Counts, FailureReason, HostState};
 use quartermaster_proto::choria::Identity;
 
 pub(crate) const FIRST_NAME: &str = "a_host-1.example.net";
@@ -56,6 +56,7 @@ fn failed(name: &str, state: HostState) -> HostView {
         failure: Some(FailureView {
             cause: "helper".to_owned(),
             error: HOSTILE_TEXT.to_owned(),
+            advice: Advice::new(FailureReason::Helper, HOSTILE_TEXT, &Identity::parse(name).unwrap()),
             ago_ms: 61_000,
             helper: Some(helper()),
         }),
@@ -84,7 +85,10 @@ pub fn hosts() -> Vec<HostView> {
 }
 
 pub fn overview() -> FleetOverview {
+    let example = Identity::parse("web-3.example.net").unwrap();
+    let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT, &example);
     FleetOverview {
+        problems: vec![Problem { hosts: 2, since_ms: 2_520_000, example, advice }],
         counts: Counts::default(),
         oldest_waiting: Some(OldestWaiting {
             identity: Identity::parse("node-000.example.net").unwrap(),

@@ -164,6 +164,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
         now: Some(now),
         running: None,
         history: samples::history(),
+        details: None,
     };
     Ok(serde_json::to_value(report).unwrap())
 }

@@ -7,6 +7,7 @@ mod flood;
 mod pause;
 mod permissions;
 mod schema;
+mod screen;
 mod service;
 pub mod site;
 mod verbs;

@@ -1,5 +1,5 @@
 //! A month in a few minutes: real brokers, the real program, emulated servers with short-lived credentials, and a seeded random
-//! sequence of ordinary events. What the instances do and say is compared with the emulator all the time. See docs/faults.md.
+//! sequence of ordinary events. What the instances do and say is compared with the emulator all the time. See docs/development/faults.md.
 
 mod events;
 mod judge;

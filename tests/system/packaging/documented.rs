@@ -1,11 +1,11 @@
-//! Checks that docs/troubleshooting.md explains the log lines of all events, and that links in the documentation work.
+//! Checks that docs/reference/log.md explains the log lines of all events, and that links in the documentation work.
 
 use std::path::Path;
 
 use super::shipped::{REPOSITORY, unpacked};
 
 fn page() -> String {
-    std::fs::read_to_string(Path::new(REPOSITORY).join("docs/troubleshooting.md")).unwrap()
+    std::fs::read_to_string(Path::new(REPOSITORY).join("docs/reference/log.md")).unwrap()
 }
 
 /// The messages of all events that the recorder logs, read from its source code. Variable parts are in capitals, like on
@@ -32,7 +32,7 @@ fn every_log_line_of_an_event_is_explained() {
     assert!(logged.len() > 50, "{logged:#?}");
     let page = page();
     let missing: Vec<_> = logged.iter().filter(|line| !page.contains(&format!("`{line}`"))).collect();
-    assert!(missing.is_empty(), "docs/troubleshooting.md does not explain {missing:#?}");
+    assert!(missing.is_empty(), "docs/reference/log.md does not explain {missing:#?}");
 }
 
 /// The anchor of a heading.
@@ -47,10 +47,15 @@ fn anchor(heading: &str) -> String {
 #[test]
 fn every_link_of_the_documentation_leads_somewhere() {
     let root = Path::new(REPOSITORY);
-    assert_links_work(&[root, &root.join("docs"), &root.join("docs/reference")]);
+    assert_links_work(&[
+        root,
+        &root.join("docs"),
+        &root.join("docs/reference"),
+        &root.join("docs/development"),
+    ]);
     let package = unpacked();
     let installed = package.join("usr/share/doc/quartermaster");
-    assert_links_work(&[&installed, &installed.join("reference")]);
+    assert_links_work(&[&installed, &installed.join("reference"), &installed.join("development")]);
 }
 
 fn assert_links_work(folders: &[&Path]) {

@@ -41,9 +41,15 @@ async fn no_page_has_a_serious_barrier_in_light_or_dark_on_a_desk_or_a_phone() {
     check("/login").await;
     log_in(&browser, TOKEN).await;
     browser.until(".person", "kim@ops").await;
-    for page in
-        ["/", "/hosts", "/hosts?cause=helper", "/hosts?q=nobody", "/hosts/node3.example.net", "/hosts/nobody"]
-    {
+    for page in [
+        "/",
+        "/hosts",
+        "/hosts?cause=helper",
+        "/hosts?q=nobody",
+        "/hosts/node3.example.net",
+        "/hosts/nobody",
+        "/runbook",
+    ] {
         check(page).await;
     }
     browser.go(&watched.page("/")).await;

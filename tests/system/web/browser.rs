@@ -260,9 +260,17 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     let front = terminal("/");
     // They are next to each other in a table, so their order may vary.
     for failure in ["node3.example.net", REFUSED] {
-        let order =
-            ["Working", "Servers by state", "Failures by cause", failure, "Rate", "Broker", "Refresh"];
-        let place = |words: &&str| front.find(*words).unwrap_or_else(|| panic!("{words}: {front}"));
+        let order = [
+            "Working",
+            "needs attention",
+            "Failures by cause",
+            failure,
+            "Servers by state",
+            "Rate",
+            "Broker",
+            "Refresh",
+        ];
+        let place = |words: &&str| front.rfind(*words).unwrap_or_else(|| panic!("{words}: {front}"));
         assert!(order.iter().map(place).is_sorted(), "{front}");
     }
     assert!(terminal("/hosts/node3.example.net").contains("Attempt 1"));
@@ -300,16 +308,27 @@ async fn an_admin_is_obeyed_over_tls() {
     browser.quit().await;
 }
 
-/// Not a test: creates the screenshots for the documentation in the directory `QM_PICTURES`.
+/// Not a test: creates the screenshots for the documentation in the directory `QM_PICTURES`, and those of all pages in
+/// target/tmp/pictures.
 #[actix::test]
 #[ignore = "on request"]
 async fn pictures_for_the_docs_are_drawn_on_request() {
     let Ok(folder) = std::env::var("QM_PICTURES") else { require::skip("needs a directory in QM_PICTURES") };
     let browsers = browsers();
     let watched = Watched::start("0.3").await;
-    let fleet = watched.fleet(1000, Duration::from_secs(330)).await;
+    let fleet = watched
+        .fleet_with(400, |settings| {
+            settings.ramp = Duration::from_secs(50);
+            settings.facts =
+                json!({"role": "web", "os": {"name": "Debian", "release": "12"}, "db_password": "x"})
+                    .to_string();
+            settings.faults =
+                quartermaster_lab::emulate::FaultPlan::parse("jwt_expired=0.02,signature_wrong=0.005")
+                    .unwrap();
+        })
+        .await;
     let browser = Browser::start(browsers).await;
-    tokio::time::sleep(Duration::from_secs(310)).await;
+    tokio::time::sleep(Duration::from_secs(42)).await;
     browser.go(&watched.page("/login")).await;
     log_in(&browser, TOKEN).await;
     let draw = async |name: &str, page: &str, size: (u32, u32), scheme: &str| {
@@ -322,6 +341,21 @@ async fn pictures_for_the_docs_are_drawn_on_request() {
     draw("fleet-dark.png", "/?range=15m", (1180, 960), "dark").await;
     draw("phone.png", "/", (360, 740), "dark").await;
     draw("host.png", "/hosts/node3.example.net", (1180, 760), "light").await;
+    let all = Path::new(env!("CARGO_TARGET_TMPDIR")).join("pictures");
+    std::fs::create_dir_all(&all).unwrap();
+    for (number, page) in
+        ["/", "/hosts", "/hosts/node1.example.net", "/hosts/node3.example.net", "/runbook"].iter().enumerate()
+    {
+        browser.go(&watched.page(page)).await;
+        browser.value("document.querySelectorAll('#now details').forEach((one) => one.open = true)").await;
+        for ((width, height), scheme) in
+            [(1180, 900), (360, 740)].into_iter().flat_map(|size| [(size, "light"), (size, "dark")])
+        {
+            browser.looks(width, height, scheme).await;
+            std::fs::write(all.join(format!("{number}-{width}-{scheme}.png")), browser.picture().await)
+                .unwrap();
+        }
+    }
     browser.quit().await;
     fleet.stop().await;
 }

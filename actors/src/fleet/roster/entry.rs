@@ -11,7 +11,7 @@ use super::Sighting;
 use super::queue::QueuePosition;
 use crate::host::Commitment;
 use crate::journal::{AttemptFailure, LastCommand, ServerHistory};
-use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
+use crate::model::{AttemptResult, CycleError, CycleOutcome, FailureReason, HostState};
 
 /// Whether the server in a cycle has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +100,10 @@ impl AttemptFailure<Instant> {
     /// The cause under which the helper's message for a deferral is stored. A deferral is not a failure and is not
     /// shown as one.
     pub(super) const DEFERRED: &str = "deferred";
+
+    pub(crate) fn reason(&self) -> FailureReason {
+        FailureReason::of(&self.cause, &self.error)
+    }
 
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {
         Self::new(error.cause(), error.message(), at)
@@ -215,6 +219,19 @@ impl RosterEntry {
         }
         self.last_failure()
             .filter(|_| matches!(self.state.name(), Some(HostState::Retrying | HostState::Failed)))
+    }
+
+    /// Why the server needs attention. Unlike [`Self::failing`], a failure also counts during the next attempt.
+    pub(crate) fn problem(&self) -> Option<&AttemptFailure<Instant>> {
+        match self.state {
+            _ if self.is_hidden => None,
+            _ if self.is_asked_again => self.refusal(),
+            ServerState::Pending { .. } => self.refusal(),
+            ServerState::Waiting { .. } | ServerState::Provisioning { serves: false, .. } => {
+                self.last_failure()
+            }
+            _ => self.failing(),
+        }
     }
 
     /// Clears the failures after a successful attempt.

@@ -36,11 +36,15 @@ impl Roster {
         groups
     }
 
-    /// Returns up to `most` servers that fail with this cause and last failed before this time, and the number of those
+    /// Returns up to `most` servers that fail with this cause or reason and last failed before this time, and the number of those
     /// that need an operator's decision one by one.
     pub(crate) fn failing_for(&self, cause: &str, before: Instant, most: usize) -> (Vec<Identity>, usize) {
         let fails = |entry: &&RosterEntry| {
-            entry.failing().is_some_and(|failure| failure.cause == cause && failure.at <= before)
+            let failure = entry.problem().filter(|failure| {
+                !matches!(entry.state, ServerState::Waiting { .. } | ServerState::Provisioning { .. })
+                    && failure.at <= before
+            });
+            failure.is_some_and(|failure| failure.cause == cause || failure.reason().name() == cause)
         };
         let failing = self.hosts.iter().filter(|(_, entry)| fails(entry));
         let (undecided, hosts): (Vec<_>, Vec<_>) = failing.partition(|(_, entry)| entry.needs_operator());

@@ -38,7 +38,7 @@ impl Roster {
                 each(
                     host,
                     crate::fleet::recorded::shown_state(entry, || None),
-                    entry.failing().map(|failure| &*failure.cause),
+                    entry.failing().map(|failure| &*failure.cause).as_slice(),
                 );
             }
         })

@@ -127,7 +127,7 @@ impl Team {
         self.write("site/mesh.yaml", format!("groups:\n  web: ['{machines}']\nassignments:\n  '@web': [app]\nvalues:\n  '@web':\n    app: {{title: {title}}}\n"));
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new(&self.program);
         command.args(line.split(' ')).current_dir(self.dir.path());
         command

@@ -90,21 +90,35 @@ pub(super) fn seal(
     sender: &str,
     hop: Option<Hop<'_>>,
 ) -> Vec<u8> {
-    let data = encode(secure);
     let (reply_to, sender, hops) = (Cow::Borrowed(reply_to), Cow::Borrowed(sender), hop.map(|hop| [hop]));
-    let mut bytes = match generation {
+    let frame = match generation {
         Generation::V1 => json::to_secret_bytes(&SentTransport {
             protocol: V1,
-            data: &data,
+            data: "",
             headers: HeadersV1 { reply_to, sender, hops },
         }),
         Generation::V2 => json::to_secret_bytes(&SentTransport {
             protocol: V2,
-            data: &data,
+            data: "",
             headers: HeadersV2 { reply_to, sender, hops },
         }),
     };
-    std::mem::take(&mut *bytes)
+    std::mem::take(&mut *filled(&frame, secure))
+}
+
+/// Puts bytes as base64 into the first empty string of this JSON. Base64 needs no escapes, and searching it for them would be
+/// the largest part of the work for a request.
+pub(super) fn filled(frame: &[u8], bytes: &[u8]) -> Zeroizing<Vec<u8>> {
+    let place = frame.windows(3).position(|three| three == b":\"\"").map_or(0, |at| at + 2);
+    let (before, after) = frame.split_at_checked(place).unwrap_or_default();
+    let length = bytes.len().div_ceil(3) * 4;
+    let mut out = Zeroizing::new(Vec::with_capacity(frame.len() + length));
+    out.extend_from_slice(before);
+    out.resize(place + length, 0);
+    // This can't fail, because the room has the exact length.
+    let _ = STANDARD.encode_slice(bytes, out.get_mut(place..).unwrap_or_default());
+    out.extend_from_slice(after);
+    out
 }
 
 /// Encodes bytes that may be secret.

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::{
     Generation, Layer, Proof, Reply, Request, WireError,
-    transport::{decode, encode},
+    transport::{decode, encode, filled},
 };
 use crate::choria::filter::Filter;
 use crate::choria::sign::{SigningKey, bytes_from_hex, ed25519_verifies};
@@ -80,10 +80,9 @@ struct ReplyMessage<'a> {
 }
 
 pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
-    let payload = encode(&request.payload);
-    json::to_secret_bytes(&RequestMessage {
+    let frame = json::to_secret_bytes(&RequestMessage {
         protocol: REQUEST.into(),
-        message: payload.as_str().into(),
+        message: "".into(),
         id: (&request.id).into(),
         sender: (&request.sender).into(),
         caller: (&request.caller).into(),
@@ -92,20 +91,21 @@ pub(super) fn request_body(request: &Request) -> Zeroizing<Vec<u8>> {
         ttl: request.ttl,
         time: request.time.nanos(),
         filter: Object(Cow::Borrowed(&request.filter)),
-    })
+    });
+    filled(&frame, &request.payload)
 }
 
 pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec<u8>>, WireError> {
     let Proof::V2 { signature, caller_jwt } = proof else {
         return Err(WireError::ProofKind { generation: Generation::V2, proof: proof.kind() });
     };
-    let body = encode(body);
-    Ok(json::to_secret_bytes(&SecureRequest {
+    let frame = json::to_secret_bytes(&SecureRequest {
         protocol: SECURE_REQUEST.into(),
-        request: body.as_str().into(),
+        request: "".into(),
         signature: STANDARD.encode(signature).into(),
         caller: caller_jwt.into(),
-    }))
+    });
+    Ok(filled(&frame, body))
 }
 
 pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, Proof), WireError> {

@@ -15,6 +15,7 @@ pub use kinds::{
 
 pub(crate) use claims::{Claims, check_times, decode, decode_unverified};
 
+use crate::date::rfc3339;
 use jsonwebtoken::{Algorithm, DecodingKey};
 use quartermaster_kit::text::escape_bounded;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -140,9 +141,9 @@ pub enum TokenError {
         found: String,
         expected: &'static str,
     },
-    #[error("token is expired: exp {at}, now {now} (Unix seconds)")]
+    #[error("token is expired: it ended {}, and now is {}", rfc3339(*.at), rfc3339(*.now))]
     Expired { at: i64, now: i64 },
-    #[error("token is not yet valid: nbf {from}, now {now} (Unix seconds)")]
+    #[error("token is not yet valid: it begins {}, and now is {}", rfc3339(*.from), rfc3339(*.now))]
     NotYetValid { from: i64, now: i64 },
     /// The configured verification key is invalid.
     #[error(

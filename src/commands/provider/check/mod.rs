@@ -95,7 +95,7 @@ pub async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
         return Err(format!("{} is not a file", args.program.display()));
     }
     let report = check(settings, config, tries, limit).await;
-    out.text(&if args.json { report.json() } else { report.text() });
+    out.escaped(&if args.json { report.json() } else { report.text() });
     Ok(report.exit())
 }
 

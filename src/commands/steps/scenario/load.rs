@@ -100,7 +100,7 @@ pub(crate) fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario,
     let reported = faults.report(file, &RunSecrets::default());
     if scenario.is_none() && is_yaml(file) {
         return Err(StepsError::Input(format!(
-            "{} is not an HCL file: use `quartermaster steps` for YAML",
+            "{} is not an HCL file: for YAML, see `quartermaster steps --help`",
             file.display()
         )));
     }
@@ -157,8 +157,10 @@ async fn schemas(scenario: &Scenario, config: &Config, faults: &mut LineFaults) 
                 schemas.insert(name.clone(), schema);
             }
             Err(error) => {
-                let help =
-                    provider.install_hint.as_deref().unwrap_or("test it with `quartermaster provider check`");
+                let help = provider
+                    .install_hint
+                    .as_deref()
+                    .unwrap_or("test it with `quartermaster provider check PROGRAM`");
                 faults.error(
                     line,
                     format!("the provider `{name}` cannot be used: {}\n  {help}", explained(&error)),

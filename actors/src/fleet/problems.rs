@@ -1,0 +1,53 @@
+//! The servers that need attention, grouped by reason.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use quartermaster_kit::time::whole_ms;
+use quartermaster_proto::choria::identity::Identity;
+
+use super::{Advice, FleetKeeper, Problem};
+use crate::model::{FailureReason, HostState};
+
+impl FleetKeeper {
+    pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
+        let mut problems = self.failing_or_pending(now);
+        problems.extend(self.unconfirmed());
+        problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
+        problems
+    }
+
+    fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {
+        let roster = self.roster();
+        // The example is the server that has had the problem longest, so that it doesn't change with each attempt.
+        let mut groups: BTreeMap<FailureReason, (usize, (Instant, &Identity, &str))> = BTreeMap::new();
+        for (host, entry) in roster.entries() {
+            let Some(failure) = entry.problem() else { continue };
+            let own = (failure.since, host, failure.error.as_str());
+            let (hosts, first) = groups.entry(failure.reason()).or_insert((0, own));
+            (*hosts, *first) = (*hosts + 1, own.min(*first));
+        }
+        let problem = |(reason, (hosts, (since, host, error))): (_, (_, (_, &Identity, _)))| Problem {
+            hosts,
+            since_ms: whole_ms(now.saturating_duration_since(since)),
+            example: host.clone(),
+            advice: Advice::new(reason, error, host),
+        };
+        groups.into_iter().map(problem).collect()
+    }
+
+    /// An instance that can't see running servers can't tell whether the unconfirmed ones have a problem.
+    fn unconfirmed(&self) -> Option<Problem> {
+        if !self.recount.sees_restarts || self.recount.with(self.roster().counts()).unconfirmed == 0 {
+            return None;
+        }
+        let mut hosts = Vec::new();
+        self.for_each_host(&self.roster(), |host, state, _| {
+            hosts.extend((state == HostState::Unconfirmed).then(|| host.clone()));
+        });
+        let example = self.host(hosts.iter().min()?)?;
+        let advice =
+            Advice::new(FailureReason::Unconfirmed, &example.note.unwrap_or_default(), &example.identity);
+        Some(Problem { hosts: hosts.len(), since_ms: example.in_state_ms, example: example.identity, advice })
+    }
+}

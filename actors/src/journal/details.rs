@@ -1,0 +1,249 @@
+//! What a server has reported and what it was sent, without secrets. Only operators read it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::agents::{ConfigureInput, InventoryReply};
+use quartermaster_proto::choria::identity::Identity;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::{Journal, JournalHandle};
+
+const PREFIX: &str = "details.";
+const REDACTED: &str = "[redacted]";
+/// Maximum size of the facts of one server, and of what it was sent, in bytes.
+const MAX_LIST: usize = 8 << 10;
+/// Maximum length of a name or a value, in characters.
+const MAX_TEXT: usize = 200;
+/// The details of all servers are cut to this size, in bytes, whenever a further [`CHECK_EVERY`] were written.
+const MAX_ALL: usize = 28 << 20;
+const CHECK_EVERY: usize = 4 << 20;
+/// Facts whose name contains one of these are redacted.
+const SECRET_WORDS: [&str; 11] = [
+    "pass",
+    "pwd",
+    "secret",
+    "token",
+    "key",
+    "credential",
+    "private",
+    "seed",
+    "auth",
+    "userdata",
+    "user_data",
+];
+/// The settings of Choria whose values are shown. Any other could be a secret.
+const OPEN_SETTINGS: [&str; 16] = [
+    "identity",
+    "collectives",
+    "main_collective",
+    "loglevel",
+    "logfile",
+    "rpcauthorization",
+    "rpcauthprovider",
+    "rpcaudit",
+    "plugin.yaml",
+    "plugin.choria.middleware_hosts",
+    "plugin.choria.srv_domain",
+    "plugin.choria.use_srv",
+    "plugin.choria.server.provision",
+    "plugin.security.provider",
+    "plugin.security.issuer.names",
+    "plugin.security.choria.token_file",
+];
+
+/// What a host has reported and what it was sent. Secrets read `[redacted]`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ServerDetails {
+    /// When the host reported version and facts, as Unix time in seconds.
+    pub at: i64,
+    /// Version of Choria.
+    pub version: String,
+    /// Its facts, with dots between the parts of a name.
+    pub facts: BTreeMap<String, String>,
+    /// Number of facts that were left out, because the others fill 8 KiB.
+    pub more_facts: usize,
+    /// When the host accepted `sent`, as Unix time in seconds. Null if it has not been configured.
+    pub sent_at: Option<i64>,
+    /// Its settings. Names in brackets stand for the other parts of `configure`, such as `(certificate)`.
+    pub sent: BTreeMap<String, String>,
+}
+
+impl ServerDetails {
+    pub(crate) fn reported(inventory: &InventoryReply, at: i64) -> Self {
+        #[derive(Deserialize)]
+        struct Outputs {
+            facts: serde_json::Map<String, Value>,
+        }
+        let outputs = serde_json::from_str::<Outputs>(inventory.raw.get());
+        let mut open: VecDeque<_> =
+            outputs.map(|outputs| outputs.facts).unwrap_or_default().into_iter().collect();
+        let mut details =
+            Self { at, version: escape_bounded(&inventory.version, MAX_TEXT), ..Self::default() };
+        let mut room = MAX_LIST;
+        // Level by level, because deeply nested facts matter least.
+        while let Some((name, value)) = open.pop_front() {
+            let text = match value {
+                _ if room == 0 => String::new(),
+                _ if is_secret_name(&name) => REDACTED.to_owned(),
+                Value::Object(fields) => {
+                    let name = escape_bounded(&name, MAX_TEXT);
+                    open.extend(fields.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)));
+                    continue;
+                }
+                Value::Array(items) if items.iter().any(|item| item.is_object() || item.is_array()) => {
+                    let name = escape_bounded(&name, MAX_TEXT);
+                    open.extend(
+                        items.into_iter().enumerate().map(|(at, item)| (format!("{name}.{at}"), item)),
+                    );
+                    continue;
+                }
+                Value::String(text) => text,
+                other => other.to_string(),
+            };
+            details.more_facts += usize::from(!add(&mut details.facts, &mut room, &name, &text));
+        }
+        details
+    }
+
+    pub(crate) fn sent(input: &ConfigureInput<'_>) -> BTreeMap<String, String> {
+        let (mut sent, mut room) = (BTreeMap::new(), MAX_LIST);
+        let parts = [
+            ("(CA)", &input.ca),
+            ("(certificate)", &input.certificate),
+            ("(private key)", &input.key),
+            ("(server token)", &input.server_jwt),
+        ];
+        for (name, text) in parts.into_iter().filter(|(_, text)| !text.is_empty()) {
+            add(&mut sent, &mut room, name, &format!("{} bytes", text.len()));
+        }
+        for (name, files) in
+            [("(action policies)", &input.action_policies), ("(OPA policies)", &input.opa_policies)]
+        {
+            if !files.is_empty() {
+                add(&mut sent, &mut room, name, &files.keys().cloned().collect::<Vec<_>>().join(" "));
+            }
+        }
+        let settings: BTreeMap<String, &serde_json::value::RawValue> =
+            serde_json::from_str(&input.config).unwrap_or_default();
+        for (name, value) in settings {
+            let shown = OPEN_SETTINGS
+                .contains(&name.as_str())
+                .then(|| serde_json::from_str::<String>(value.get()).ok());
+            add(&mut sent, &mut room, &name, shown.flatten().as_deref().unwrap_or(REDACTED));
+        }
+        sent
+    }
+}
+
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    SECRET_WORDS.iter().any(|word| name.contains(word))
+}
+
+/// Adds an entry if there is room. A value is redacted if it looks like a private key, a JWT or an address with a login.
+fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: &str) -> bool {
+    if *room == 0 {
+        return false;
+    }
+    let has_login = text.split_once('@').is_some_and(|(before, _)| before.contains(':'));
+    let is_secret = has_login || text.contains("PRIVATE KEY") || text.contains("eyJ");
+    let (name, text) =
+        (escape_bounded(name, MAX_TEXT), escape_bounded(if is_secret { REDACTED } else { text }, MAX_TEXT));
+    *room = room.saturating_sub(name.len() + text.len());
+    list.insert(name, text);
+    true
+}
+
+impl Journal {
+    pub(super) fn forget_details(&mut self, host: &Identity) {
+        self.set_value(format!("{PREFIX}{host}"), None);
+    }
+
+    /// Removes the oldest details until the others fit.
+    fn limit_details(&mut self, most: usize) {
+        let all = || self.values.range(PREFIX.to_owned()..).take_while(|(key, _)| key.starts_with(PREFIX));
+        let mut size: usize = all().map(|(_, text)| text.len()).sum();
+        if size <= most {
+            return;
+        }
+        // Each text begins with its time, so the oldest sorts first.
+        let mut oldest: Vec<_> = all().map(|(key, text)| (text, key)).collect();
+        oldest.sort_unstable();
+        let surplus = oldest.into_iter().take_while(|(text, _)| {
+            let is_over = size > most;
+            size -= text.len();
+            is_over
+        });
+        for key in surplus.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
+            self.set_value(key, None);
+        }
+    }
+}
+
+impl JournalHandle {
+    pub fn details(&self, host: &Identity) -> Option<ServerDetails> {
+        serde_json::from_str(self.lock().journal.values.get(&format!("{PREFIX}{host}"))?).ok()
+    }
+
+    /// Saves what a cycle has learned. The part that it lacks stays as it was.
+    pub(crate) fn save_details(&self, host: &Identity, new: ServerDetails) {
+        let old = (new.at == 0 || new.sent_at.is_none()).then(|| self.details(host)).flatten();
+        let details = match old {
+            Some(old) if new.at == 0 => ServerDetails { sent: new.sent, sent_at: new.sent_at, ..old },
+            Some(old) => ServerDetails { sent: old.sent, sent_at: old.sent_at, ..new },
+            None => new,
+        };
+        let Ok(text) = serde_json::to_string(&details) else { return };
+        self.change(|journal| {
+            journal.details_room = journal.details_room.saturating_sub(text.len());
+            journal.set_value(format!("{PREFIX}{host}"), Some(text));
+            if journal.details_room == 0 {
+                journal.details_room = CHECK_EVERY;
+                journal.limit_details(MAX_ALL);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn reported(facts: &Value, at: i64) -> ServerDetails {
+        let raw = serde_json::value::to_raw_value(&json!({"facts": facts})).unwrap();
+        ServerDetails::reported(&InventoryReply { version: "0.29.4".to_owned(), upgradable: false, raw }, at)
+    }
+
+    #[test]
+    fn facts_hide_what_looks_like_a_secret() {
+        let facts = json!({
+            "os": {"name": "Debian\u{9b}"}, "cores": 2, "db": {"Password": {"a": "s3"}, "url": "postgres://u:s3@db/x"},
+            "users": [{"name": "ann", "api_token": "s3"}], "pem": "-----BEGIN PRIVATE KEY-----s3",
+        });
+        let shown = reported(&facts, 1).facts;
+        assert!(!format!("{shown:?}").contains("s3") && !shown["os.name"].contains('\u{9b}'), "{shown:?}");
+        assert_eq!([&shown["cores"], &shown["users.0.name"], &shown["db.url"]], ["2", "ann", REDACTED]);
+    }
+
+    #[test]
+    fn the_facts_of_one_server_and_of_all_are_bounded() {
+        let many: Value = (0..5000).map(|n| (format!("fact{n}"), json!("x".repeat(300)))).collect();
+        let (journal, host) =
+            (JournalHandle::in_memory(), |n: i64| Identity::parse(&format!("web{n}")).unwrap());
+        for n in 0..10 {
+            let details = reported(&many, 1_700_000_009 - n);
+            assert!(details.facts.len() < 50 && details.facts.len() + details.more_facts == 5000);
+            journal.save_details(&host(n), details);
+        }
+        journal.change(|journal| journal.limit_details(4 * MAX_LIST));
+        let kept: Vec<_> = (0..10).filter(|n| journal.details(&host(*n)).is_some()).collect();
+        assert_eq!(kept, [0, 1, 2]);
+        journal.forget(&host(1));
+        assert_eq!(journal.details(&host(1)), None);
+    }
+}

@@ -1,0 +1,189 @@
+//! What has happened to a server that needs attention, and what to do about it. A `cause` only says at which step.
+
+use quartermaster_kit::named_enum;
+
+use super::{CycleOutcome, HostState};
+
+/// Where the packages install the page that has a section for each reason.
+const RUNBOOK: &str = "file:///usr/share/doc/quartermaster/reasons.md";
+/// Error message of a server whose provisioning token differs from ours.
+pub(crate) const WRONG_TOKEN: &str = "Incorrect provision token";
+
+named_enum! {
+    #[derive(PartialOrd, Ord)]
+    pub enum FailureReason {
+        NoReply = "no_reply",
+        WrongToken = "wrong_token",
+        Refused = "refused",
+        InvalidReply = "invalid_reply",
+        ExpiredJwt = "expired_jwt",
+        InvalidJwt = "invalid_jwt",
+        Helper = "helper",
+        UnfitReply = "unfit_reply",
+        Connection = "connection",
+        Csr = "csr",
+        KeyProof = "key_proof",
+        Signing = "signing",
+        Update = "update",
+        Step = "step",
+        StepUnknown = "step_unknown",
+        Undo = "undo",
+        Conflict = "conflict",
+        Duplicate = "duplicate",
+        CameBack = "came_back",
+        Busy = "busy",
+        Journal = "journal",
+        Internal = "internal",
+        Pending = "pending",
+        Unconfirmed = "unconfirmed",
+    }
+}
+
+impl FailureReason {
+    /// Reads the reason from a cause and its message. Journals keep only these two, so the failures of earlier releases have
+    /// reasons too.
+    pub fn of(cause: &str, error: &str) -> Self {
+        match cause {
+            "token" if error.contains("token is expired") => Self::ExpiredJwt,
+            "token" => Self::InvalidJwt,
+            "empty_configuration" => Self::UnfitReply,
+            "server_token" | "certificate" | "seal_key" => Self::Signing,
+            _ => Self::from_name(cause).unwrap_or_else(|| Self::of_call(error)),
+        }
+    }
+
+    fn of_call(error: &str) -> Self {
+        match error.split_once(": ") {
+            Some((_, why)) if why.starts_with("no reply") => Self::NoReply,
+            Some((_, why)) if why.starts_with("the server refused") && why.contains(WRONG_TOKEN) => {
+                Self::WrongToken
+            }
+            Some((_, why)) if why.starts_with("the server refused") => Self::Refused,
+            Some((_, why)) if why.starts_with("invalid reply") || why.starts_with("the reply is invalid") => {
+                Self::InvalidReply
+            }
+            Some((step, _)) if step.ends_with("invalid reply") => Self::InvalidReply,
+            Some((_, why)) if why.starts_with("the request has") => Self::UnfitReply,
+            _ => Self::Internal,
+        }
+    }
+
+    /// The reason of servers that need attention although no attempt has failed.
+    pub const fn of_state(state: HostState) -> Option<Self> {
+        match state {
+            HostState::Pending => Some(Self::Pending),
+            HostState::Unconfirmed => Some(Self::Unconfirmed),
+            _ => None,
+        }
+    }
+
+    /// All names by which failures can be selected: reasons and causes.
+    pub fn selectors() -> impl Iterator<Item = &'static str> {
+        Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels())
+    }
+
+    /// The message with what has happened first.
+    pub fn detail(self, error: &str) -> String {
+        let rest = error.split_once(": ");
+        match (self, rest) {
+            (Self::NoReply | Self::WrongToken | Self::Refused | Self::InvalidReply, Some((step, why))) => {
+                format!("{} ({step})", why.trim_start_matches("the server refused: "))
+            }
+            (Self::ExpiredJwt | Self::InvalidJwt, Some((_, why))) => {
+                why.replacen("token is expired: it ended", "expired", 1)
+            }
+            (Self::Csr | Self::UnfitReply | Self::KeyProof, Some((_, why))) => why.to_owned(),
+            (Self::Helper, Some((_, why))) => {
+                let ending = why
+                    .strip_prefix("helper `")
+                    .and_then(|why| why.split_once("` "))
+                    .map(|(_, ending)| ending);
+                match ending.map(|ending| (ending, ending.split_once("; last line on standard error: "))) {
+                    Some((_, Some((exit, line)))) if exit.starts_with("exited") => {
+                        format!("{line} (the helper {exit})")
+                    }
+                    Some((ending, _)) => format!("the helper {ending}"),
+                    None => why.to_owned(),
+                }
+            }
+            _ => error.to_owned(),
+        }
+    }
+
+    /// What to do about this server and others with the same reason. Each command works as it stands, and ends its text.
+    pub fn remedy(self, host: &str) -> String {
+        let text = match self {
+            Self::NoReply => "check that they are on, or: quartermaster forget --cause no_reply --why gone",
+            Self::WrongToken => "make `token` equal to the token in their provisioning.jwt",
+            Self::Refused | Self::InvalidReply | Self::KeyProof | Self::CameBack => {
+                "read Choria's log on the server, and: quartermaster host {host}"
+            }
+            Self::ExpiredJwt => "replace provisioning.jwt in the image",
+            Self::InvalidJwt => "sign their provisioning.jwt with the key of `jwt_verify_cert`",
+            Self::Helper | Self::UnfitReply => "quartermaster helper test --identity {host}",
+            Self::Connection => "quartermaster check --connect",
+            Self::Csr => "rename the server, or change `cert_deny_list` or `allow_reserved_names`",
+            Self::Signing => "quartermaster check",
+            Self::Update => "check that `upgrades_repository` has this version",
+            Self::Step | Self::Undo | Self::Pending => "quartermaster host {host}",
+            Self::StepUnknown | Self::Journal => {
+                "check its steps, then: quartermaster retry {host} --why checked"
+            }
+            Self::Conflict => "rename the clone; if there is none, a reply is forged",
+            Self::Duplicate => "rename one of them, or: quartermaster reject {host} --why duplicate",
+            Self::Busy => "wait, or stop the other provisioner",
+            Self::Internal => "report a bug with the log, unless the leader has just changed",
+            Self::Unconfirmed => {
+                "read Choria's log on the server, and: quartermaster hosts --state unconfirmed"
+            }
+        };
+        text.replace("{host}", host)
+    }
+
+    pub fn runbook(self) -> String {
+        format!("{RUNBOOK}#{}", self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FailureReason as R;
+    use crate::link::LinkError;
+    use crate::model::{CallFailure, CycleError as E, Step};
+
+    fn call(reason: &str) -> E {
+        E::Call { step: Step::Jwt, tries: 2, reason: reason.to_owned(), kind: CallFailure::Other }
+    }
+
+    #[test]
+    fn each_error_has_the_reason_that_says_what_happened() {
+        let text = || "x: no reply".to_owned();
+        let silence = LinkError::TimedOut { after: std::time::Duration::from_secs(1) };
+        for (error, reason) in [
+            (call(&silence.to_string()), R::NoReply),
+            (call("the server refused: Incorrect provision token supplied"), R::WrongToken),
+            (call("the server refused: no reply"), R::Refused),
+            (call("invalid reply: x"), R::InvalidReply),
+            (E::InvalidReply { step: Step::Gencsr, reason: "x".to_owned() }, R::InvalidReply),
+            (E::Connection { step: Step::Jwt, reason: text(), may_have_arrived: true }, R::Connection),
+            (E::Token(text()), R::InvalidJwt),
+            (E::KeyReplaced, R::KeyProof),
+            (E::Csr(text()), R::Csr),
+            (E::EmptyConfiguration, R::UnfitReply),
+            (E::ServerToken(text()), R::Signing),
+            (E::Certificate(text()), R::Signing),
+            (E::SealKey(text()), R::Signing),
+            (E::Update { version: text(), reason: text() }, R::Update),
+            (E::ProviderStep { step: text(), error: text() }, R::Step),
+            (E::NotUndone { first: None, left: text(), asks_operator: true }, R::StepUnknown),
+            (E::NotUndone { first: None, left: text(), asks_operator: false }, R::Undo),
+            (E::Conflict, R::Conflict),
+            (E::Duplicate, R::Duplicate),
+            (E::CameBack, R::CameBack),
+            (E::AuthorityLost, R::Internal),
+            (E::ActorStuck, R::Internal),
+        ] {
+            assert_eq!(R::of(error.cause(), &error.message()), reason, "{error}");
+        }
+    }
+}

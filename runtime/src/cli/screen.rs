@@ -1,0 +1,161 @@
+//! The screen of `status` and `watch` on a terminal: is it all right, what is wrong, and what to do.
+
+use std::fmt::Write as _;
+use std::io::IsTerminal as _;
+
+use super::out::allows_color;
+use crate::telemetry::plain_text;
+
+/// Moves the cursor to the upper left corner and clears everything below it.
+pub const REDRAW: &str = "\x1b[H\x1b[J";
+const BOLD: &str = "1";
+const DIM: &str = "2";
+const RED: &str = "1;31";
+const GREEN: &str = "1;32";
+const CYAN: &str = "36";
+/// If examples would be narrower beside the remedies, those get lines of their own.
+const MIN_EXAMPLE: usize = 45;
+
+/// Standard output, if it is a terminal.
+#[derive(Debug, Clone, Copy)]
+pub struct Terminal {
+    pub width: usize,
+    pub has_color: bool,
+}
+
+impl Terminal {
+    pub fn of_stdout() -> Option<Self> {
+        let stdout = std::io::stdout();
+        let columns = rustix::termios::tcgetwinsize(&stdout).map_or(0, |size| size.ws_col);
+        let width = if columns == 0 { 100 } else { columns.into() };
+        stdout.is_terminal().then(|| Self { width, has_color: allows_color(|name| std::env::var(name).ok()) })
+    }
+
+    fn paint(self, style: &str, text: &str) -> String {
+        if self.has_color { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
+    }
+}
+
+/// One kind of problem.
+#[derive(Debug, Clone)]
+pub struct ProblemRow {
+    pub count: usize,
+    pub labels: [String; 2],
+    pub example: String,
+    pub remedy: String,
+}
+
+/// All texts are escaped when they are rendered.
+#[derive(Debug, Clone, Default)]
+pub struct Screen {
+    pub is_good: bool,
+    pub verdict: String,
+    /// Whose status this is.
+    pub context: String,
+    /// What is wrong with the whole, each with its remedy.
+    pub troubles: Vec<(String, String)>,
+    pub counts: Vec<String>,
+    /// The headings of a row's count and labels.
+    pub columns: [&'static str; 3],
+    pub problems: Vec<ProblemRow>,
+    /// Further lines, each with its label.
+    pub notes: Vec<(&'static str, String)>,
+}
+
+fn width(text: &str) -> usize {
+    text.chars().count()
+}
+
+fn cut(text: &str, most: usize) -> String {
+    if width(text) <= most {
+        text.to_owned()
+    } else {
+        text.chars().take(most.saturating_sub(1)).chain(['…']).collect()
+    }
+}
+
+/// Breaks lines between words. `indent` is the column at which the text starts.
+fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
+    let (mut out, mut column) = (String::new(), indent);
+    for word in text.split(' ') {
+        if column > indent && column + width(word) >= terminal.width {
+            let _ = write!(out, "\n{:indent$}", "");
+            column = indent;
+        } else if column > indent {
+            out.push(' ');
+            column += 1;
+        }
+        out.push_str(word);
+        column += width(word);
+    }
+    out
+}
+
+impl Screen {
+    /// Remedies are never cut or broken, so that their commands can be copied.
+    pub fn render(&self, terminal: Terminal) -> String {
+        let safe = |text: &str| plain_text(text, false);
+        let (mark, style) = if self.is_good { ("✓", GREEN) } else { ("✗", RED) };
+        let (verdict, context) = (format!("{mark} {}", safe(&self.verdict)), safe(&self.context));
+        let gap =
+            terminal.width.min(110).checked_sub(width(&verdict) + width(&context)).filter(|gap| *gap >= 3);
+        let gap = gap.map_or_else(|| "\n  ".to_owned(), |gap| " ".repeat(gap));
+        let mut parts =
+            vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
+        let trouble = |(text, remedy): &(String, String)| {
+            format!("  {}\n  → {}\n", wrapped(&safe(text), 2, terminal), terminal.paint(CYAN, &safe(remedy)))
+        };
+        parts.push(self.troubles.iter().map(trouble).collect());
+        parts.push(
+            self.counts
+                .iter()
+                .map(|line| format!("  {}\n", wrapped(&safe(line), 2, terminal)))
+                .collect::<Vec<_>>()
+                .concat(),
+        );
+        parts.push(self.table(terminal));
+        let note = |(label, text): &(&str, String)| {
+            format!(
+                "  {} {}\n",
+                terminal.paint(BOLD, &format!("{label:<8}")),
+                wrapped(&safe(text), 11, terminal)
+            )
+        };
+        parts.push(self.notes.iter().map(note).collect());
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n")
+    }
+
+    fn table(&self, terminal: Terminal) -> String {
+        if self.problems.is_empty() {
+            return String::new();
+        }
+        let [count, first, second] = self.columns;
+        let head = [count, first, second, "example", "what to do"].map(str::to_uppercase);
+        let cells = |ProblemRow { count, labels: [first, second], example, remedy }: &ProblemRow| {
+            [&count.to_string(), first, second, example, remedy].map(|text| plain_text(text, false))
+        };
+        let rows: Vec<_> = [head].into_iter().chain(self.problems.iter().map(cells)).collect();
+        let [counts, firsts, seconds, examples, remedies] = [0, 1, 2, 3, 4]
+            .map(|at| rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0));
+        let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);
+        let beside = room.checked_sub(remedies + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
+        let examples = beside.unwrap_or(room).min(examples);
+        let mut out = String::new();
+        for (at, [count, first, second, example, remedy]) in rows.iter().enumerate() {
+            let start = format!(
+                "  {count:>counts$}  {first:<firsts$}  {second:<seconds$}  {}",
+                cut(example, examples)
+            );
+            let pad = " ".repeat(examples.saturating_sub(width(example)) + 2);
+            let line = match (at, beside) {
+                (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{remedy}")),
+                (0, None) => terminal.paint(BOLD, &start),
+                (_, Some(_)) => format!("{start}{pad}{}", terminal.paint(CYAN, remedy)),
+                (_, None) => format!("{start}\n  {:counts$}  → {}", "", terminal.paint(CYAN, remedy)),
+            };
+            let _ = writeln!(out, "{line}");
+        }
+        out
+    }
+}

@@ -1,0 +1,174 @@
+//! Formats the list of servers, and one server with its history.
+
+use std::fmt::Write as _;
+
+use comfy_table::{Cell, Color, ColumnConstraint};
+use quartermaster_actors::fleet::HostView;
+use quartermaster_actors::journal::AttemptRecord;
+use quartermaster_actors::model::{CredentialView, HostState};
+use quartermaster_runtime::cli::screen::Terminal;
+use quartermaster_runtime::cli::{list_with_lines, table};
+use quartermaster_runtime::clock::rfc3339;
+
+use super::admission;
+use super::ask::InstanceReplies;
+use super::show::{readable, span};
+use crate::operate::{HostReport, HostsReport};
+
+/// `in 29d04h` or `expired 3h04m ago`.
+fn expiry(credential: &CredentialView) -> String {
+    let left = credential.expires.saturating_sub(quartermaster_runtime::clock::now().seconds());
+    let time = span(left.unsigned_abs().saturating_mul(1000));
+    if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
+}
+
+pub(super) fn list(replies: &InstanceReplies) -> String {
+    let pages: Vec<HostsReport> = readable(replies).collect();
+    let mut table =
+        table(&["host", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
+    // Instances that share their records all list a server. The one that has worked on it knows most.
+    let mut rows: Vec<_> = pages
+        .iter()
+        .flat_map(|report| report.page.hosts.iter().map(|host| (host, &report.instance)))
+        .collect();
+    rows.sort_by_key(|(host, _)| (&host.identity, host.rank()));
+    rows.dedup_by_key(|(host, _)| &host.identity);
+    let is_terminal = Terminal::of_stdout().is_some();
+    for (host, instance) in rows {
+        let refusal =
+            host.note.as_deref().filter(|_| matches!(host.state, HostState::Pending | HostState::Deferred));
+        let failure = host
+            .failure
+            .as_ref()
+            .map(|failure| {
+                Some(&*failure.advice.detail)
+                    .filter(|detail| is_terminal && !detail.is_empty())
+                    .unwrap_or(&failure.error)
+            })
+            .or(refusal);
+        table.add_row([
+            Cell::new(&host.identity),
+            coloured(host.state),
+            Cell::new(span(host.in_state_ms)),
+            Cell::new(host.retry_in_ms.map(span).unwrap_or_default()),
+            Cell::new(host.step.as_deref().unwrap_or_default()),
+            Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
+            Cell::new(failure.or_else(|| host.credential.as_ref()?.problem.as_deref()).unwrap_or_default()),
+            Cell::new(instance),
+        ]);
+    }
+    let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
+    for (column, is_shown) in [(5, has_expiry), (7, pages.len() != 1)] {
+        if let Some(column) = table.column_mut(column).filter(|_| !is_shown) {
+            column.set_constraint(ColumnConstraint::Hidden);
+        }
+    }
+    list_with_lines(table, 4)
+}
+
+fn coloured(state: HostState) -> Cell {
+    let cell = Cell::new(state.name());
+    match state {
+        HostState::Serving => cell.fg(Color::Green),
+        HostState::Retrying | HostState::Unconfirmed | HostState::Pending => cell.fg(Color::Yellow),
+        HostState::Failed => cell.fg(Color::Red),
+        _ => cell,
+    }
+}
+
+pub(super) fn host(report: &HostReport) -> String {
+    let mut out = format!("{} on {}: ", report.host, report.instance);
+    match &report.now {
+        None => out.push_str("not in the fleet now\n"),
+        Some(now) => now_in_fleet(&mut out, now),
+    }
+    if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {
+        let _ = writeln!(out, "  Choria {}; --json shows its facts and what it was sent", details.version);
+    }
+    let mut attempts: Vec<_> = report.history.iter().chain(&report.running).collect();
+    if Terminal::of_stdout().is_some() {
+        attempts.reverse();
+    }
+    for one in attempts {
+        attempt(&mut out, one, report.came_back_before(one));
+    }
+    out
+}
+
+fn now_in_fleet(out: &mut String, now: &HostView) {
+    let again = now.retry_in_ms.map(|wait| format!(", again in {}", span(wait))).unwrap_or_default();
+    let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
+    let _ = writeln!(
+        out,
+        "  first seen {} ago, last seen {} ago; attempt {}, {} failures in a row; waited {}",
+        span(now.first_seen_ms),
+        span(now.last_seen_ms),
+        now.attempt,
+        now.failures,
+        span(now.waited_ms)
+    );
+    if let Some(note) = &now.note {
+        let _ = writeln!(out, "  {note}");
+    }
+    admission::machine(out, now);
+    if let Some(credential) = &now.credential {
+        let renewal =
+            credential.renews.map(|at| format!(", renewal due {}", rfc3339(at))).unwrap_or_default();
+        let _ = writeln!(
+            out,
+            "  credentials valid until {} ({}){renewal}",
+            rfc3339(credential.expires),
+            expiry(credential)
+        );
+        if let Some(problem) = &credential.problem {
+            let _ = writeln!(out, "  not renewed: {problem}");
+        }
+    }
+    if let Some(failure) = &now.failure {
+        let _ = writeln!(out, "  failed {} ago: {}", span(failure.ago_ms), failure.error);
+        if !failure.advice.remedy.is_empty() {
+            let _ = writeln!(
+                out,
+                "  what to do: {}\n  runbook: {}",
+                failure.advice.remedy, failure.advice.runbook
+            );
+        }
+    }
+}
+
+fn attempt(out: &mut String, attempt: &AttemptRecord, came_back: bool) {
+    let _ = writeln!(
+        out,
+        "\nattempt {} (cycle {}) of {}: {} after {}",
+        attempt.attempt,
+        attempt.cycle,
+        rfc3339(attempt.began_ms.div_euclid(1000)),
+        attempt.ending.name().replace('_', " "),
+        span(attempt.took_ms)
+    );
+    if came_back {
+        out.push_str("  it came back to provisioning mode after the attempt before\n");
+    }
+    if let Some(error) = &attempt.error {
+        let cause = attempt.cause.as_ref().map(|cause| format!("{cause}: ")).unwrap_or_default();
+        let _ = writeln!(out, "  {cause}{error}");
+    }
+    if !attempt.steps.is_empty() {
+        let mut table = table(&["step", "tries", "took", "error"]);
+        for step in &attempt.steps {
+            let error = if step.error.is_some() && step.error == attempt.error {
+                "as above".to_owned()
+            } else {
+                step.error.clone().unwrap_or_default()
+            };
+            table.add_row([step.step.clone(), step.tries.to_string(), span(step.took_ms), error]);
+        }
+        let _ = writeln!(out, "{}", table.trim_fmt());
+    }
+    if let Some(helper) = &attempt.helper {
+        let _ = writeln!(out, "  helper: {} after {}", helper.ending, span(helper.took_ms));
+        for line in &helper.stderr {
+            let _ = writeln!(out, "  | {line}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The banner at the top of every page, and the table of what needs attention.
+
+use maud::{Markup, html};
+use quartermaster_actors::fleet::Problem;
+use quartermaster_actors::model::FailureReason;
+use quartermaster_runtime::page::{Text, count, in_url, span};
+
+use super::overview::{PageData, host_link, upper_first};
+use crate::operate::{TroubleKind, Verdict};
+
+pub(super) fn verdict(data: &PageData) -> Verdict {
+    let mut overview = data.overview.clone();
+    overview.counts = data.status.fleet.counts;
+    Verdict::new(&[&data.status], &overview, &[])
+}
+
+/// The verdict with its root cause. All other messages are folded.
+pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
+    let Verdict { is_good, headline, troubles, warnings } = verdict(data);
+    let (class, mark) = match (is_good, data.overview_is_fresh) {
+        (true, true) => ("good", "✓"),
+        (true, false) => ("warn", "?"),
+        (false, _) => ("bad", "✗"),
+    };
+    let more = troubles.len().saturating_sub(1) + warnings.len();
+    html! {
+        div.verdict.(class) {
+            p.headline { (mark) " " (Text(&upper_first(&headline))) }
+            @if let Some(root) = troubles.first() {
+                p { (Text(&root.text)) }
+                @if root.kind == TroubleKind::Paused && !data.status.rollout.not_serving.is_empty() {
+                    p { "Not serving:" @for host in &data.status.rollout.not_serving { " " (host_link(host)) } }
+                }
+                @if admin && root.kind == TroubleKind::Paused {
+                    p { button.primary name="do" value="resume" { "Resume" } }
+                } @else {
+                    p { "What to do: " (remedy(root.remedy)) }
+                }
+            } @else if let Some(first) = data.overview.problems.first() {
+                p { (count(first.hosts)) " with " b { (Text(&first.advice.reason)) } ", such as " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
+                p { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
+            }
+            @if !data.overview_is_fresh {
+                p { strong { "Older figures:" } " the current ones are not available, so what needs attention may have changed" }
+            }
+        }
+        @if more > 0 {
+            details.more data-key="more" {
+                summary { (count(more)) @if more == 1 { " more message" } @else { " more messages" } }
+                @for trouble in troubles.iter().skip(1) { p { (Text(&trouble.text)) ". What to do: " (remedy(trouble.remedy)) } }
+                @for warning in &warnings { p { strong { "Warning:" } " " (Text(warning)) } }
+            }
+        }
+    }
+}
+
+/// A remedy, with the command at its end as code.
+pub(super) fn remedy(text: &str) -> Markup {
+    let start = text.find("systemctl ").or_else(|| text.find("quartermaster "));
+    let (words, command) = start.and_then(|at| text.split_at_checked(at)).unwrap_or((text, ""));
+    html! { (Text(words)) @if !command.is_empty() { code { (Text(command)) } } }
+}
+
+/// A link to the section about a reason, which this program serves.
+pub(super) fn runbook(reason: &str) -> Markup {
+    html! { a href={ "/runbook#" (in_url(reason)) } { "Runbook" span.unseen { " for " (Text(reason)) } } }
+}
+
+fn retry_button(problem: &Problem, admin: bool) -> Markup {
+    let reason = &problem.advice.reason;
+    html! {
+        @if admin && reason != FailureReason::Unconfirmed.name() {
+            button.small name="cause" value=(Text(reason)) { "Retry all" span.unseen { " with cause " (Text(reason)) } }
+        }
+    }
+}
+
+/// Users who can make changes get buttons; the page adds the form around them.
+pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
+    if problems.is_empty() {
+        return html! { p.calm { "No server is failing." } };
+    }
+    html! {
+        table.failures {
+            (super::table_head(&["Cause", "Servers", "First", "For example", "What to do"]))
+            tbody { @for problem in problems {
+                @let advice = &problem.advice;
+                tr {
+                    th scope="row" { span.cause { (Text(&advice.reason)) } }
+                    td.many { (count(problem.hosts)) }
+                    td.time { (span(problem.since_ms / 1000)) " ago" }
+                    td.why { (host_link(problem.example.as_str())) div { (Text(&advice.detail)) } }
+                    td.why.remedy {
+                        (remedy(&advice.remedy))
+                        div.actions {
+                            a href={ "/hosts?cause=" (in_url(&advice.reason)) } { "See all" span.unseen { " with cause " (Text(&advice.reason)) } }
+                            " " (runbook(&advice.reason)) " " (retry_button(problem, admin))
+                        }
+                    }
+                }
+            } }
+        }
+    }
+}
+
+/// `/runbook`: the sections of the manual about the reasons, for a browser on any machine.
+pub(in crate::web) fn runbooks() -> Markup {
+    let manual = include_str!("../../../docs/reasons.md");
+    let section = |reason: FailureReason| {
+        let (_, rest) = manual.split_once(&format!("\n## {}\n", reason.name()))?;
+        rest.split("\n#").next()
+    };
+    html! {
+        h1 { "Runbook" }
+        @for reason in FailureReason::ALL {
+            section id=(reason.name()) {
+                h2 { (reason.name()) }
+                @for paragraph in section(reason).unwrap_or_default().trim().split("\n\n") {
+                    p { @for (at, piece) in paragraph.split('`').enumerate() { @if at % 2 == 1 { code { (piece) } } @else { (piece) } } }
+                }
+            }
+        }
+    }
+}

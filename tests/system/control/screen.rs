@@ -1,0 +1,146 @@
+//! Tests what an operator sees at night: the verdict, the reasons and their remedies.
+
+use std::process::Command;
+
+use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_testkit::terminal::on_terminal;
+use serde_json::Value;
+
+use super::site::{BINARY, Ran, client, heard, verb};
+use crate::support::eventually;
+use crate::support::site::{Process, Site};
+
+fn shown(site: &Site, line: &str, columns: usize) -> String {
+    on_terminal(
+        Command::new(BINARY)
+            .args(line.split(' '))
+            .args(["--server", &site.broker.url()])
+            .env("NO_COLOR", "1"),
+        columns,
+    )
+}
+
+async fn run(site: &Site, line: &str) -> Ran {
+    verb(&[line.split(' ').collect(), vec!["--server", &site.broker.url()]].concat()).await
+}
+
+async fn start(site: &Site) -> Process {
+    let mut process = site.run();
+    process.ready().await;
+    heard(&client(site).await).await;
+    process
+}
+
+fn problems(process: &Process) -> Vec<(String, u64)> {
+    let problems = process.status()["overview"]["problems"].as_array().cloned().unwrap_or_default();
+    problems
+        .iter()
+        .map(|one| (one["reason"].as_str().unwrap().to_owned(), one["hosts"].as_u64().unwrap()))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
+    let site = Site::new();
+    site.yaml("retry: {first: 10m}");
+    site.helper_also("case $identity in new*) echo no record in the asset database >&2; exit 3;; esac");
+    let process = start(&site).await;
+    let _good = site.servers("web", 5, |_| {}).await;
+    eventually("all serve", || process.fleet("serving") == 5).await;
+    let calm = shown(&site, "status", 100);
+    assert!(calm.starts_with("✓ 5 servers, and none needs attention"), "{calm}");
+
+    let _unknown = site.servers("new", 4, |_| {}).await;
+    let _old = site
+        .servers("old", 3, |settings| settings.faults = FaultPlan::parse("jwt_expired=all").unwrap())
+        .await;
+    let _foreign = site.servers("db", 2, |settings| settings.network.claims.cht = "another".to_owned()).await;
+    let expected = [("helper", 4), ("expired_jwt", 3), ("wrong_token", 2)]
+        .map(|(reason, hosts)| (reason.to_owned(), hosts));
+    eventually("each has its reason", || problems(&process) == expected).await;
+    let wide = shown(&site, "status", 160);
+    println!("{wide}");
+    assert!(
+        wide.starts_with("✗ 9 of 14 servers need attention  ")
+            && wide.contains("\n  serving 5   retrying 9\n"),
+        "{wide}"
+    );
+    for parts in [
+        ["4  helper", ": no record in the asset database", "quartermaster helper test --identity new"],
+        ["3  expired_jwt", ": expired 20", "replace provisioning.jwt in the image"],
+        ["2  wrong_token", ": Incorrect provision token", "make `token` equal"],
+    ] {
+        assert!(wide.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}\n{wide}");
+    }
+    let narrow = shown(&site, "status", 80);
+    println!("{narrow}");
+    assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
+    assert!(narrow.contains("→ replace provisioning.jwt in the image\n"), "{narrow}");
+    let coloured = on_terminal(Command::new(BINARY).args(["status", "--server", &site.broker.url()]), 80);
+    assert!(coloured.starts_with("\u{1b}[1;31m✗"), "{coloured:?}");
+    assert!(shown(&site, "hosts --cause helper", 120).contains("no record in the asset database"));
+
+    // The older name of the cause selects the same servers.
+    for (cause, hosts) in [("wrong_token", 2), ("jwt", 2), ("expired_jwt", 3), ("token", 3), ("no_reply", 0)]
+    {
+        assert_eq!(run(&site, &format!("hosts --cause {cause}")).await.out.lines().count(), hosts, "{cause}");
+    }
+    for line in ["hosts --cause helpr", "retry --cause helpr --why x", "forget --cause helpr --why x"] {
+        let ran = run(&site, line).await;
+        assert!(ran.code == Some(1) && ran.err.contains("did you mean `helper`?"), "{ran:?}");
+    }
+    assert!(
+        run(&site, "retry --cause wrong_token --why x").await.out.contains("2 servers are being retried")
+    );
+    assert_eq!(problems(&process), expected, "a retry is no recovery");
+
+    run(&site, "pause --why maintenance").await;
+    let paused = shown(&site, "status", 160);
+    assert!(paused.starts_with("✗ provisioning is paused, and 9 of 14"), "{paused}");
+    let remedy = paused.lines().find_map(|line| line.split_once(": quartermaster ")).unwrap().1;
+    assert_eq!(run(&site, remedy).await.code, Some(0));
+    assert!(shown(&site, "status", 160).starts_with("✗ 9 of 14"));
+
+    let (_, runbook) = process.get("/runbook").unwrap();
+    for reason in quartermaster_actors::model::FailureReason::ALL {
+        let (_, section) = runbook.split_once(&format!("<h2>{}</h2>", reason.name())).unwrap();
+        assert!(section.split("</section>").next().unwrap().len() > 60, "{reason:?} has no runbook");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_server_has_its_facts_and_what_it_was_sent_also_after_a_restart() {
+    let site = Site::new();
+    site.yaml(&format!("state_dir: {}", site.path("state").display()));
+    let mut process = start(&site).await;
+    let facts = r#"{"os": {"name": "<b>Debian\u202e"}, "db_password": "hunter2"}"#;
+    let _fleet = site
+        .servers("web", 1, |settings| {
+            (settings.facts, settings.version) = (facts.to_owned(), "0.29.7".to_owned());
+        })
+        .await;
+    eventually("it serves", || process.fleet("serving") == 1).await;
+    process.signal(rustix::process::Signal::TERM);
+    process.wait(crate::support::site::PATIENCE).await;
+    let process = start(&site).await;
+    let report: Value =
+        serde_json::from_str(&process.get("/api/v1/hosts/web1.example.net").unwrap().1).unwrap();
+    let details = &report["details"];
+    assert_eq!(
+        [&details["version"], &details["facts"]["db_password"], &details["sent"]["identity"]],
+        ["0.29.7", "[redacted]", "web1.example.net"]
+    );
+    assert!(details["sent"]["(server token)"].as_str().unwrap().ends_with(" bytes"), "{details}");
+    let (_, page) = process.get("/hosts/web1.example.net").unwrap();
+    for text in [
+        "0.29.7",
+        "os.name",
+        "&lt;b&gt;Debian",
+        "What was sent",
+        "plugin.choria.server.provision",
+        "credentials issued",
+    ] {
+        assert!(page.contains(text), "{text}: {page}");
+    }
+    assert!(!page.contains("hunter2") && !page.contains("eyJ") && !page.contains('\u{202e}'), "{page}");
+}
