@@ -271,6 +271,10 @@ async fn accept(
         }
     };
     let admissions = operator.admissions()?;
+    let unbound = admissions.binding(&name).key.filter(|_| key.is_none());
+    let unbound = unbound.map(|old| {
+        format!("the name no longer belongs to the machine {old}, and any machine can take it for an hour")
+    });
     let changed = admissions.accept(&name, key.clone()).await?;
     let effect = saved(admissions, changed).await;
     let warning = match operator.fleet.retry_pending(name).await?.map(|machine| machine.pending_key) {
@@ -283,7 +287,7 @@ async fn accept(
         }
         _ => None,
     };
-    Ok(ChangeEffect { warning: effect.warning.clone().or(warning), ..effect })
+    Ok(ChangeEffect { warning: effect.warning.clone().or(unbound).or(warning), ..effect })
 }
 
 async fn remove(
@@ -297,6 +301,8 @@ async fn remove(
     if forgotten == ForgetOutcome::Committed {
         return Err(OperateError::Committed { name });
     }
+    // The first time may only have removed a pending machine with this name.
+    operator.fleet.forget(host.clone()).await?;
     if admissions.remove(&host).await? || was_bound || forgotten == ForgetOutcome::Forgotten {
         Ok(saved(admissions, true).await)
     } else {

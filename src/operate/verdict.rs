@@ -1,7 +1,7 @@
 //! The answer to "is it all right?", for the terminal and the page.
 
 use quartermaster_actors::fleet::FleetOverview;
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::model::{Counts, HostState};
 use quartermaster_runtime::clock::rfc3339;
 
 use super::StatusReport;
@@ -30,8 +30,15 @@ pub struct Verdict {
     pub headline: String,
     /// The root cause comes first.
     pub troubles: Vec<Trouble>,
-    /// Those that `troubles` doesn't have.
+    /// Those that `troubles` doesn't have. Any that make the verdict bad come first.
     pub warnings: Vec<String>,
+}
+
+/// Whether a warning only gives advice or notice. Any other one means that something is wrong now.
+fn is_advice(warning: &str) -> bool {
+    ["everybody who can reach the broker", "only knows its own part", "cannot ask the others", " expires in "]
+        .iter()
+        .any(|words| warning.contains(words))
 }
 
 fn servers(count: usize) -> String {
@@ -59,8 +66,11 @@ impl Verdict {
             warnings.extend((!is_known).then(|| warning.clone()));
         }
         let all: usize = HostState::ALL.into_iter().map(|state| overview.counts.of(state)).sum();
-        // Instances of earlier releases only report failures.
-        let failing: usize = overview.failures.iter().map(|group| group.hosts).sum();
+        // Instances that are busy, or of an earlier release, only report counts.
+        let Counts { retrying, failed, pending, absent, unconfirmed: unseen, .. } = overview.counts;
+        let failing = retrying + failed + pending;
+        warnings.sort_by_key(|warning| is_advice(warning));
+        let has_fault = warnings.first().is_some_and(|warning| !is_advice(warning));
         let bad = overview.problems.iter().map(|problem| problem.hosts).sum::<usize>().max(failing);
         let of_servers = (bad > 0).then(|| {
             format!(
@@ -77,18 +87,26 @@ impl Verdict {
             TroubleKind::Stranded => "servers are stranded",
             TroubleKind::Renewal => "renewal is late or held",
         });
-        let unseen = overview.counts.unconfirmed;
         let headline = match (root, &of_servers) {
             (Some(root), Some(servers)) => format!("{root}, and {servers}"),
             (Some(root), None) => root.to_owned(),
             (None, Some(servers)) => servers.clone(),
+            (None, None) if has_fault => "a warning needs attention".to_owned(),
+            (None, None) if absent > 0 => {
+                format!("no server fails, but {absent} of {} went silent", servers(all))
+            }
             (None, None) if all == 0 => "no server has been seen yet".to_owned(),
             (None, None) if unseen > 0 => {
                 format!("no server fails, but the restart of {} is not confirmed", servers(unseen))
             }
             (None, None) => format!("{}, and none needs attention", servers(all)),
         };
-        Self { is_good: root.is_none() && bad == 0, headline, troubles, warnings }
+        Self {
+            is_good: root.is_none() && bad == 0 && !has_fault && (absent < all || all == 0),
+            headline,
+            troubles,
+            warnings,
+        }
     }
 }
 
@@ -129,4 +147,18 @@ fn troubles_of(status: &StatusReport) -> Vec<Trouble> {
         );
     }
     troubles
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_alone_make_the_verdict_bad() {
+        let is_good =
+            |counts| Verdict::new(&[], &FleetOverview { counts, ..FleetOverview::default() }, &[]).is_good;
+        assert!(is_good(Counts { serving: 9, absent: 1, ..Counts::default() }));
+        assert!(!is_good(Counts { serving: 9, retrying: 1, ..Counts::default() }));
+        assert!(!is_good(Counts { absent: 9, ..Counts::default() }));
+    }
 }

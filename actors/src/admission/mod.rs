@@ -125,7 +125,8 @@ impl Admissions {
         let other_name = serves_as.filter(|name| name_key(name) != name_key(&applicant.name));
         if let Some(name) = other_name {
             self.store.refresh(&name_key(name)).await?;
-            may_bind(&self.binding(name), applicant)?;
+            may_bind(&self.binding(name), applicant)
+                .map_err(|_| PendingReason::ServesAsOther(name.clone()))?;
         }
         if let (AdmittedAs::Invited, Some(digest)) = (admitted, &applicant.invitation) {
             let count = |value: Option<&AdmissionValue>| {

@@ -29,7 +29,7 @@ section! {
         max_pending: usize = 1000, in 1..=100_000, example "1000";
         /// For several instances: file with a secret of at least 16 characters, relative to this file. It authenticates what
         /// they share, and must be the same for all. Default: `broker_provisioning_password`, if it is that long.
-        key_file: Option<PathBuf> = None, example "admission.key";
+        key_file: Option<PathBuf> = None, example "admission-secret";
     }
     and {
         /// The content of `key_file`, or its default.

@@ -96,7 +96,7 @@ async fn a_helper_cannot_rename_a_machine_to_a_bound_name() {
         admissions.admit(&applicant(text, Some(number)), &Labels::new(), Some(&name("db1"))).await
     };
     assert_eq!(rename("web1", 1).await, Ok(true));
-    assert_eq!(rename("web2", 2).await, Err(PendingReason::OtherKey(key(1)).into()));
+    assert_eq!(rename("web2", 2).await, Err(PendingReason::ServesAsOther(name("db1")).into()));
     assert!(!gets_name(&admissions, &applicant("DB1", Some(2))).await);
     assert_eq!(admissions.binding(&name("web2")).key, None);
 }

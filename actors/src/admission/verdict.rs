@@ -67,6 +67,8 @@ pub enum PendingReason {
     OtherKey(MachineKey),
     #[error("the name belongs to the machine {0}, and {1}")]
     Unproven(MachineKey, EvidenceError),
+    #[error("it would serve as {0}, which belongs to another machine: accept or remove that name too")]
+    ServesAsOther(Identity),
     #[error("the name is new, and {0}")]
     NoEvidence(EvidenceError),
     #[error("the name is new, and it shows no invitation")]
@@ -88,7 +90,7 @@ pub enum PendingReason {
 impl PendingReason {
     /// Whether the name is bound, so that a server of the fleet may be waiting.
     pub const fn is_bound(&self) -> bool {
-        matches!(self, Self::OtherKey(_) | Self::Unproven(..))
+        matches!(self, Self::OtherKey(_) | Self::Unproven(..) | Self::ServesAsOther(_))
     }
 }
 

@@ -260,15 +260,19 @@ impl FleetKeeper {
         is_known
     }
 
-    /// Removes a server and its history, unless its cycle is between `configure` and the restart.
+    /// Removes a server and its history, unless its cycle is between `configure` and the restart. If a pending or failing
+    /// machine has the name of a running server, the record of that server stays.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
+        let has_problem = self.roster().get(identity).is_some_and(|entry| entry.problem().is_some());
+        let is_double = has_problem
+            && self.records().record(identity).is_some_and(|record| record.state == HostState::Serving);
         let (mut outcome, ended) = self.roster().forget(identity);
         if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
             running.addr.do_send(StopCycle);
         }
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.cycles;
-            let had_credential = context.rollout.forget(identity);
+            let had_credential = !is_double && context.rollout.forget(identity);
             if context.journal.forget(identity) || had_credential {
                 outcome = ForgetOutcome::Forgotten;
             }

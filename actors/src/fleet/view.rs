@@ -192,9 +192,11 @@ pub struct MachineView {
 }
 
 impl HostView {
-    /// The command that admits a pending host.
+    /// The command that admits a pending host. There is none if it claims a bound name without evidence, as an impostor would.
     pub fn accept_command(&self) -> Option<String> {
-        let key = self.machine.as_ref().filter(|_| self.state == HostState::Pending)?.pending_key.as_ref();
+        let machine =
+            self.machine.as_ref().filter(|machine| machine.pending_key.is_some() || machine.key.is_none());
+        let key = machine.filter(|_| self.state == HostState::Pending)?.pending_key.as_ref();
         let key = key.map_or_else(|| "--without-key".to_owned(), |key| format!("--key {key}"));
         Some(format!("quartermaster accept {} {key} --why checked", self.identity))
     }

@@ -32,7 +32,7 @@ const SECRET_WORDS: [&str; 11] = [
     "seed",
     "auth",
     "userdata",
-    "user_data",
+    "customdata",
 ];
 /// The settings of Choria whose values are shown. Any other could be a secret.
 const OPEN_SETTINGS: [&str; 16] = [
@@ -88,6 +88,11 @@ impl ServerDetails {
             let text = match value {
                 _ if room == 0 => String::new(),
                 _ if is_secret_name(&name) => REDACTED.to_owned(),
+                Value::Object(fields)
+                    if fields.get("name").and_then(Value::as_str).is_some_and(is_secret_name) =>
+                {
+                    REDACTED.to_owned()
+                }
                 Value::Object(fields) => {
                     let name = escape_bounded(&name, MAX_TEXT);
                     open.extend(fields.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)));
@@ -139,17 +144,18 @@ impl ServerDetails {
 }
 
 fn is_secret_name(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
+    let name = name.to_ascii_lowercase().replace(['-', '_'], "");
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Adds an entry if there is room. A value is redacted if it looks like a private key, a JWT or an address with a login.
+/// Adds an entry if there is room. A value is redacted if it looks like a private key, a JWT, an address with a login or `password=…`.
 fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: &str) -> bool {
     if *room == 0 {
         return false;
     }
     let has_login = text.split_once('@').is_some_and(|(before, _)| before.contains(':'));
-    let is_secret = has_login || text.contains("PRIVATE KEY") || text.contains("eyJ");
+    let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
+    let is_secret = has_login || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ");
     let (name, text) =
         (escape_bounded(name, MAX_TEXT), escape_bounded(if is_secret { REDACTED } else { text }, MAX_TEXT));
     *room = room.saturating_sub(name.len() + text.len());
@@ -222,7 +228,7 @@ mod tests {
     #[test]
     fn facts_hide_what_looks_like_a_secret() {
         let facts = json!({
-            "os": {"name": "Debian\u{9b}"}, "cores": 2, "db": {"Password": {"a": "s3"}, "url": "postgres://u:s3@db/x"},
+            "os": {"name": "Debian\u{9b}"}, "cores": 2, "user-data": "s3", "env": [{"name": "DB_PASSWORD", "value": "s3"}], "args": ["--token=s3"], "db": {"Password": {"a": "s3"}, "url": "postgres://u:s3@db/x"},
             "users": [{"name": "ann", "api_token": "s3"}], "pem": "-----BEGIN PRIVATE KEY-----s3",
         });
         let shown = reported(&facts, 1).facts;

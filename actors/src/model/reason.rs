@@ -89,9 +89,9 @@ impl FailureReason {
             (Self::NoReply | Self::WrongToken | Self::Refused | Self::InvalidReply, Some((step, why))) => {
                 format!("{} ({step})", why.trim_start_matches("the server refused: "))
             }
-            (Self::ExpiredJwt | Self::InvalidJwt, Some((_, why))) => {
-                why.replacen("token is expired: it ended", "expired", 1)
-            }
+            (Self::ExpiredJwt | Self::InvalidJwt, Some((_, why))) => why
+                .trim_start_matches("failed to verify the provisioning token: ")
+                .replacen("token is expired: it ended", "expired", 1),
             (Self::Csr | Self::UnfitReply | Self::KeyProof, Some((_, why))) => why.to_owned(),
             (Self::Helper, Some((_, why))) => {
                 let ending = why

@@ -33,6 +33,12 @@ impl Rollout {
         self.settings.admissions.as_deref()
     }
 
+    /// Whether we have called this server back, and it has not come into service since.
+    pub(crate) fn has_called(&self, host: &Identity) -> bool {
+        let has_failed = |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stranded();
+        self.expects(host) || self.lock().records.get(host).is_some_and(has_failed)
+    }
+
     pub(super) fn is_bound(&self, host: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.binding(host).key.is_some())
     }

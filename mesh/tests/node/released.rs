@@ -32,7 +32,7 @@ async fn goes_on(version: &str) {
     team.start("serve", "serve");
     team.start("vault", "vault");
     let machines = team.machines_in("machines", "web[1-4]", "").await;
-    Fleet::until(true, async || team.run("status").await.out.starts_with("✓ a rollout is under way")).await;
+    Fleet::until(true, async || team.run("status").await.out.starts_with("✓ a rollout is paused")).await;
     assert_eq!(machines.files(), ["own good", "second good", "first good", "first good"]);
     assert_eq!(team.json("rollout status app").await["state"], "paused");
 

@@ -287,7 +287,7 @@ impl ProviderSettings {
             ProviderSource::Builtin(_) => {
                 for key in ["sha256", "pin", "wrapper", "install_hint", "confine"].map(key) {
                     if faults.is_set(&key) {
-                        let help = "remove it, or run the provider as a separate program: `quartermaster provider builtin NAME`";
+                        let help = "remove it, or run the provider as a separate program, such as `quartermaster provider builtin file`";
                         faults.error(&key, "a builtin provider is not a separate program", help);
                     }
                 }

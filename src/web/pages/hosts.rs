@@ -128,7 +128,7 @@ pub(in crate::web) fn host(
     done: Option<&str>,
 ) -> Markup {
     let machine = report.now.as_ref().and_then(|host| host.machine.as_ref());
-    let is_pending = report.now.as_ref().is_some_and(|host| host.state == HostState::Pending);
+    let is_pending = report.now.as_ref().is_some_and(|host| host.accept_command().is_some());
     let is_here = |place| match place {
         ButtonPlace::Host { .. } => true,
         ButtonPlace::Pending { .. } => is_pending,

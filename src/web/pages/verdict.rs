@@ -22,6 +22,8 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
         (true, false) => ("warn", "?"),
         (false, _) => ("bad", "✗"),
     };
+    let is_warned = !is_good && troubles.is_empty() && data.overview.problems.is_empty();
+    let (shown, warnings) = warnings.split_at_checked(usize::from(is_warned)).unwrap_or_default();
     let more = troubles.len().saturating_sub(1) + warnings.len();
     html! {
         div.verdict.(class) {
@@ -37,9 +39,10 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
                     p { "What to do: " (remedy(root.remedy)) }
                 }
             } @else if let Some(first) = data.overview.problems.first() {
-                p { (count(first.hosts)) " with " b { (Text(&first.advice.reason)) } ", such as " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
+                p { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
                 p { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
             }
+            @for warning in shown { p { (Text(&upper_first(warning))) } }
             @if !data.overview_is_fresh {
                 p { strong { "Older figures:" } " the current ones are not available, so what needs attention may have changed" }
             }
@@ -48,7 +51,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
             details.more data-key="more" {
                 summary { (count(more)) @if more == 1 { " more message" } @else { " more messages" } }
                 @for trouble in troubles.iter().skip(1) { p { (Text(&trouble.text)) ". What to do: " (remedy(trouble.remedy)) } }
-                @for warning in &warnings { p { strong { "Warning:" } " " (Text(warning)) } }
+                @for warning in warnings { p { strong { "Warning:" } " " (Text(warning)) } }
             }
         }
     }

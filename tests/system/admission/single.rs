@@ -219,3 +219,24 @@ async fn the_api_has_all_verbs_and_they_survive_a_kill() {
         "{audit}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_impostor_is_not_recommended_and_takes_no_record_with_it() {
+    let site = Site::new();
+    let process =
+        start(&site, &format!("{FLEET_LOGIN}\nadmission: {{new: anyone, evidence_within: 500ms}}")).await;
+    let real = site.servers("web", 1, showing(1, None)).await;
+    serve(&real).await;
+    eventually("it serves", || host(&process, "web1")["state"] == "serving").await;
+    let credential = host(&process, "web1")["credential"].clone();
+    assert!(credential["issued"].as_i64().unwrap() > 0);
+
+    let impostor = site.servers("web", 1, |_| {}).await;
+    is_pending(&process, "web1", "belongs to the machine").await;
+    let listed = command(&site, "hosts --state pending").await;
+    assert!(listed.out.contains("web1") && !listed.err.contains("accept"), "{listed:?}");
+    impostor.stop().await;
+    assert!(command(&site, "forget --cause pending --why impostor").await.out.contains("1 server forgotten"));
+    let after = host(&process, "web1");
+    assert_eq!((&after["state"], &after["credential"]), (&json!("serving"), &credential));
+}

@@ -59,7 +59,6 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
         .map(|(reason, hosts)| (reason.to_owned(), hosts));
     eventually("each has its reason", || problems(&process) == expected).await;
     let wide = shown(&site, "status", 160);
-    println!("{wide}");
     assert!(
         wide.starts_with("✗ 9 of 14 servers need attention  ")
             && wide.contains("\n  serving 5   retrying 9\n"),
@@ -67,13 +66,13 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     );
     for parts in [
         ["4  helper", ": no record in the asset database", "quartermaster helper test --identity new"],
-        ["3  expired_jwt", ": expired 20", "replace provisioning.jwt in the image"],
+        ["3  expired_jwt", "  old", "replace provisioning.jwt in the image"],
         ["2  wrong_token", ": Incorrect provision token", "make `token` equal"],
     ] {
         assert!(wide.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}\n{wide}");
     }
+    assert!(regex::Regex::new(r" old\d: expired 20\d\d-").unwrap().is_match(&wide), "{wide}");
     let narrow = shown(&site, "status", 80);
-    println!("{narrow}");
     assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
     assert!(narrow.contains("→ replace provisioning.jwt in the image\n"), "{narrow}");
     let coloured = on_terminal(Command::new(BINARY).args(["status", "--server", &site.broker.url()]), 80);

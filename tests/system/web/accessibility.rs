@@ -112,7 +112,11 @@ async fn everything_is_within_reach_of_the_keyboard() {
 #[actix::test]
 async fn an_admin_invites_accepts_and_removes_without_barriers() {
     let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
-    let (browsers, watched) = (browsers(), Watched::start_with("0", "admission: {new: invited}\n").await);
+    let (browsers, watched) = (
+        browsers(),
+        Watched::start_with("0", "admission: {new: invited, evidence_within: 1m}\nretry: {first: 5s}\n")
+            .await,
+    );
     let browser = Browser::start(browsers).await;
     browser.looks(360, 740, "dark").await;
     browser.go(&watched.page("/login")).await;
@@ -133,8 +137,14 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.go(&watched.page("/hosts/node2.example.net")).await;
     browser.until("form.controls", "to the machine SHA256:").await;
     assert_eq!(browser.barriers(&axe).await, [""; 0]);
+    assert_eq!(
+        browser.value("document.documentElement.scrollWidth").await,
+        json!(360),
+        "keys wrap on a phone"
+    );
     browser.enter("#why", "it is ours").await;
     browser.click("button[name=accept]").await;
+    browser.until(".notice.good", "now belongs to this machine").await;
     eventually("it serves", || fleet.stats().provisioned == 2).await;
     browser.go(&watched.page("/hosts/node1.example.net")).await;
     browser.until("#now", "role=<b>web").await;

@@ -121,13 +121,14 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
     let title = browser.driver.title().await.unwrap();
     assert!(title.starts_with("Working · "), "{title}");
 
-    // The helper's output can be expanded, and stays expanded after an update.
-    browser.click("#failures summary").await;
-    browser.until("#failures pre", "HTTP 404 in 12 ms").await;
+    // A server's facts can be expanded, and stay expanded after an update.
+    browser.click("#failures a.host").await;
+    browser.until("#history pre", "HTTP 404 in 12 ms").await;
+    browser.click("#now summary").await;
     browser.value("document.activeElement.blur()").await;
-    browser.value("(document.querySelector('#failures pre').id = 'old')").await;
-    let fresh = "document.querySelector('#failures pre') && document.querySelector('#failures pre').id !== 'old' \
-                 && document.querySelector('#failures details').open";
+    browser.value("(document.querySelector('#now .pairs').id = 'old')").await;
+    let fresh =
+        "document.querySelector('#now .pairs').id !== 'old' && document.querySelector('#now details').open";
     let mut unfolded = false;
     for _ in 0..600 {
         unfolded = browser.value(fresh).await == json!(true);
@@ -144,8 +145,8 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
     browser.until(".found", "1 server").await;
     browser.click("table.hosts a.host").await;
     browser.until("h1", "node3.example.net").await;
-    browser.until(".attempt", "failed").await;
-    browser.until(".attempt", "helper").await;
+    browser.until("#history .attempt", "failed").await;
+    browser.until("#history .attempt", "helper").await;
     let seen = browser.text("main").await;
     assert!(seen.contains("Retrying") && seen.contains(REFUSED) && !seen.contains("Retry now"), "{seen}");
 

@@ -146,12 +146,12 @@ fn an_invalid_expression_is_explained_without_a_value() {
         ("${server.identity ? 1 : 2}", "expected true or false"),
         ("${server.facts.os < 3}", "expected a number"),
         ("${try()}", "`try` needs an argument"),
-        ("${try(server.gone, other.x)}", "there is no `other`; known: server, helper, steps"),
-        ("${var.x}", "there is no `var`; known: server, helper, steps"),
+        ("${try(server.gone, other.x)}", "there is no `other`; known: server, machine, helper, steps"),
+        ("${var.x}", "there is no `var`; known: server, machine, helper, steps"),
         ("${upper(server.identity)}", "the function `upper` is not supported"),
         ("${1 + 2}", "the operator `+` is not supported"),
         ("${-server.facts.cpus}", "the operator `-` is not supported"),
-        ("${[for x in server.facts.tags : x]}", "there is no `for`; known: server, helper, steps"),
+        ("${[for x in server.facts.tags : x]}", "there is no `for`; known: server, machine, helper, steps"),
         ("${server.facts.tags.*}", "the operator `*` is not supported"),
         ("${server.facts.tags[*]}", "an index must be a number or a name in quotes"),
         ("${server.facts.tags[server.facts.cpus]}", "an index must be a number or a name in quotes"),
@@ -210,8 +210,10 @@ fn every_invalid_text_is_reported_with_its_path() {
         complaints.iter().map(ToString::to_string).collect()
     };
     let found = StepTemplate::read(&json(r#"{"a":["${x.y}"],"b":{"c":"${1 - 2}"}}"#)).unwrap_err();
-    let expected =
-        ["`a[0]`: there is no `x`; known: server, helper, steps", "`b.c`: the operator `-` is not supported"];
+    let expected = [
+        "`a[0]`: there is no `x`; known: server, machine, helper, steps",
+        "`b.c`: the operator `-` is not supported",
+    ];
     assert_eq!(told(found), expected);
     let template = StepTemplate::read(&json(r#"{"a":["${server.x}"],"b":{"c":"${helper.x}"}}"#)).unwrap();
     let expected = ["`a[0]`: `server.x`: it does not exist", "`b.c`: `helper.x`: it does not exist"];

@@ -100,7 +100,7 @@ pub(crate) fn read_scenario(file: &Path, name: Option<&str>) -> Result<Scenario,
     let reported = faults.report(file, &RunSecrets::default());
     if scenario.is_none() && is_yaml(file) {
         return Err(StepsError::Input(format!(
-            "{} is not an HCL file: for YAML, see `quartermaster steps --help`",
+            "{} is not an HCL file: use `quartermaster steps` for YAML",
             file.display()
         )));
     }
