@@ -39,8 +39,8 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
                     p { "What to do: " (remedy(root.remedy)) }
                 }
             } @else if let Some(first) = data.overview.problems.first() {
-                p { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
-                p { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
+                p.frequent { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
+                p.frequent { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
             }
             @for warning in shown { p { (Text(&upper_first(warning))) } }
             @if !data.overview_is_fresh {
