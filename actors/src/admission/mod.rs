@@ -1,7 +1,7 @@
 //! A name belongs to one machine. See docs/admission.md.
 //!
 //! `verdict.rs` decides whether a machine gets a name, `store.rs` keeps the bindings and invitations, and `orders.rs` has what
-//! operators do with them. A cycle asks twice: [`Admissions::examine`] before its helper runs, and [`Admissions::admit`] before it
+//! operators do with them. A cycle asks twice: `Admissions::examine` before its helper runs, and `Admissions::admit` before it
 //! issues a credential. So a machine that the helper turns down binds no name and uses no invitation.
 
 mod orders;
@@ -63,7 +63,7 @@ const fn as_invitation(value: Option<&AdmissionValue>) -> Option<&Invitation> {
 }
 
 impl Admissions {
-    /// Continues with what the journal has. The owner has to run [`Self::run`].
+    /// Continues with what the journal has. The owner has to run `Self::run`.
     pub fn new(
         settings: AdmissionSettings,
         bucket: Option<AdmissionBucket>,
