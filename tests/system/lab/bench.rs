@@ -210,3 +210,14 @@ fn a_provisioner_that_cannot_know_its_files_is_refused() {
     let told = String::from_utf8(output.stderr).unwrap();
     assert!(told.contains("--against: {choria_config} is missing"), "{told}");
 }
+
+#[test]
+fn the_settings_of_init_are_measured_with_a_proven_revision() {
+    let line = "--network init --helper exec --staging fleet --proven --servers 6 --runs 1";
+    measured(&line.split(' ').collect::<Vec<_>>(), |_, report| {
+        let run = &report["runs"][0];
+        // The servers that have proven the revision don't count.
+        assert_eq!([&run["provisioned"], &run["duplicate_configures"]], [6, 0], "{report}");
+        assert!(run["serving_s"].as_f64().unwrap() > run["elapsed_s"].as_f64().unwrap(), "{report}");
+    });
+}
