@@ -80,10 +80,7 @@ async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after
     let totals = fleet.wait_until_all_provisioned(FLEET_PATIENCE).await;
     let totals = totals.unwrap_or_else(|error| panic!("{error}\n{}", process.log()));
     assert_eq!(totals.configures, totals.servers + lost.len() as u64);
-    eventually("all are confirmed", || {
-        process.metric("quartermaster_hosts_confirmed_total") == totals.servers
-    })
-    .await;
+    eventually("all are confirmed", || process.fleet("serving") == totals.servers).await;
     let status = process.status();
     assert!(
         status["run_state"]["paused"].is_null() && status["rollout"]["limit"].as_u64() > Some(5),

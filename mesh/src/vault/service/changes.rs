@@ -119,6 +119,7 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
             service.changed.notified().await;
             continue;
         }
+        service.lease_is_old.notify_one();
         for (change, Announcement { subject, payload }) in unsent {
             let stored = async { jetstream.publish(subject.clone(), payload.into()).await?.await };
             let stored = tokio::time::timeout(CONFIRM_LIMIT, stored.map_err(|error| error.to_string())).await;

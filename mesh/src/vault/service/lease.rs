@@ -10,7 +10,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use quartermaster_runtime::text::causes;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::operations::VaultService;
 use crate::bus::entries::publish;
@@ -100,7 +100,9 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
         if let Some(metrics) = &service.metrics {
             metrics.standby.set((*service.role.borrow() == VaultRole::Standby).into());
         }
-        sleep(if *service.role.borrow() == VaultRole::Starting { HEARTBEAT / 5 } else { HEARTBEAT }).await;
+        let pause = if *service.role.borrow() == VaultRole::Starting { HEARTBEAT / 5 } else { HEARTBEAT };
+        // If this vault ended before it has told of a change, a standby with the old secrets would take over.
+        let _ = timeout(pause, service.lease_is_old.notified()).await;
     }
 }
 

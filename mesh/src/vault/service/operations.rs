@@ -29,6 +29,8 @@ pub(in crate::vault) struct VaultService {
     pub(super) metrics: Option<VaultMetrics>,
     /// Signals that there may be changes to announce.
     pub(super) changed: Notify,
+    /// Signals that the lease no longer describes the secrets.
+    pub(super) lease_is_old: Notify,
     /// The revision of the known assignments; `None` until all are loaded.
     pub(super) assigned: watch::Sender<Option<u64>>,
     /// The external store did not respond to the last check.
@@ -67,6 +69,7 @@ impl VaultService {
             external,
             metrics,
             changed: Notify::new(),
+            lease_is_old: Notify::new(),
             assigned: watch::Sender::new(None),
             is_unavailable: AtomicBool::new(false),
             is_restored: AtomicBool::new(false),
