@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quartermaster_actors::admission::{
-    Admissions, Invitation, InvitationView, Labels, OrderError, new_invitation,
+    Admissions, InvitationView, Labels, NameInvitation, OrderError, new_invitation,
 };
 use quartermaster_actors::fleet::ForgetOutcome;
 use quartermaster_proto::choria::Identity;
@@ -216,13 +216,13 @@ async fn invite(
             (Some(file), digest)
         }
     };
-    let invitation = Invitation {
+    let invitation = NameInvitation {
         pattern,
         uses: uses.unwrap_or(1),
         expires: quartermaster_runtime::clock::now().seconds().saturating_add(seconds),
         labels: labels(&texts)?,
         by: reason.who,
-        ..Invitation::default()
+        ..NameInvitation::default()
     };
     let admissions = operator.admissions()?;
     // Each instance would make a secret of its own.

@@ -39,7 +39,7 @@ pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
 pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
-pub(crate) use self::verdict::{TroubleKind, Verdict};
+pub(crate) use self::verdict::{FleetVerdict, TroubleKind, servers};
 pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, run_for_cluster};
 
 /// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few seconds; the watchdog waits

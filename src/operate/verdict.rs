@@ -25,12 +25,12 @@ pub struct Trouble {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct FleetVerdict {
     pub is_good: bool,
     pub headline: String,
     /// The root cause comes first.
     pub troubles: Vec<Trouble>,
-    /// Those that `troubles` doesn't have. Any that make the verdict bad come first.
+    /// The warnings of the instances, without those that `troubles` repeats. Mere advice comes last.
     pub warnings: Vec<String>,
 }
 
@@ -41,11 +41,12 @@ fn is_advice(warning: &str) -> bool {
         .any(|words| warning.contains(words))
 }
 
-fn servers(count: usize) -> String {
+/// `1 server`, or `3 servers`.
+pub fn servers(count: usize) -> String {
     if count == 1 { "1 server".to_owned() } else { format!("{count} servers") }
 }
 
-impl Verdict {
+impl FleetVerdict {
     /// `overview` is that of all these instances. `silent` are those whose servers it lacks, because they did not answer.
     pub fn new(instances: &[&StatusReport], overview: &FleetOverview, silent: &[String]) -> Self {
         let (mut troubles, mut warnings) = (Vec::new(), Vec::new());
@@ -155,8 +156,9 @@ mod tests {
 
     #[test]
     fn counts_alone_make_the_verdict_bad() {
-        let is_good =
-            |counts| Verdict::new(&[], &FleetOverview { counts, ..FleetOverview::default() }, &[]).is_good;
+        let is_good = |counts| {
+            FleetVerdict::new(&[], &FleetOverview { counts, ..FleetOverview::default() }, &[]).is_good
+        };
         assert!(is_good(Counts { serving: 9, absent: 1, ..Counts::default() }));
         assert!(!is_good(Counts { serving: 9, retrying: 1, ..Counts::default() }));
         assert!(!is_good(Counts { absent: 9, ..Counts::default() }));

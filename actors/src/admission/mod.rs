@@ -12,9 +12,9 @@ mod tests;
 mod verdict;
 
 pub use orders::{InvitationView, OrderError, new_invitation};
-pub use settings::{AdmissionSettings, EVIDENCE_WITHIN, MachineKeys, NewNames};
+pub use settings::{AdmissionSettings, EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
 pub use store::{AdmissionBucket, BucketError};
-pub use verdict::{Applicant, Invitation, Labels, NameBinding, PendingReason};
+pub use verdict::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey};
@@ -58,7 +58,7 @@ fn as_binding(value: Option<&AdmissionValue>) -> NameBinding {
     if let Some(AdmissionValue::Name(binding)) = value { binding.clone() } else { NameBinding::default() }
 }
 
-const fn as_invitation(value: Option<&AdmissionValue>) -> Option<&Invitation> {
+const fn as_invitation(value: Option<&AdmissionValue>) -> Option<&NameInvitation> {
     if let Some(AdmissionValue::Invitation(invitation)) = value { Some(invitation) } else { None }
 }
 
@@ -132,7 +132,7 @@ impl Admissions {
             let count = |value: Option<&AdmissionValue>| {
                 let invitation = as_invitation(value).ok_or(PendingReason::UnknownInvitation)?;
                 invitation.check(&applicant.name, self.store.now())?;
-                let counted = Invitation { used: invitation.used + 1, ..invitation.clone() };
+                let counted = NameInvitation { used: invitation.used + 1, ..invitation.clone() };
                 Ok::<_, NotAdmitted>(Some(AdmissionValue::Invitation(counted)))
             };
             let _alone = self.counting.lock().await;

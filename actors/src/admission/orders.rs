@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
 use super::store::{AdmissionValue, BucketError, INVITATION};
-use super::verdict::{Invitation, Labels, NameBinding};
+use super::verdict::{Labels, NameBinding, NameInvitation};
 use super::{Admissions, MAX_ENTRIES, as_binding, as_invitation, invitation_key, name_key};
 
 /// How long a machine has to come after `accept --without-key`, in seconds.
@@ -46,8 +46,8 @@ pub struct InvitationView {
 }
 
 impl InvitationView {
-    fn new(digest: &str, invitation: &Invitation) -> Self {
-        let Invitation { pattern, uses, used, expires, labels, by, .. } = invitation.clone();
+    fn new(digest: &str, invitation: &NameInvitation) -> Self {
+        let NameInvitation { pattern, uses, used, expires, labels, by, .. } = invitation.clone();
         Self { id: digest.chars().take(ID_LENGTH).collect(), name: pattern, uses, used, expires, labels, by }
     }
 }
@@ -64,7 +64,7 @@ impl Admissions {
     pub async fn invite(
         &self,
         digest: &InvitationDigest,
-        new: Invitation,
+        new: NameInvitation,
     ) -> Result<InvitationView, OrderError> {
         if self.store.len() >= MAX_ENTRIES {
             return Err(OrderError::Full);
@@ -103,7 +103,7 @@ impl Admissions {
         let Some(key) = found else { return Ok(None) };
         let cancel = |value: Option<&AdmissionValue>| {
             Ok(as_invitation(value)
-                .map(|old| AdmissionValue::Invitation(Invitation { is_cancelled: true, ..old.clone() })))
+                .map(|old| AdmissionValue::Invitation(NameInvitation { is_cancelled: true, ..old.clone() })))
         };
         self.store.change(&key, cancel).await.map(Some)
     }

@@ -13,7 +13,7 @@ choices! {
 
 choices! {
     /// Whether a new name needs evidence.
-    pub enum MachineKeys { "required" => Required, "optional" => Optional }
+    pub enum EvidenceRequirement { "required" => Required, "optional" => Optional }
 }
 
 section! {
@@ -22,7 +22,7 @@ section! {
         /// Who gets a new name: a machine with an invitation, or any machine. Others are `pending` until `accept`.
         new: NewNames = NewNames::Invited, example "invited";
         /// With `optional` and `new: anyone`, a machine without evidence gets a new name too, which then stays unbound.
-        machine_keys: MachineKeys = MachineKeys::Required, example "required";
+        machine_keys: EvidenceRequirement = EvidenceRequirement::Required, example "required";
         /// How long a cycle waits for the evidence of its machine.
         evidence_within: Duration = EVIDENCE_WITHIN, in Duration::from_millis(100)..=Duration::from_mins(1), example "5s";
         /// How many machines with new names are listed as `pending`. Further ones are refused without being listed.

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
-use super::verdict::{Invitation, NameBinding};
+use super::verdict::{NameBinding, NameInvitation};
 use crate::journal::JournalHandle;
 use crate::link::{BucketSpec, CasFault, CasKey, KvSeen, LinkHandle, watch_rebuilding};
 use crate::metrics::Recorder;
@@ -49,7 +49,7 @@ const STRETCHING: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub(super) enum AdmissionValue {
     Name(NameBinding),
-    Invitation(Invitation),
+    Invitation(NameInvitation),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

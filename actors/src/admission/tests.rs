@@ -49,14 +49,14 @@ async fn gets_name(admissions: &Admissions, applicant: &Applicant) -> bool {
 async fn invite(admissions: &Admissions, uses: u32) -> InvitationDigest {
     let (_, digest) = new_invitation();
     let invitation =
-        Invitation { pattern: "web*".to_owned(), uses, expires: START + 60, ..Invitation::default() };
+        NameInvitation { pattern: "web*".to_owned(), uses, expires: START + 60, ..NameInvitation::default() };
     admissions.invite(&digest, invitation).await.unwrap();
     digest
 }
 
 #[tokio::test]
 async fn new_names_follow_both_settings() {
-    use {MachineKeys::*, NewNames::*};
+    use {EvidenceRequirement::*, NewNames::*};
     // With neither, with evidence, with an invitation, and with both.
     for (new, machine_keys, expected) in [
         (Invited, Required, [false, false, false, true]),

@@ -7,7 +7,7 @@ use quartermaster_proto::choria::evidence::{EvidenceError, InvitationDigest, Mac
 use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{AdmissionSettings, MachineKeys, NewNames};
+use super::settings::{AdmissionSettings, EvidenceRequirement, NewNames};
 
 pub type Labels = BTreeMap<String, String>;
 
@@ -27,7 +27,7 @@ pub struct NameBinding {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Invitation {
+pub struct NameInvitation {
     /// The names for which it is valid; `*` stands for any text.
     pub pattern: String,
     pub uses: u32,
@@ -36,7 +36,7 @@ pub struct Invitation {
     pub labels: Labels,
     /// Who has created it.
     pub by: String,
-    /// An operator has taken it back.
+    /// An operator has run `uninvite`.
     pub is_cancelled: bool,
 }
 
@@ -94,7 +94,7 @@ impl PendingReason {
     }
 }
 
-impl Invitation {
+impl NameInvitation {
     pub(super) fn check(&self, name: &Identity, now: i64) -> Result<(), PendingReason> {
         match self {
             Self { is_cancelled: true, .. } => Err(PendingReason::Cancelled),
@@ -112,7 +112,7 @@ impl Applicant {
         &self,
         settings: &AdmissionSettings,
         binding: &NameBinding,
-        invitation: Option<&Invitation>,
+        invitation: Option<&NameInvitation>,
         now: i64,
     ) -> Result<AdmittedAs, PendingReason> {
         let is_open = settings.new == NewNames::Anyone;
@@ -123,7 +123,7 @@ impl Applicant {
             (None, _) if (self.is_called && binding.is_called) || now < binding.open_until => {
                 Ok(AdmittedAs::Permitted)
             }
-            (None, Err(_)) if is_open && settings.machine_keys == MachineKeys::Optional => {
+            (None, Err(_)) if is_open && settings.machine_keys == EvidenceRequirement::Optional => {
                 Ok(AdmittedAs::Permitted)
             }
             (None, Err(error)) => Err(PendingReason::NoEvidence(error.clone())),

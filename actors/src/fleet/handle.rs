@@ -9,7 +9,7 @@ use quartermaster_runtime::supervise::{AskError, SendRefused, Slot};
 use tokio::sync::watch;
 
 use super::{
-    FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView, MachineView,
+    BindingView, FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView,
     RetriedHosts, now,
 };
 use crate::discovery::{SeenHost, SeenPort};
@@ -97,7 +97,7 @@ impl FleetHandle {
     }
 
     /// Asks the machine with this name again if it is pending, and returns what it has shown.
-    pub async fn retry_pending(&self, identity: Identity) -> Result<Option<MachineView>, AskError> {
+    pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
         self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
     }
 

@@ -19,8 +19,8 @@ pub use handle::FleetHandle;
 pub(crate) use roster::{Admission, AfterCycle, RosterEntry, RosterEvent, SightingOutcome};
 pub use roster::{Departure, RetryPolicy, Roster, RosterSettings, ServerState, Sighting, Standing};
 pub use view::{
-    Advice, CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage, HostQuery,
-    HostView, MachineView, OldestWaiting, Problem, RetriedHosts, SlowestStep,
+    Advice, BindingView, CANNOT_CONFIRM, FailureGroup, FailureView, FleetOverview, ForgetOutcome, HostPage,
+    HostQuery, HostView, OldestWaiting, Problem, RetriedHosts, SlowestStep,
 };
 
 use std::collections::HashMap;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use quartermaster_kit::time::whole_ms;
-use quartermaster_proto::choria::identity::Identity;
 
 use super::{Advice, FleetKeeper, Problem};
 use crate::model::{FailureReason, HostState};
@@ -19,21 +18,23 @@ impl FleetKeeper {
 
     fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {
         let roster = self.roster();
-        // The example is the server that has had the problem longest, so that it doesn't change with each attempt.
-        let mut groups: BTreeMap<FailureReason, (usize, (Instant, &Identity, &str))> = BTreeMap::new();
+        let mut groups: BTreeMap<FailureReason, Vec<_>> = BTreeMap::new();
         for (host, entry) in roster.entries() {
-            let Some(failure) = entry.problem() else { continue };
-            let own = (failure.since, host, failure.error.as_str());
-            let (hosts, first) = groups.entry(failure.reason()).or_insert((0, own));
-            (*hosts, *first) = (*hosts + 1, own.min(*first));
+            if let Some(failure) = entry.problem() {
+                groups.entry(failure.reason()).or_default().push((host, failure));
+            }
         }
-        let problem = |(reason, (hosts, (since, host, error))): (_, (_, (_, &Identity, _)))| Problem {
-            hosts,
-            since_ms: whole_ms(now.saturating_duration_since(since)),
-            example: host.clone(),
-            advice: Advice::new(reason, error, host),
-        };
-        groups.into_iter().map(problem).collect()
+        let problems = groups.into_iter().filter_map(|(reason, hosts)| {
+            // The example is the server that has had the problem longest, so that it doesn't change with each attempt.
+            let (host, failure) = *hosts.iter().min_by_key(|(host, failure)| (failure.since, *host))?;
+            Some(Problem {
+                hosts: hosts.len(),
+                since_ms: whole_ms(now.saturating_duration_since(failure.since)),
+                example: host.clone(),
+                advice: Advice::new(reason, &failure.error, host),
+            })
+        });
+        problems.collect()
     }
 
     /// An instance that can't see running servers can't tell whether the unconfirmed ones have a problem.

@@ -10,8 +10,8 @@ use quartermaster_providers::steps::{Ledger, LedgerRecord};
 
 use super::recorded::shown_state;
 use super::{
-    Advice, CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview, ForgetOutcome,
-    HostPage, HostQuery, HostView, MachineView, OldestWaiting, RetriedHosts, Roster, RosterEntry,
+    Advice, BindingView, CANNOT_CONFIRM, Departure, FailureGroup, FailureView, FleetKeeper, FleetOverview,
+    ForgetOutcome, HostPage, HostQuery, HostView, OldestWaiting, RetriedHosts, Roster, RosterEntry,
     ServerState, SlowestStep, now,
 };
 use crate::admission::NameBinding;
@@ -60,7 +60,7 @@ impl FleetKeeper {
             machine: self.records().admissions().map(|admissions| {
                 let NameBinding { key, labels, .. } = admissions.binding(identity);
                 let pending_key = entry.refusal().and(entry.shown_key.as_ref()).map(ToString::to_string);
-                MachineView { key: key.map(|key| key.to_string()), labels, pending_key }
+                BindingView { key: key.map(|key| key.to_string()), labels, pending_key }
             }),
             failure: entry.last_failure().map(|failure| FailureView {
                 cause: failure.cause.to_string(),
@@ -237,7 +237,7 @@ impl FleetKeeper {
         &mut self,
         identity: &Identity,
         ctx: &mut Context<Self>,
-    ) -> Option<MachineView> {
+    ) -> Option<BindingView> {
         self.roster().get(identity)?.refusal()?;
         let machine = self.roster().get(identity).and_then(|entry| self.view(identity, entry, now()).machine);
         self.retry(identity, ctx);
@@ -264,7 +264,7 @@ impl FleetKeeper {
     /// machine has the name of a running server, the record of that server stays.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
         let has_problem = self.roster().get(identity).is_some_and(|entry| entry.problem().is_some());
-        let is_double = has_problem
+        let name_is_serving = has_problem
             && self.records().record(identity).is_some_and(|record| record.state == HostState::Serving);
         let (mut outcome, ended) = self.roster().forget(identity);
         if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
@@ -272,7 +272,7 @@ impl FleetKeeper {
         }
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.cycles;
-            let had_credential = !is_double && context.rollout.forget(identity);
+            let had_credential = !name_is_serving && context.rollout.forget(identity);
             if context.journal.forget(identity) || had_credential {
                 outcome = ForgetOutcome::Forgotten;
             }

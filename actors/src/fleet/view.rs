@@ -177,12 +177,12 @@ pub struct HostView {
     pub credential: Option<CredentialView>,
     /// The machine behind the name. Null without a section `admission`.
     #[serde(default)]
-    pub machine: Option<MachineView>,
+    pub machine: Option<BindingView>,
 }
 
 /// The machine behind a name. Keys are fingerprints of SSH host keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MachineView {
+pub struct BindingView {
     /// Key of the machine to which the name belongs. Null if the name is not bound.
     pub key: Option<String>,
     /// Labels of the invitation with which the name was admitted.

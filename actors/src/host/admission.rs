@@ -56,7 +56,7 @@ impl Cycle {
                 if pause > FIRST_PAUSE {
                     self.report(CycleEvent::Answered);
                 }
-                let is_called = self.context.rollout.has_called(&self.identity);
+                let is_called = self.context.rollout.is_called_back(&self.identity);
                 return Ok(Applicant {
                     name: self.identity.clone(),
                     key,

@@ -34,7 +34,7 @@ impl Rollout {
     }
 
     /// Whether we have called this server back, and it has not come into service since.
-    pub(crate) fn has_called(&self, host: &Identity) -> bool {
+    pub(crate) fn is_called_back(&self, host: &Identity) -> bool {
         let has_failed = |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stranded();
         self.expects(host) || self.lock().records.get(host).is_some_and(has_failed)
     }

@@ -15,6 +15,7 @@ use super::{admission, hosts, status};
 use crate::operate::compat::json::with_exit;
 use crate::operate::{
     ChangeReport, ConfigReply, HostReport, HostsReport, InvitationsReport, StatusReply, retry_summary,
+    servers,
 };
 
 /// All replies as one JSON object, for scripts.
@@ -104,10 +105,6 @@ fn escaped(value: &Value) -> Value {
         Value::Object(fields) => fields.iter().map(|(name, value)| (name.clone(), escaped(value))).collect(),
         other => other.clone(),
     }
-}
-
-pub(super) fn servers(count: usize) -> String {
-    if count == 1 { "1 server".to_owned() } else { format!("{count} servers") }
 }
 
 /// Says how many hosts a page leaves out, or that it is empty. `None` for other responses.

@@ -7,8 +7,8 @@ use quartermaster_runtime::clock::{now, rfc3339};
 use quartermaster_runtime::page;
 
 use super::ask::InstanceReplies;
-use super::show::{each, readable, servers, span};
-use crate::operate::{StatusReply, StatusReport, Verdict, counts_of};
+use super::show::{each, readable, span};
+use crate::operate::{FleetVerdict, StatusReply, StatusReport, counts_of, servers};
 
 pub(super) fn text(replies: &InstanceReplies) -> String {
     let Some(terminal) = Terminal::of_stdout() else {
@@ -29,7 +29,7 @@ fn screen(all: &[StatusReply], silent: &[String]) -> Screen {
     let instances: Vec<_> = all.iter().map(|one| &one.status).collect();
     let busy = all.iter().filter(|one| one.overview.is_none()).map(|one| one.status.instance.clone());
     let verdict =
-        Verdict::new(&instances, &overview, &busy.chain(silent.iter().cloned()).collect::<Vec<_>>());
+        FleetVerdict::new(&instances, &overview, &busy.chain(silent.iter().cloned()).collect::<Vec<_>>());
     let others = HostState::ALL
         .into_iter()
         .filter(|state| *state != HostState::Serving && overview.counts.of(*state) > 0);

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::admission::Labels;
-use quartermaster_actors::fleet::MachineView;
+use quartermaster_actors::fleet::BindingView;
 use quartermaster_runtime::page::{Text, clock, count};
 
 use super::overview::facts;
@@ -14,7 +14,7 @@ fn labels(labels: &Labels) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn machine(machine: &MachineView) -> Markup {
+pub(super) fn machine(machine: &BindingView) -> Markup {
     let known = [
         ("machine key", Some(machine.key.clone().unwrap_or_else(|| "the name is not bound".to_owned()))),
         ("key of the pending machine", machine.pending_key.clone()),

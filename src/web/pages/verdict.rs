@@ -6,17 +6,17 @@ use quartermaster_actors::model::FailureReason;
 use quartermaster_runtime::page::{Text, count, in_url, span};
 
 use super::overview::{PageData, host_link, upper_first};
-use crate::operate::{TroubleKind, Verdict};
+use crate::operate::{FleetVerdict, TroubleKind};
 
-pub(super) fn verdict(data: &PageData) -> Verdict {
+pub(super) fn verdict(data: &PageData) -> FleetVerdict {
     let mut overview = data.overview.clone();
     overview.counts = data.status.fleet.counts;
-    Verdict::new(&[&data.status], &overview, &[])
+    FleetVerdict::new(&[&data.status], &overview, &[])
 }
 
 /// The verdict with its root cause. All other messages are folded.
 pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
-    let Verdict { is_good, headline, troubles, warnings } = verdict(data);
+    let FleetVerdict { is_good, headline, troubles, warnings } = verdict(data);
     let (class, mark) = match (is_good, data.overview_is_fresh) {
         (true, true) => ("good", "✓"),
         (true, false) => ("warn", "?"),

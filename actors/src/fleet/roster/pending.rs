@@ -1,4 +1,5 @@
-//! Machines that were not admitted. Anybody with provisioning.jwt can be any number of them, so they take little room and time.
+//! Machines that were not admitted. Anybody with provisioning.jwt can invent any number of them, so their number is limited and they
+//! are asked last.
 
 use std::time::Instant;
 
