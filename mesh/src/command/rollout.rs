@@ -59,9 +59,12 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
     let operator = site_args.operator().await?;
     let store = &operator.store;
+    if !matches!(command, Status { .. }) {
+        operator.catch_up().await?;
+    }
+    warn_without_service(&operator).await;
     // The service may not have noticed a secret that was just set. It retries if this fails.
     let _ = start_staged_secrets(&operator.connections, store).await;
-    warn_without_service(&operator).await;
     match command {
         Status { module: Some(module), id, watch, json } => {
             let snapshot = patiently(*watch, async || store.load().await).await?;

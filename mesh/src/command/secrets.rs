@@ -232,6 +232,7 @@ impl SocketArgs {
             return Err(MeshError::NoVault);
         };
         staged.retain(|secret| names.contains(&secret.name));
+        operator.catch_up().await?;
         let done = Declared { rollouts: start_rollouts(&operator, &staged).await?, ..Declared::default() };
         out.text(&describe(&done, true).0);
         if wait { follow_active(&operator, &done, [], false, out).await } else { Ok(Exit::Success) }

@@ -131,9 +131,12 @@ impl Service {
     }
 
     async fn renew(&self, RenewRequest { node, provider }: RenewRequest) -> Result<JoinReply, MeshError> {
-        if node.is_empty() {
-            // A command asks before it changes something. Its own reading then reports what is wrong.
-            let _ = self.store.load().await;
+        // A command asks before it changes something, and must wait until our copy is written back. It reports a lasting fault itself.
+        if node.is_empty()
+            && let Err(error) = self.store.load().await
+            && error.is_transient()
+        {
+            return Err(error);
         }
         let member = if is_host_name(&node) { self.member(&node).await?.0 } else { None };
         let Some(member) = member else { return Ok(JoinReply::Removed) };

@@ -34,7 +34,7 @@ use crate::wire::rollout::SignedText;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Head {
     declaration: SignedText,
-    /// When the head was last written, in milliseconds. It increases with every change.
+    /// When the state was last changed, in milliseconds. It increases with every change, but not when a copy is written back.
     changed: u64,
     /// When it was last written back into a broker that had lost it; the entries of all machines are then written again.
     restored: u64,

@@ -203,6 +203,7 @@ impl StateStore {
                 "the broker has lost the newest declaration, which is written back"
             );
             let kept = self.complete(head, declaration, revision, &latest).await?;
+            // Its age stays the same, so that a program with a newer copy still replaces it.
             let restored = serial_after(kept.restored());
             return self
                 .write(&Snapshot { revision, ..Snapshot::default() }, kept, |head| head.restored = restored)
@@ -301,7 +302,6 @@ impl StateStore {
         change: impl FnOnce(&mut Head),
     ) -> Result<Arc<Snapshot>, MeshError> {
         let Some(mut head) = after.head.take() else { return Err(MeshError::NotConverted) };
-        head.changed = serial_after(head.changed);
         change(&mut head);
         after = self.complete(head, after.declaration.clone(), 0, &after).await?;
         for (name, bytes) in after.parts().filter(|(name, _)| !before.has_part(&name.sha256)) {
@@ -353,7 +353,7 @@ impl StateStore {
             modules: names.collect(),
         };
         let declaration = SignedText::new(signer, purpose::DECLARE, &after.declaration);
-        let changed = before.head.as_ref().map_or(0, |head| head.changed);
+        let changed = serial_after(before.head.as_ref().map_or(0, |head| head.changed));
         // A declaration that starts from nothing must not look like one that machines have seen.
         let restored = if before.exists() { before.restored() } else { rand::random::<u32>().into() };
         after.head = Some(Head { declaration, changed, restored, rollouts });
@@ -377,7 +377,10 @@ impl StateStore {
             if rollouts == before.rollouts(module) {
                 return Ok(before);
             }
-            let insert = |head: &mut Head| drop(head.rollouts.insert(module.to_owned(), rollouts));
+            let insert = |head: &mut Head| {
+                head.changed = serial_after(head.changed);
+                head.rollouts.insert(module.to_owned(), rollouts);
+            };
             match self.write(&before, Snapshot::clone(&before), insert).await {
                 Err(MeshError::Changed(_)) => {}
                 written => return written,

@@ -149,6 +149,32 @@ async fn an_older_copy_waits_for_serve_after_a_total_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_older_copy_does_not_undo_a_rollback() {
+    let mut team = Team::running("").await;
+    team.write_app(
+        "site",
+        "${config:title}",
+        serde_json::json!({"max_parallel": 1, "min_healthy_time": "0s"}),
+    );
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    let machine = team.machines("web1", "first").await;
+    team.ok("config set @web app title second --wait").await;
+    team.copy_keys("other");
+    team.ok("config list --site other").await;
+    team.ok("rollout undo app").await;
+    Fleet::all_have(&machine, "first").await;
+
+    team.kill("");
+    team.sh("rm -rf mesh/broker");
+    team.start_brokers();
+    team.until("config list --site other").await;
+    team.start("serve", "serve --state-dir serve");
+    team.ok("config set @web app other x --now --site other").await;
+    assert_eq!(team.ok("config get @web app title --raw --site other").await, "first");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     let mut team = Team::running("").await;
     team.write_app("site", "${config:title}", Value::Null);
