@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_actors::admission::{AdmissionSettings, Admissions};
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::rollout::{Rollout, RolloutSettings};
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::Identity;
 use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -38,5 +41,28 @@ fn dates_losses_and_pause_are_kept() {
             assert_eq!(json!(stranded), json!(["node2.example.net", "node4.example.net"]), "{release}");
             assert!(rollout.is_braked(), "{release}");
         }
+    }
+}
+
+#[test]
+fn bindings_invitations_and_facts_are_kept() {
+    let sample = samples::unpack("next", "admission");
+    let seen = |name: &str| {
+        let output = std::fs::read(sample.path().join(format!("admission/seen/{name}.json"))).unwrap();
+        serde_json::from_slice::<Value>(&output).unwrap()["answers"][0].clone()
+    };
+    let invitations = seen("invitations")["invitations"].clone();
+    let now = WallClock::from_seconds(invitations[0]["expires"].as_i64().unwrap() - 60);
+    let folder = sample.path().join("admission/state");
+    let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
+    let (settings, recorder) = (AdmissionSettings::default(), Recorder::new("test").unwrap());
+    let admissions = Admissions::new(settings, None, journal.clone(), recorder, Arc::new(move || now));
+    assert_eq!(json!(admissions.invitations()), invitations);
+    for name in ["node1", "node2"] {
+        let (host, seen) = (Identity::parse(&format!("{name}.example.net")).unwrap(), seen(name));
+        let (binding, machine) = (admissions.binding(&host), &seen["now"]["machine"]);
+        assert!(binding.key.is_some() && seen["details"].is_object(), "{name}");
+        assert_eq!(json!([binding.key, binding.labels]), json!([machine["key"], machine["labels"]]));
+        assert_eq!(json!(journal.details(&host)), seen["details"]);
     }
 }

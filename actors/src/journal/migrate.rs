@@ -3,6 +3,7 @@
 //! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A file that both have used
 //! has rows of both formats, so each row is recognized by its shape. A row of neither shape stays as it is.
 //! Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
+//! Format 4 adds the bindings of names. No row changes, but a version that would ignore them must not open the file.
 //!
 //! A copy of the file is converted and then renamed, so a crash leaves either the old journal or the complete new one.
 

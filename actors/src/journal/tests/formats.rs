@@ -56,10 +56,10 @@ fn attempt(cycle: u64, ending: &str) -> Value {
 }
 
 #[test]
-fn new_journal_has_format_3() {
+fn new_journal_has_format_4() {
     let home = tempfile::tempdir().unwrap();
     drop(open(home.path()));
-    assert_eq!(stored_format(home.path()), 3);
+    assert_eq!(stored_format(home.path()), 4);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn every_old_ending_is_converted() {
             .iter()
             .all(|attempt| attempt.cause.as_deref() == Some("undo") && attempt.steps[0].step == "undo")
     );
-    assert_eq!(stored_format(home.path()), 3);
+    assert_eq!(stored_format(home.path()), 4);
 }
 
 #[test]
@@ -198,12 +198,12 @@ fn check_refused(folder: &Path, words: &str) {
 
 #[test]
 fn newer_journal_is_refused_and_untouched() {
-    check_refused(folder(4, |_| {}).path(), "it has format 4, and this version writes format 3");
+    check_refused(folder(5, |_| {}).path(), "it has format 5, and this version writes format 4");
 }
 
 #[test]
 fn newer_journal_is_untouched_after_a_crash() {
-    let (home, crashed) = (folder(4, |_| {}), folder(3, |_| {}));
+    let (home, crashed) = (folder(5, |_| {}), folder(4, |_| {}));
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(STEPS).unwrap().insert(("web1", 0), "{}").unwrap();
@@ -211,7 +211,7 @@ fn newer_journal_is_untouched_after_a_crash() {
     // A copy of an open database needs a repair.
     std::fs::copy(home.path().join(FILE), crashed.path().join(FILE)).unwrap();
     assert!(redb::ReadOnlyDatabase::open(crashed.path().join(FILE)).is_err());
-    check_refused(crashed.path(), "format 4");
+    check_refused(crashed.path(), "format 5");
 }
 
 #[test]
