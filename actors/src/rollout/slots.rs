@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
+use futures::future::join_all;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::Identity;
 use tokio::sync::oneshot;
@@ -23,6 +24,8 @@ const POLL_IDLE: Duration = Duration::from_secs(1);
 /// The shortest time between two rounds while this many slots are in use.
 const MANY_SLOTS: usize = 256;
 const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
+/// Number of slots that are requested from the governor without waiting for its replies.
+const SLOTS_AT_ONCE: usize = 64;
 /// During a pause, the helper is asked again for one server this often, because it may name a new revision.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
 /// The same while a probe is due, which needs a new decision.
@@ -269,19 +272,32 @@ impl Rollout {
             (used, last) = (state.records.slots().len().max(usage.messages), usage.last_seq);
         }
         let mut clearances = self.sort_out_requests();
-        while let Some((request, is_probe)) = self.next_request(&mut clearances, used) {
-            if let Some(shared) = shared {
-                let taken = shared.take_slot(&request.host, last).await;
-                if taken != Ok(true) {
-                    self.lock().waiting.push_front(request);
-                    self.slots_changed.notify_one();
-                    return taken.map(drop);
+        loop {
+            let next = |ahead| self.next_request(&mut clearances, used + ahead);
+            let batch: Vec<_> = (0..SLOTS_AT_ONCE).map_while(next).collect();
+            // Each request names the number before its own, so it only succeeds if no more slots were taken than we have counted.
+            let take = async |((request, _), last): (&(SlotRequest, bool), u64)| match shared {
+                Some(shared) => shared.take_slot(&request.host, last).await,
+                None => Ok(true),
+            };
+            let results = join_all(batch.iter().zip(last..).map(take)).await;
+            let (state, mut refused) = (&mut *self.lock(), Vec::new());
+            for ((request, is_probe), taken) in batch.into_iter().zip(&results) {
+                (used, last) = (used + 1, last + 1);
+                if *taken == Ok(true) {
+                    self.grant(state, request, Some(StagingSlot { number: last, resumes: 0 }), is_probe);
+                } else {
+                    refused.push(request);
                 }
             }
-            (used, last) = (used + 1, last + 1);
-            self.grant(&mut self.lock(), request, Some(StagingSlot { number: last, resumes: 0 }), is_probe);
+            if !refused.is_empty() {
+                refused.into_iter().rev().for_each(|request| state.waiting.push_front(request));
+                self.slots_changed.notify_one();
+            } else if !results.is_empty() {
+                continue;
+            }
+            return results.into_iter().try_for_each(|taken| taken.map(drop));
         }
-        Ok(())
     }
 
     /// Frees the slots that no server holds, whoever took them, and counts the others.
