@@ -81,6 +81,10 @@ async fn a_bad_configuration_reaches_only_the_canary_servers_and_all_serve_after
     let totals = totals.unwrap_or_else(|error| panic!("{error}\n{}", process.log()));
     assert_eq!(totals.configures, totals.servers + lost.len() as u64);
     eventually("all are confirmed", || process.fleet("serving") == totals.servers).await;
+    quartermaster_testkit::wait::eventually_equals(totals.servers, || async {
+        process.metric("quartermaster_hosts_confirmed_total")
+    })
+    .await;
     let status = process.status();
     assert!(
         status["run_state"]["paused"].is_null() && status["rollout"]["limit"].as_u64() > Some(5),

@@ -85,3 +85,21 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
         }
     });
 }
+
+/// Its name may not be bound yet, so only the call shows that it is ours.
+#[test]
+fn a_server_counts_as_called_back_until_it_serves_again() {
+    simulate(async {
+        let site = Site::renewing(1);
+        let (rollout, name) = (site.rollout(), host(0));
+        assert!(!rollout.is_called_back(&name));
+        site.world().broken = Some("web");
+        site.world().clock_jump = 364 * DAY;
+        sleep(10 * MINUTE).await;
+        assert_eq!((site.world().configured.len(), rollout.state(&name)), (1, Some(HostState::Unconfirmed)));
+        assert!(rollout.is_called_back(&name));
+        site.world().broken = None;
+        site.provision(0..1, MINUTE).await;
+        assert_eq!((rollout.state(&name), rollout.is_called_back(&name)), (Some(HostState::Serving), false));
+    });
+}
