@@ -117,18 +117,15 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         }),
         overseer: overseer.clone(),
         warnings: Arc::new(move || {
-            let open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
             let unsaved = journal.as_ref().is_some_and(|journal| !journal.is_durable());
             let unsaved = unsaved.then_some("the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`");
             let broken = rules.as_ref().and_then(|rules| rules.warning());
             let unfit = replies.warning(quartermaster_runtime::clock::now().seconds());
-            open.then_some(OPEN_TO_ALL)
-                .into_iter()
-                .chain(unsaved)
-                .map(str::to_owned)
-                .chain(broken)
-                .chain(unfit)
-                .collect()
+            unsaved.map(str::to_owned).into_iter().chain(broken).chain(unfit).collect()
+        }),
+        advice: Arc::new(move || {
+            let is_open = service.as_ref().is_some_and(|service| service.snapshot().open_to_all);
+            is_open.then(|| OPEN_TO_ALL.to_owned()).into_iter().collect()
         }),
         audit: Audit::new(config.state_dir.as_deref(), audit_publisher(config, &parts.service.link)),
         started: Instant::now(),

@@ -68,8 +68,10 @@ pub struct Operator {
     pub peers: Option<Arc<Peers>>,
     /// The supervisor, for the state of every actor and its heartbeat.
     pub overseer: OverseerHandle,
-    /// Returns current warnings for the operator.
+    /// Returns what is wrong now.
     pub warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// Returns what an operator should improve, although nothing is wrong now.
+    pub advice: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     pub audit: Audit,
     pub started: Instant,
     /// Serializes changes, so that a report only shows the effect of its own change.
@@ -101,7 +103,7 @@ impl Operator {
     /// The complete status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
         let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
-        let cluster = cluster();
+        let (cluster, advice) = (cluster(), [(self.advice)(), rollout.advice()].concat());
         StatusReport {
             instance: self.instance.clone(),
             site: self.site.clone(),
@@ -113,8 +115,10 @@ impl Operator {
                 warnings(),
                 rollout.warnings(),
                 self.peers.iter().filter_map(|peers| peers.warning()).collect(),
+                advice.clone(),
             ]
             .concat(),
+            advice,
             rollout: rollout.view(),
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),

@@ -100,6 +100,9 @@ pub struct StatusReport {
     pub ready: ReadyView,
     /// Problems that an operator should fix, although the instance works. Empty if there are none.
     pub warnings: Vec<String>,
+    /// Those of `warnings` that only give advice or early notice. Any other one means that something is wrong now.
+    #[serde(default)]
+    pub advice: Vec<String>,
     /// Whether the instance is working, paused, on standby or draining.
     pub run_state: RunStateView,
     /// Connection to the broker.

@@ -39,6 +39,7 @@ pub fn parts(overseer: OverseerHandle) -> Operator {
         peers: None,
         overseer,
         warnings: Arc::new(Vec::new),
+        advice: Arc::new(Vec::new),
         audit: Audit::new(None, None),
         started: Instant::now(),
         change_lock: tokio::sync::Mutex::default(),

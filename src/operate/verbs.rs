@@ -217,6 +217,9 @@ pub struct StatusReply {
     /// Longest waiting host, slowest step, and failures by cause. Null if the responsible part of the instance does not
     /// respond.
     pub overview: Option<FleetOverview>,
+    /// Status of the other instances that have answered. Only in the HTTP API of a cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<StatusReport>,
 }
 
 /// Configuration of an instance.
@@ -288,7 +291,7 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
     for group in overview.iter_mut().flat_map(|overview| &mut overview.failures) {
         without_output(&mut group.example);
     }
-    Ok(StatusReply { status: operator.status(), overview })
+    Ok(StatusReply { status: operator.status(), overview, others: Vec::new() })
 }
 
 async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {

@@ -12,6 +12,7 @@ pub enum TroubleKind {
     NotConnected,
     NotReady,
     Paused,
+    NoLeader,
     Silent,
     Stranded,
     Renewal,
@@ -34,13 +35,6 @@ pub struct FleetVerdict {
     pub warnings: Vec<String>,
 }
 
-/// Whether a warning only gives advice or notice. Any other one means that something is wrong now.
-fn is_advice(warning: &str) -> bool {
-    ["everybody who can reach the broker", "only knows its own part", "cannot ask the others", " expires in "]
-        .iter()
-        .any(|words| warning.contains(words))
-}
-
 /// `1 server`, or `3 servers`.
 pub fn servers(count: usize) -> String {
     if count == 1 { "1 server".to_owned() } else { format!("{count} servers") }
@@ -50,8 +44,9 @@ impl FleetVerdict {
     /// `overview` is that of all these instances. `silent` are those whose servers it lacks, because they did not answer.
     pub fn new(instances: &[&StatusReport], overview: &FleetOverview, silent: &[String]) -> Self {
         let (mut troubles, mut warnings) = (Vec::new(), Vec::new());
+        let is_all_paused = instances.iter().all(|status| status.run_state.paused.is_some());
         for status in instances {
-            for trouble in troubles_of(status) {
+            for trouble in troubles_of(status, is_all_paused) {
                 troubles.extend((!troubles.contains(&trouble)).then_some(trouble));
             }
         }
@@ -60,6 +55,17 @@ impl FleetVerdict {
             text: format!("The figures of {name} are missing, because it did not answer in time"),
             remedy: "on its machine: systemctl status quartermaster",
         }));
+        let lacks_leader = |status: &&StatusReport| {
+            status.election.is_some() && !status.run_state.leading && status.ready.leader.is_none()
+        };
+        if !instances.is_empty() && instances.iter().all(lacks_leader) {
+            troubles.push(Trouble {
+                kind: TroubleKind::NoLeader,
+                text: "No instance leads, so no server is provisioned. A takeover can take a minute"
+                    .to_owned(),
+                remedy: "if it lasts: quartermaster check --connect",
+            });
+        }
         troubles.sort_by_key(|trouble| trouble.kind);
         for warning in instances.iter().flat_map(|status| &status.warnings) {
             let is_known =
@@ -70,7 +76,8 @@ impl FleetVerdict {
         // Instances that are busy, or of an earlier release, only report counts.
         let Counts { retrying, failed, pending, absent, unconfirmed: unseen, .. } = overview.counts;
         let failing = retrying + failed + pending;
-        warnings.sort_by_key(|warning| is_advice(warning));
+        let is_advice = |warning: &String| instances.iter().any(|status| status.advice.contains(warning));
+        warnings.sort_by_key(is_advice);
         let has_fault = warnings.first().is_some_and(|warning| !is_advice(warning));
         let bad = overview.problems.iter().map(|problem| problem.hosts).sum::<usize>().max(failing);
         let of_servers = (bad > 0).then(|| {
@@ -84,6 +91,7 @@ impl FleetVerdict {
             TroubleKind::NotConnected => "the broker is not connected",
             TroubleKind::NotReady => "an instance is not ready",
             TroubleKind::Paused => "provisioning is paused",
+            TroubleKind::NoLeader => "no instance leads",
             TroubleKind::Silent => "an instance does not answer",
             TroubleKind::Stranded => "servers are stranded",
             TroubleKind::Renewal => "renewal is late or held",
@@ -103,7 +111,7 @@ impl FleetVerdict {
             (None, None) => format!("{}, and none needs attention", servers(all)),
         };
         Self {
-            is_good: root.is_none() && bad == 0 && !has_fault && (absent < all || all == 0),
+            is_good: root.is_none() && bad == 0 && !has_fault && absent <= all / 2,
             headline,
             troubles,
             warnings,
@@ -111,7 +119,7 @@ impl FleetVerdict {
     }
 }
 
-fn troubles_of(status: &StatusReport) -> Vec<Trouble> {
+fn troubles_of(status: &StatusReport, is_all_paused: bool) -> Vec<Trouble> {
     let StatusReport { instance, rollout, .. } = status;
     let kind = if status.link.connected { TroubleKind::NotReady } else { TroubleKind::NotConnected };
     let not_ready = |reason: &String| {
@@ -125,7 +133,8 @@ fn troubles_of(status: &StatusReport) -> Vec<Trouble> {
     let mut troubles: Vec<_> = status.ready.reasons.iter().map(not_ready).collect();
     let mut add = |kind, text, remedy| troubles.push(Trouble { kind, text, remedy });
     if let Some(pause) = &status.run_state.paused {
-        let text = format!("Paused by {} since {}: {}", pause.who, rfc3339(pause.since), pause.why);
+        let what = if is_all_paused { "Paused".to_owned() } else { format!("{instance} is paused") };
+        let text = format!("{what} by {} since {}: {}", pause.who, rfc3339(pause.since), pause.why);
         add(TroubleKind::Paused, text, "when the cause is gone: quartermaster resume --why REASON");
     }
     let (stranded, overdue) = (rollout.credentials.stranded, rollout.credentials.overdue);
@@ -152,7 +161,24 @@ fn troubles_of(status: &StatusReport) -> Vec<Trouble> {
 
 #[cfg(test)]
 mod tests {
+    use quartermaster_actors::link::LinkState;
+    use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
+
     use super::*;
+    use crate::operate::report::{ElectionView, PauseView};
+    use crate::operate::{Operator, tests};
+
+    /// The status of an instance with which all is right.
+    fn working() -> StatusReport {
+        let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), std::sync::Arc::new(|_| {}));
+        let state = LinkState::Connected { server: "b:4222".into(), server_name: "b".into(), max_payload: 1 };
+        let link = std::sync::Arc::new(move || tests::link(state.clone()));
+        Operator { link, ..tests::parts(overseer) }.status()
+    }
+
+    fn judge(instances: &[&StatusReport]) -> FleetVerdict {
+        FleetVerdict::new(instances, &FleetOverview::default(), &[])
+    }
 
     #[test]
     fn counts_alone_make_the_verdict_bad() {
@@ -162,5 +188,35 @@ mod tests {
         assert!(is_good(Counts { serving: 9, absent: 1, ..Counts::default() }));
         assert!(!is_good(Counts { serving: 9, retrying: 1, ..Counts::default() }));
         assert!(!is_good(Counts { absent: 9, ..Counts::default() }));
+        assert!(!is_good(Counts { serving: 4, absent: 5, ..Counts::default() }));
+    }
+
+    #[actix::test]
+    async fn only_advice_leaves_the_verdict_good() {
+        let warnings = vec!["the rules say: the lease expires in May".to_owned()];
+        let faulty = StatusReport { warnings: warnings.clone(), ..working() };
+        assert!(!judge(&[&faulty]).is_good);
+        assert!(judge(&[&StatusReport { advice: warnings, ..faulty }]).is_good);
+    }
+
+    #[actix::test]
+    async fn standbys_need_a_leader() {
+        let election =
+            Some(ElectionView { state: "candidate".to_owned(), campaigns: 1, leader: None, trouble: None });
+        let leader = StatusReport { election, ..working() };
+        let mut standby = leader.clone();
+        standby.run_state.leading = false;
+        assert_eq!(judge(&[&standby]).headline, "no instance leads");
+        assert!(!judge(&[&standby, &standby]).is_good && judge(&[&standby, &leader]).is_good);
+    }
+
+    #[actix::test]
+    async fn a_single_paused_instance_is_named() {
+        let mut paused = StatusReport { instance: "prov2".to_owned(), ..working() };
+        paused.run_state.paused =
+            Some(PauseView { who: "ann".to_owned(), why: "the move".to_owned(), since: 0 });
+        let since = "by ann since 1970-01-01T00:00:00Z: the move";
+        assert_eq!(judge(&[&working(), &paused]).troubles[0].text, format!("prov2 is paused {since}"));
+        assert_eq!(judge(&[&paused]).troubles[0].text, format!("Paused {since}"));
     }
 }

@@ -83,13 +83,13 @@ impl ClusterRequest {
 
     async fn status(&self) -> Result<StatusReply, OperateError> {
         let others: Vec<StatusReply> = self.others("status").await;
-        let StatusReply { mut status, mut overview } = self.own().await?;
+        let StatusReply { mut status, mut overview, .. } = self.own().await?;
         status.fleet.own = Some(status.fleet.counts);
         status.fleet.counts.join(&counts_of(&others));
         if let Some(overview) = &mut overview {
             join(overview, &others);
         }
-        Ok(StatusReply { status, overview })
+        Ok(StatusReply { status, overview, others: others.into_iter().map(|other| other.status).collect() })
     }
 
     async fn overview(&self) -> Result<FleetOverview, OperateError> {

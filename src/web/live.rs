@@ -25,7 +25,7 @@ use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
 use super::{WebSite, lock, pages};
-use crate::operate::compat;
+use crate::operate::{OperateError, StatusReply, StatusReport, compat};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
@@ -44,9 +44,11 @@ struct LiveFrame {
     admin: Vec<(&'static str, Arc<str>)>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct LastOverview {
     view: FleetOverview,
+    /// The other instances of a cluster, whose servers it includes.
+    others: Vec<StatusReport>,
     updated: Option<Instant>,
 }
 
@@ -73,12 +75,14 @@ impl WebSite {
     /// Collects everything that the pages show. Waits for the fleet's overview for a limited time, and for nothing else.
     pub(crate) async fn page_data(&self) -> PageData {
         let fresh = self.refresh_overview().await;
-        let (mut status, overview) = (self.state.operator.status(), lock(&self.live.overview).view.clone());
+        let mut status = self.state.operator.status();
+        let LastOverview { view: overview, others, .. } = lock(&self.live.overview).clone();
         if fresh && self.state.operator.peers.is_some() {
             status.fleet.counts = overview.counts;
         }
         PageData {
             status,
+            others,
             rate: lock(&self.live.rates).now(),
             overview,
             overview_is_fresh: fresh,
@@ -91,9 +95,9 @@ impl WebSite {
         if lock(&self.live.overview).updated.is_some_and(|updated| updated.elapsed() < OVERVIEW_MAX_AGE) {
             return true;
         }
-        match tokio::time::timeout(OVERVIEW_LIMIT, self.state.ask("overview", &())).await {
-            Ok(Ok(view)) => {
-                *lock(&self.live.overview) = LastOverview { view, updated: Some(Instant::now()) };
+        match tokio::time::timeout(OVERVIEW_LIMIT, self.ask_overview()).await {
+            Ok(Ok((view, others))) => {
+                *lock(&self.live.overview) = LastOverview { view, others, updated: Some(Instant::now()) };
                 true
             }
             Ok(Err(error)) => {
@@ -102,6 +106,14 @@ impl WebSite {
             }
             Err(_) => false,
         }
+    }
+
+    async fn ask_overview(&self) -> Result<(FleetOverview, Vec<StatusReport>), OperateError> {
+        if self.state.operator.peers.is_none() {
+            return Ok((self.state.ask("overview", &()).await?, Vec::new()));
+        }
+        let StatusReply { overview, others, .. } = self.state.ask("status", &()).await?;
+        Ok((overview.ok_or(OperateError::Busy)?, others))
     }
 
     fn sample(&self) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster::operate::compat::json::extend_response;
-use quartermaster_actors::fleet::{RetryPolicy, Roster, RosterSettings, ServerState};
+use quartermaster_actors::fleet::{FleetOverview, RetryPolicy, Roster, RosterSettings, ServerState};
 use quartermaster_actors::host::Resume;
 use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::metrics::Recorder;
@@ -275,4 +275,15 @@ fn old_counts_match_first_release() {
             assert_eq!(&new.pointer(counts).unwrap()[name], count, "{counts}/{name}");
         }
     }
+}
+
+#[test]
+fn failures_of_an_earlier_instance_get_reasons() {
+    let old: FleetOverview =
+        serde_json::from_value(Sample::of("313d80b9").seen("status")["overview"].clone()).unwrap();
+    let mut all = FleetOverview { counts: old.counts, ..FleetOverview::default() };
+    all.join(old);
+    let mut reasons: Vec<_> = all.problems.iter().map(|one| (&*one.advice.reason, one.hosts)).collect();
+    reasons.sort_unstable();
+    assert_eq!(reasons, [("helper", 1), ("step_unknown", 1), ("undo", 1)]);
 }

@@ -284,7 +284,11 @@ pub struct FleetOverview {
 
 impl FleetOverview {
     /// Adds what needs attention on another instance. The counts must include that instance already.
-    pub fn join(&mut self, other: Self) {
+    pub fn join(&mut self, mut other: Self) {
+        // Earlier releases report no problems.
+        if other.problems.is_empty() {
+            other.problems = other.failures.iter().map(FailureGroup::problem).collect();
+        }
         let oldest = self.oldest_waiting.take().into_iter().chain(other.oldest_waiting);
         self.oldest_waiting = oldest.max_by_key(|oldest| oldest.waited_ms);
         let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
@@ -330,6 +334,15 @@ pub struct FailureGroup {
     pub since_ms: u64,
     /// Host that started to fail with this cause most recently.
     pub example: HostView,
+}
+
+impl FailureGroup {
+    fn problem(&self) -> Problem {
+        let HostView { identity, failure, .. } = &self.example;
+        let error = failure.as_ref().map_or("", |failure| &failure.error);
+        let advice = Advice::new(FailureReason::of(&self.cause, error), error, identity);
+        Problem { hosts: self.hosts, since_ms: self.since_ms, example: identity.clone(), advice }
+    }
 }
 
 /// Host that has waited longest in the queue.

@@ -23,6 +23,10 @@ pub(super) fn is_stranded(record: &ServerRecord, now: i64) -> bool {
     record.phase().is_stranded() || (has_expired && record.phase() != RecordPhase::Absent)
 }
 
+fn span(seconds: i64) -> String {
+    rounded(Duration::from_secs(seconds.unsigned_abs()))
+}
+
 impl Rollout {
     pub fn view(&self) -> RolloutView {
         let (digest, staging) = (self.digest(), &self.settings.staging);
@@ -185,9 +189,6 @@ impl Rollout {
                     .to_owned(),
             );
         }
-        if view.is_partial {
-            warnings.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
-        }
         if !self.settings.staging.has_brake() && self.settings.staging.enabled {
             warnings.extend(self.applied_brake(&state, &digest).map(|(_, finding)| {
                 format!("{finding}. With a section `staging`, this would pause provisioning")
@@ -215,29 +216,45 @@ impl Rollout {
             warnings
                 .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
         }
+        if state.records.schedule.signer_expires.is_some_and(|expires| expires <= self.now()) {
+            warnings.push(
+                "`jwt_signing_token` has expired, and so have all tokens that it signed: renew it".to_owned(),
+            );
+        }
+        let expired = self.lifetimes(&state).into_iter().filter(|(_, left)| *left <= 0);
+        warnings.extend(expired.map(|(what, left)| format!("{what} expired {} ago: replace it", span(left))));
+        warnings
+    }
+
+    /// What an operator should know or do soon, although nothing is wrong now.
+    pub fn advice(&self) -> Vec<String> {
+        let (state, mut advice) = (self.lock(), Vec::new());
+        if self.settings.is_partial {
+            advice.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
+        }
         let schedule = &state.records.schedule;
         let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.now()));
-        match left.filter(|left| Some(*left) < schedule.token_validity) {
-            Some(..=0) => warnings.push("`jwt_signing_token` has expired, and so have all tokens that it signed: renew it".to_owned()),
-            Some(left) => warnings.push(format!(
+        advice.extend(left.filter(|left| *left > 0 && Some(*left) < schedule.token_validity).map(|left| {
+            format!(
                 "`jwt_signing_token` expires in {}, and all new server tokens expire with it: renew it, or shorten \
                  `server_jwt_validity`",
-                rounded(Duration::from_secs(left.unsigned_abs()))
-            )),
-            None => {}
-        }
-        let ca = schedule.ca.map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires));
+                span(left)
+            )
+        }));
+        let expiring = self.lifetimes(&state).into_iter().filter(|(_, left)| (1..WARN_BEFORE).contains(left));
+        advice.extend(expiring.map(|(what, left)| format!("{what} expires in {}: replace it", span(left))));
+        advice
+    }
+
+    /// The instance's logins and the helper's CA, each with the seconds until it expires.
+    fn lifetimes(&self, state: &RolloutState) -> Vec<(String, i64)> {
+        let ca = state
+            .records
+            .schedule
+            .ca
+            .map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires));
         let logins = state.logins.iter().map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires));
-        for (what, expires) in logins.chain(ca) {
-            let left = expires.saturating_sub(self.now());
-            let time = rounded(Duration::from_secs(left.unsigned_abs()));
-            match left {
-                ..=0 => warnings.push(format!("{what} expired {time} ago: replace it")),
-                1..WARN_BEFORE => warnings.push(format!("{what} expires in {time}: replace it")),
-                _ => {}
-            }
-        }
-        warnings
+        logins.chain(ca).map(|(what, expires)| (what, expires.saturating_sub(self.now()))).collect()
     }
 
     /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back need them.

@@ -119,7 +119,7 @@ fn by_state(count: impl Fn(HostState) -> usize) -> String {
     format!("servers: {}", if states.is_empty() { "none".to_owned() } else { states.join(", ") })
 }
 
-fn status(StatusReply { status, overview }: &StatusReply) -> String {
+fn status(StatusReply { status, overview, .. }: &StatusReply) -> String {
     let (instance, fleet, counts) = (&status.instance, &status.fleet, &status.fleet.counts);
     let broker = match &status.link.server {
         Some(server) => format!("connected to {server}"),

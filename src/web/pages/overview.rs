@@ -63,6 +63,8 @@ pub(super) fn upper_first(text: &str) -> String {
 #[derive(Debug, Clone)]
 pub(crate) struct PageData {
     pub status: StatusReport,
+    /// The other instances of a cluster.
+    pub others: Vec<StatusReport>,
     pub rate: Rate,
     pub overview: FleetOverview,
     /// False if `overview` is outdated, because the fleet didn't respond in time.

@@ -11,7 +11,8 @@ use crate::operate::{FleetVerdict, TroubleKind};
 pub(super) fn verdict(data: &PageData) -> FleetVerdict {
     let mut overview = data.overview.clone();
     overview.counts = data.status.fleet.counts;
-    FleetVerdict::new(&[&data.status], &overview, &[])
+    let instances: Vec<_> = std::iter::once(&data.status).chain(&data.others).collect();
+    FleetVerdict::new(&instances, &overview, &[])
 }
 
 /// The verdict with its root cause. All other messages are folded.
@@ -33,7 +34,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
                 @if root.kind == TroubleKind::Paused && !data.status.rollout.not_serving.is_empty() {
                     p { "Not serving:" @for host in &data.status.rollout.not_serving { " " (host_link(host)) } }
                 }
-                @if admin && root.kind == TroubleKind::Paused {
+                @if admin && root.kind == TroubleKind::Paused && data.status.run_state.paused.is_some() {
                     p { button.primary name="do" value="resume" { "Resume" } }
                 } @else {
                     p { "What to do: " (remedy(root.remedy)) }

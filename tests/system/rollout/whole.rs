@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use super::staging::FLEET_LOGIN;
 use crate::cluster::shared::{share, site};
 use crate::cluster::site::{Member, members};
+use crate::control::site::{by, client, good};
 use crate::support::eventually;
 use crate::support::site::Site;
 
@@ -138,4 +139,15 @@ async fn silent_instance_is_named() {
         !status["warnings"].to_string().contains("may be missing") && status["fleet"]["retrying"] == 12
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn page_knows_that_another_instance_is_paused() {
+    let (site, dir) = site();
+    let mut members = members(&site, &dir, 2, &format!("cluster: {{mode: shared}}\n{FLEET_LOGIN}"));
+    share(&mut members).await;
+    let shows = |text: &str| members[0].process.as_ref().unwrap().get("/").unwrap().1.contains(text);
+    eventually("all is right", || shows("✓")).await;
+    good(&client(&site).await, "quartermaster.pause.p2.example.net", by("ann", "the move")).await;
+    eventually("the verdict is bad", || shows("✗") && shows("p2.example.net is paused by ann")).await;
 }
