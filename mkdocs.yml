@@ -64,8 +64,6 @@ nav:
       - limits.md
       - reference/mesh.md
       - reference/modules.md
-      - reference/provider-protocol.md
-      - reference/records.md
       - scenarios.md
       - reference/earlier-releases.md
   - 'Development':
@@ -74,6 +72,10 @@ nav:
       - development/benchmarks.md
       - development/faults.md
       - development/protocols.md
+      - development/provider-protocol.md
+      - development/storage.md
+      - development/mesh.md
+      - development/compatibility.md
   - The project:
       - SECURITY.md
       - ARCHITECTURE.md

@@ -4,6 +4,7 @@
 
 mod configuration;
 mod faults;
+mod log;
 mod metrics;
 mod protocols;
 

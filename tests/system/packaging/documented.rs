@@ -1,39 +1,8 @@
-//! Checks that docs/reference/log.md explains the log lines of all events, and that links in the documentation work.
+//! Checks that links in the documentation work.
 
 use std::path::Path;
 
 use super::shipped::{REPOSITORY, unpacked};
-
-fn page() -> String {
-    std::fs::read_to_string(Path::new(REPOSITORY).join("docs/reference/log.md")).unwrap()
-}
-
-/// The messages of all events that the recorder logs, read from its source code. Variable parts are in capitals, like on
-/// the page.
-fn logged() -> Vec<String> {
-    let event = regex::Regex::new(r#"log_event!\(\s*self,[^;]*;\s*"((?:[^"\\]|\\.)*)""#).unwrap();
-    let variable = regex::Regex::new(r"\{(\w+)\}").unwrap();
-    let folder = Path::new(REPOSITORY).join("actors/src/metrics");
-    let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
-    let mut messages = Vec::new();
-    for file in files {
-        let code = std::fs::read_to_string(file).unwrap();
-        messages.extend(event.captures_iter(&code).map(|found| {
-            let upper = |found: &regex::Captures<'_>| found[1].to_uppercase();
-            variable.replace_all(&found[1], upper).into_owned()
-        }));
-    }
-    messages
-}
-
-#[test]
-fn every_log_line_of_an_event_is_explained() {
-    let logged = logged();
-    assert!(logged.len() > 50, "{logged:#?}");
-    let page = page();
-    let missing: Vec<_> = logged.iter().filter(|line| !page.contains(&format!("`{line}`"))).collect();
-    assert!(missing.is_empty(), "docs/reference/log.md does not explain {missing:#?}");
-}
 
 /// The anchor of a heading.
 fn anchor(heading: &str) -> String {
