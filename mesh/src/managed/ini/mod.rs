@@ -23,7 +23,7 @@ pub(super) struct IniSyntax {
     dialect: Dialect,
     /// The plan says only `ini`. Values are then compared and copied as they are written, with their comments.
     is_plain: bool,
-    /// See [`FileClaims::is_changed`].
+    /// This is the first merge, or [`FileClaims::is_changed`].
     is_changed: bool,
 }
 
@@ -326,6 +326,13 @@ impl Syntax for IniSyntax {
         let Some(last) = nodes.last().filter(|last| last.form != NodeForm::Implicit) else {
             return Ok(Vec::new());
         };
+        // Its value was written for a dialect that can no longer be assumed, and goes on in the next line.
+        if let Some(unclear) = nodes
+            .iter()
+            .find(|node| text.span(whole_lines(text, node)).ends_with('\\') && node.form == NodeForm::Unclear)
+        {
+            return Err(ManagedError::Unclear { line: ours.at(unclear).line() });
+        }
         let pairs = nodes.iter().zip(old);
         let mut edits: Vec<SpanEdit> =
             pairs.map(|(node, (_, old))| SpanEdit::restore(whole_lines(text, node), old)).collect();
@@ -370,9 +377,8 @@ pub(super) fn merge(
     if matches!(format, Format::Ini | Format::Systemd) {
         check_repeated_sections(format, target, fragment)?;
     }
-    let run = |syntax| {
-        edit::merge(&IniSyntax { is_changed: before.is_changed, ..syntax }, target, fragment, before)
-    };
+    let is_changed = before.is_changed || before.keys.is_empty();
+    let run = |syntax| edit::merge(&IniSyntax { is_changed, ..syntax }, target, fragment, before);
     let can_read = |format: &Format| {
         let syntax = IniSyntax::guess(*format);
         syntax.check(fragment).is_ok() && syntax.read(MergeInput::Target, target).is_ok()

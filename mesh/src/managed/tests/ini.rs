@@ -118,3 +118,17 @@ fn lines_that_others_add_leave_nothing_of_ours_behind() {
         assert_eq!(text(&withdraw(&format.into(), "m", content.as_bytes(), &ours).unwrap()), expected);
     }
 }
+
+#[test]
+fn an_earlier_line_with_our_value_is_not_ours() {
+    check_steps(Format::Properties, "a=\na 1\n", &["a=\n"], "a=\na= \n");
+}
+
+#[test]
+fn a_continued_value_is_not_given_back_by_halves() {
+    let run = |target: &[u8], fragment: &str, ours: &FileClaims| {
+        merge(&Format::Ini.into(), "m", Some(target), fragment.as_bytes(), ours)
+    };
+    let first = run(b"! note\na=old\n", "a=x\\\n   b=2\n", &FileClaims::default()).unwrap();
+    assert!(matches!(run(&first.content, "flag \n", &first.ours), Err(ManagedError::Unclear { line: 2 })));
+}
