@@ -58,10 +58,9 @@ const INSERTIONS: &[&str] = &[
     "---\n",
 ];
 
-/// Where the libraries differ, as docs/differences.md lists: inside of brackets, a colon directly before `,`, `]` or `}` and
+/// Where the libraries differ, as docs/development/compatibility.md lists: inside of brackets, a colon directly before `,`, `]` or `}` and
 /// punctuation directly after a tag or anchor; and a key that looks like a number or a boolean.
-const DIFFERENCES: &str =
-    r"(?m):[,\]}]|[!&*][\w!]*[^\w\s!,\]]|![\w!]*[,\]]|(^|[\s,\[{])([-+.\d][\w.+-]*|(?i:y|n|no|on))\s*:(\s|$)";
+const DIFFERENCES: &str = r"(?m):[,\]}]|[!&*][\w!]*[^\w\s!,\]]|![\w!]*[,\]]|(^|[\s,\[{])([-+.\d][\w.+-]*|(?i:y|n|no|on))\s*:(\s|$)|,no\s*\}";
 
 fn mistyped(random: &mut StdRng) -> String {
     let mut text: String = (0..random.random_range(1..4)).map(|_| *ENTRIES.choose(random).unwrap()).collect();
@@ -104,7 +103,8 @@ fn compare(files: &[Vec<u8>]) -> usize {
         files.iter().zip(&answers).filter_map(|(file, answer)| Some((file, answer.get("value")?))).collect();
     let differing = read_by_go.iter().filter_map(|(file, go)| {
         let ours = read(file);
-        (ours.as_ref() != Ok(*go)).then(|| {
+        // Go ignores what follows a quoted text at the top. Neither takes that for a configuration.
+        (ours.as_ref() != Ok(*go) && !(go.is_string() && ours.is_err())).then(|| {
             format!("{}\n  Go: {go}\n  ours: {}", file.escape_ascii(), ours.unwrap_or_else(Value::from))
         })
     });
@@ -124,7 +124,8 @@ fn encodings_are_read_as_in_go() {
             marked.clone().into_bytes(),
         ]
     };
-    let files: Vec<Vec<u8>> = ENTRIES.iter().flat_map(forms).collect();
+    let apostrophes = r#"{a: "it\'s \\'ä\'", b: 'c\', d: e\'f}"#;
+    let files: Vec<Vec<u8>> = ENTRIES.iter().chain([&apostrophes]).flat_map(forms).collect();
     assert_eq!(compare(&files), files.len());
 }
 

@@ -78,7 +78,38 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
     Ok(())
 }
 
+/// Go's library also reads `\'` between double quotes. This replaces it by `\a`, a bell, which has the same length. Returns `None`
+/// if there is no such escape, or the text has bells of its own.
+fn with_bells_for_apostrophes(text: &str) -> Option<String> {
+    const MAX_ESCAPES: usize = 100;
+    let first_error = |text: &str| {
+        let mut parser = libyaml_safer::Parser::new();
+        parser.set_input(text.as_bytes());
+        loop {
+            match catch_unwind(AssertUnwindSafe(|| parser.parse())).ok()? {
+                Ok(event) if matches!(event.data, EventData::StreamEnd) => return None,
+                Ok(_) => {}
+                Err(error) => return usize::try_from(error.problem_mark()?.index).ok(),
+            }
+        }
+    };
+    let has_bells = ["\\a", "\\x07", "\\u0007", "\\U00000007"].iter().any(|bell| text.contains(bell));
+    if has_bells || text.len() > super::LARGE_TEXT || !text.contains("\\'") {
+        return None;
+    }
+    let mut changed = text.to_owned();
+    for _ in 0..MAX_ESCAPES {
+        let Some(at) = first_error(&changed).filter(|at| changed.get(*at..at + 2) == Some("\\'")) else {
+            break;
+        };
+        changed.replace_range(at..at + 2, "\\a");
+    }
+    (changed != text).then_some(changed)
+}
+
 pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(), YamlError> {
+    let with_bells = with_bells_for_apostrophes(text);
+    let text = with_bells.as_deref().unwrap_or(text);
     let number = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
     let place = |start: Mark, end: Mark| TextPosition {
         line: number(start.line).saturating_add(1),
@@ -111,7 +142,7 @@ pub(super) fn read_leniently(text: &str, tree: &mut TreeBuilder<'_>) -> Result<(
             EventData::MappingStart { anchor, .. } => YamlEvent::Map { anchor },
             EventData::SequenceEnd | EventData::MappingEnd => YamlEvent::End,
             EventData::Scalar { anchor, tag, value, style, .. } => YamlEvent::Scalar {
-                text: value,
+                text: if with_bells.is_some() { value.replace('\u{7}', "'") } else { value },
                 is_plain: style == libyaml_safer::ScalarStyle::Plain,
                 tag,
                 anchor,
