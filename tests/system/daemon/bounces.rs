@@ -69,7 +69,13 @@ async fn a_broker_that_is_bounced_again_and_again_leaves_nothing_behind() {
         // Compare with the values after the first restart, because some resources are created a moment after connecting.
         let first = *before.get_or_insert_with(|| settled(&site));
         eventually_within(patience, "we hold what we held", || at_broker(&site) == first).await;
-        held.push((process.files(), process.resident() >> 20));
+        // Requests and helpers open files for a moment. A leak would stay.
+        let mut files = process.files();
+        for _ in 0..5 {
+            tokio::time::sleep(Duration::from_millis(40)).await;
+            files = files.min(process.files());
+        }
+        held.push((files, process.resident() >> 20));
     }
     let files = || held.iter().map(|(files, _)| *files);
     println!(
