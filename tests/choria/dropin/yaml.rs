@@ -104,7 +104,8 @@ fn compare(files: &[Vec<u8>]) -> usize {
     let differing = read_by_go.iter().filter_map(|(file, go)| {
         let ours = read(file);
         // Go ignores what follows a quoted text at the top. Neither takes that for a configuration.
-        (ours.as_ref() != Ok(*go) && !(go.is_string() && ours.is_err())).then(|| {
+        let is_quoted_text = file.starts_with(b"\"") && go.is_string() && ours.is_err();
+        (ours.as_ref() != Ok(*go) && !is_quoted_text).then(|| {
             format!("{}\n  Go: {go}\n  ours: {}", file.escape_ascii(), ours.unwrap_or_else(Value::from))
         })
     });

@@ -23,7 +23,7 @@ pub(super) struct IniSyntax {
     dialect: Dialect,
     /// The plan says only `ini`. Values are then compared and copied as they are written, with their comments.
     is_plain: bool,
-    /// This is the first merge, or [`FileClaims::is_changed`].
+    /// The fragment is new, or differs from that of the last merge.
     is_changed: bool,
 }
 
@@ -326,7 +326,7 @@ impl Syntax for IniSyntax {
         let Some(last) = nodes.last().filter(|last| last.form != NodeForm::Implicit) else {
             return Ok(Vec::new());
         };
-        // Its value was written for a dialect that can no longer be assumed, and goes on in the next line.
+        // The value continues in the next line, but the dialect is unknown. Restoring only this line would leave the rest behind.
         if let Some(unclear) = nodes
             .iter()
             .find(|node| text.span(whole_lines(text, node)).ends_with('\\') && node.form == NodeForm::Unclear)

@@ -78,8 +78,8 @@ pub(super) fn read_strictly(text: &str, tree: &mut TreeBuilder<'_>) -> Result<()
     Ok(())
 }
 
-/// Go's library also reads `\'` between double quotes. This replaces it by `\a`, a bell, which has the same length. Returns `None`
-/// if there is no such escape, or the text has bells of its own.
+/// Go's library reads `\'` between double quotes as an apostrophe, but ours refuse it. This replaces it by `\a` (bell), which has
+/// the same length and so keeps all positions; the caller turns the bells back. Returns `None` if nothing was replaced.
 fn with_bells_for_apostrophes(text: &str) -> Option<String> {
     const MAX_ESCAPES: usize = 100;
     let first_error = |text: &str| {
@@ -93,6 +93,7 @@ fn with_bells_for_apostrophes(text: &str) -> Option<String> {
             }
         }
     };
+    // A real bell could not be told from ours.
     let has_bells = ["\\a", "\\x07", "\\u0007", "\\U00000007"].iter().any(|bell| text.contains(bell));
     if has_bells || text.len() > super::LARGE_TEXT || !text.contains("\\'") {
         return None;
