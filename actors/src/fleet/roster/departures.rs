@@ -47,7 +47,7 @@ impl Roster {
     pub(super) fn depart(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.succeed();
-            (entry.decision, entry.announced_return) = (None, None);
+            (entry.decision, entry.announced_return, entry.is_confirmed) = (None, None, false);
         }
         self.set_left(identity, how, began, now);
     }
@@ -88,11 +88,12 @@ impl Roster {
         self.events.push(RosterEvent::Released(identity.clone()));
     }
 
-    /// Handles a server that is known to serve. Returns the time since the start of its cycle, or `None` if that is still running
-    /// or nothing that this instance has sent explains it.
+    /// Handles a server that is known to serve. Returns the time since the start of its cycle, or `None` if that is still running,
+    /// if this was known, or if nothing that this instance has sent explains it.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
         let (must_undo, may_have_left) = (entry.must_undo(), entry.may_have_left());
+        let was_known = entry.is_confirmed && matches!(entry.state, ServerState::Left { .. });
         let began = match &mut entry.state {
             ServerState::Left {
                 how: Departure::Told(LastCommand::ShutDown) | Departure::Reported, ..
@@ -109,7 +110,7 @@ impl Roster {
             _ => return None,
         };
         self.serve(identity, Departure::Told(LastCommand::Restart), began, now);
-        Some(now.saturating_duration_since(began))
+        (!was_known).then(|| now.saturating_duration_since(began))
     }
 
     /// Ends all that is left to do for a server that serves.
@@ -120,6 +121,9 @@ impl Roster {
         entry.announced_return = None;
         if !matches!(entry.state, ServerState::Left { how: known, .. } if known == how) {
             self.depart(identity, how, began, now);
+        }
+        if let Some(entry) = self.hosts.get_mut(identity) {
+            entry.is_confirmed = true;
         }
     }
 

@@ -138,6 +138,8 @@ pub struct RosterEntry {
     /// When a startup event said that the server is back in provisioning mode after its restart. Because events can be
     /// forged, this only counts once the server answers discovery.
     pub(super) announced_return: Option<Instant>,
+    /// It has been seen serving since it last left. A ping and a startup event may both say so.
+    pub(super) is_confirmed: bool,
 }
 
 impl RosterEntry {
@@ -157,6 +159,7 @@ impl RosterEntry {
             due: None,
             answered: false,
             announced_return: None,
+            is_confirmed: false,
         }
     }
 

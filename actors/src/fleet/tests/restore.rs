@@ -278,6 +278,22 @@ fn a_host_that_serves_while_it_is_asked_in_vain_is_provisioned() {
 }
 
 #[test]
+fn a_restart_is_confirmed_once_whenever_the_ping_and_the_event_arrive() {
+    for during_cycle in 0..=2 {
+        let (mut b, cycle) = committed(Resume::Restart { sent: true });
+        let early = (0..during_cycle).filter_map(|_| b.roster.confirm(&id(), b.at(1))).count();
+        b.roster.note_end(cycle, true, None);
+        let after = b.roster.finish(cycle, CycleOutcome::Provisioned, b.at(2), 0.5);
+        let late = (during_cycle..2).filter_map(|_| b.roster.confirm(&id(), b.at(3))).count();
+        let at_end = usize::from(after == AfterCycle::Done { serves: true });
+        assert_eq!(early + at_end + late, 1, "{during_cycle} during the cycle");
+
+        b.roster.called_back(&id(), b.at(100));
+        assert!(b.roster.confirm(&id(), b.at(101)).is_some(), "the next restart counts again");
+    }
+}
+
+#[test]
 fn a_host_that_never_heard_its_restart_is_told_again_and_nothing_else() {
     let (mut b, cycle) = committed(Resume::Restart { sent: true });
     b.roster.note_end(cycle, true, None);
