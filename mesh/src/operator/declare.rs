@@ -53,21 +53,29 @@ impl Operator {
             check_limits(&change, &modules)?;
             check(&modules)?;
             let (serial, mut stored) = (before.next_serial(), BTreeMap::new());
+            // This change may replace a lost one. Machines that have seen that one refuse all earlier signatures.
+            let may_be_old = self.may_be_old(&before);
             for (name, module) in modules.iter_mut().filter(|(_, module)| module.is_new || change.at_once) {
                 let old = before.modules.get(name).cloned().unwrap_or_default();
                 let named = module.named.iter().filter(|(_, names)| change.at_once && names.contains(PLAN));
                 let mut forced: BTreeSet<String> = named.map(|(node, _)| node.clone()).collect();
                 // A machine may already have the signature for the rollback of the last target.
-                let differs =
-                    |node: &&String| old.target.plan_of(node) != old.revision(Side::Undo).plan_of(node);
-                forced.extend(
-                    old.machines().into_iter().filter(differs).filter(|_| module.is_started).cloned(),
-                );
+                let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Undo).plan_of(node);
+                let is_forced = |node: &&String| may_be_old || module.is_started && differs(node);
+                forced.extend(old.machines().into_iter().filter(is_forced).cloned());
                 module.revisions.sign(name, &old, &self.broker.controller, serial, &forced);
                 stored.insert(name.clone(), (module.revisions.clone(), module.rollouts.clone()));
             }
             if stored.is_empty() && **before.groups == change.after.groups {
                 break (change, modules);
+            }
+            for (name, old) in before.modules.iter().filter(|_| may_be_old) {
+                stored.entry(name.clone()).or_insert_with(|| {
+                    let (mut module, all) =
+                        (ModuleRevisions::clone(old), old.machines().into_iter().cloned());
+                    module.sign(name, old, &self.broker.controller, serial, &all.collect());
+                    (module, before.rollouts(name))
+                });
             }
             match self
                 .store

@@ -10,7 +10,7 @@ use crate::bus::entries::{get, read_entries, serial_after};
 use crate::bus::login::Connections;
 use crate::error::MeshError;
 use crate::members::needs_controller;
-use crate::state::{DeclaredState, StateCopy, StateStore, read_plan};
+use crate::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
 use crate::wire::key::{LEADER, REGISTRY, ROLLOUTS};
 use crate::wire::registry::{RegistryEntry, ValueSource};
 
@@ -89,6 +89,11 @@ impl Operator {
             );
         }
         self.revoke_leftovers().await
+    }
+
+    /// Whether the brokers may have lost a later state than this one. Call it after [`Self::catch_up`].
+    pub(super) fn may_be_old(&self, state: &Snapshot) -> bool {
+        self.has_missed_serve.get() || state.is_written_back()
     }
 
     /// Revokes the keys that a restore has let back in.

@@ -86,6 +86,11 @@ impl Snapshot {
         self.head.as_ref().map_or(0, |head| head.restored)
     }
 
+    /// Whether it was written back from a copy since its last declaration.
+    pub fn is_written_back(&self) -> bool {
+        self.restored() > self.declaration.serial
+    }
+
     pub fn rollouts(&self, module: &str) -> ModuleRollouts {
         self.head.as_ref().and_then(|head| head.rollouts.get(module)).cloned().unwrap_or_default()
     }

@@ -254,6 +254,7 @@ impl Judge<'_> {
             {
                 return finding(Condition::Waiting, reason);
             }
+            ModuleHealth::Pending(reason) if reason == ModuleHealth::ENGINE_DIFFERS => return behind(reason),
             ModuleHealth::Applied(_) => {}
             _ => return behind("it is still applying a change"),
         }

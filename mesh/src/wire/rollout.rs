@@ -190,6 +190,11 @@ pub enum ModuleHealth {
     Applied(ProgramHealth),
 }
 
+impl ModuleHealth {
+    /// The reason while client and engine have accepted different entries for the module.
+    pub(crate) const ENGINE_DIFFERS: &str = "its engine has another version of the plan";
+}
+
 /// The state of a module's programs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramHealth {

@@ -174,6 +174,36 @@ async fn an_older_copy_does_not_undo_a_rollback() {
     assert_eq!(team.ok("config get @web app title --raw --site other").await, "first");
 }
 
+/// `web1` and the engine of `web2` have seen a plan that everybody else has lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_change() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "kept ${config:title}", Value::Null);
+    team.write_site("web[1-2]", "first");
+    team.ok("apply site").await;
+    let machines = team.machines("web[1-2]", "kept first").await;
+    team.copy_keys("other");
+    team.ok("config list --site other").await;
+    team.sh("cp machines/web2/client/seen.json earlier.json");
+    team.write_app("site", "lost ${config:title}", Value::Null);
+    team.ok("apply site").await;
+    Fleet::all_have(&machines, "lost first").await;
+
+    drop(machines);
+    team.kill("");
+    team.sh("rm -rf mesh/broker mesh/copy serve/head.json; cp earlier.json machines/web2/client/seen.json");
+    team.start_brokers();
+    team.until("config list --site other").await;
+    team.start("serve", "serve --state-dir serve");
+    let machines = team.machines_in("machines", "web[1-2]", "").await;
+    for reason in ["web1: the plan cannot be read", "web2: its engine has another version of the plan"] {
+        Fleet::until((reason, true), async || (reason, team.run("status").await.out.contains(reason))).await;
+    }
+    // It concerns neither these machines nor their module.
+    team.ok("group add db db1 --site other").await;
+    Fleet::all_have(&machines, "kept first").await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     let mut team = Team::running("").await;

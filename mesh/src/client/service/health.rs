@@ -101,6 +101,11 @@ fn judge(node: &Node, state: &NodeState, module: &str, assigned: &OwnAssignment)
     match report.as_ref().filter(|_| state.reconciled_wants(module).is_some()).map(|report| &report.outcome) {
         None | Some(Outcome::Removed) => pending(NOT_PROCESSED),
         Some(Outcome::Failed { reason, .. }) => ModuleHealth::Failed(reason.clone()),
+        Some(Outcome::Waiting { waiting })
+            if waiting.iter().any(|one| one.kind == "engine" && one.why == MissingReason::NotLoaded) =>
+        {
+            pending(ModuleHealth::ENGINE_DIFFERS)
+        }
         Some(Outcome::Waiting { waiting }) => {
             let names: Vec<_> = waiting.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();
             let why = format!("it waits for {}", names.join(", ").trim_end());
