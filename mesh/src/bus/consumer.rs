@@ -10,6 +10,7 @@ use async_nats::jetstream::stream::ConsumerCreateStrictErrorKind;
 use async_nats::{HeaderMap, Message, Subscriber};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
@@ -24,6 +25,9 @@ use crate::wire::{accounts, key};
 const LATE: Duration = Duration::from_secs(1);
 /// Timeout for the next entry of [`read_all`].
 const NEXT_LIMIT: Duration = Duration::from_secs(10);
+/// How many consumers [`begin`] asks a cluster for at most, and how long it waits before it asks for the next one.
+const CLUSTER_ATTEMPTS: u32 = 10;
+const NEXT_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// The part of a stream to watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,21 +70,12 @@ pub async fn watch(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent
     }
 }
 
-/// Accounts that several processes use at once need a new name for each consumer. The others are only allowed their `own`.
-fn consumer_name(bus: &Bus, own: fn(&Account) -> String) -> String {
-    match bus.account() {
-        Account::Controller | Account::Service | Account::State => Uuid::new_v4().simple().to_string(),
-        account => own(account),
-    }
-}
-
 pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Sender<StreamEvent>) {
-    let name = consumer_name(&bus, Account::follower);
     let mut failed: u32 = 0;
     loop {
         bus.report_old_broker();
-        let ended = match begin(&bus, &target, &name, DeliverPolicy::LastPerSubject).await {
-            Ok((inbox, pending)) => {
+        let ended = match begin(&bus, &target, Account::follower, DeliverPolicy::LastPerSubject).await {
+            Ok(Begun { inbox, pending, .. }) => {
                 failed = 0;
                 listen(&bus, &target, inbox, pending, &out).await
             }
@@ -104,19 +99,55 @@ pub(super) async fn watch_stream(bus: Bus, target: StreamFilter, out: mpsc::Send
     }
 }
 
-/// Creates the consumer with this name. Returns its subscription and the number of entries in its snapshot.
+/// A new consumer.
+struct Begun {
+    name: String,
+    inbox: Subscriber,
+    /// The number of entries in its snapshot.
+    pending: u64,
+}
+
+/// Creates a consumer. Accounts that several processes use at once need a new name for each. The others are only allowed their `own`.
+///
+/// For minutes after one of its brokers has crashed, a cluster before 2.15 still puts consumers there, and then nobody replies. So
+/// those who may ask for further consumers do, and use the first that they get.
 async fn begin(
     bus: &Bus,
     target: &StreamFilter,
-    name: &str,
+    own: fn(&Account) -> String,
     policy: DeliverPolicy,
-) -> Result<(Subscriber, u64), ConsumerError> {
+) -> Result<Begun, ConsumerError> {
+    if !matches!(bus.account(), Account::Controller | Account::Service | Account::State) {
+        return begin_named(bus, target, own(bus.account()), policy).await;
+    }
+    let attempts = if bus.client().server_info().cluster.is_some() { CLUSTER_ATTEMPTS } else { 1 };
+    let attempt = |number| async move {
+        if number > 0 {
+            tokio::time::sleep(NEXT_ATTEMPT * number).await;
+        }
+        begin_named(bus, target, Uuid::new_v4().simple().to_string(), policy).await
+    };
+    let mut open: FuturesUnordered<_> = (0..attempts).map(attempt).collect();
+    while let Some(result) = open.next().await {
+        if !matches!(result, Err(ConsumerError::Unreadable)) {
+            return result;
+        }
+    }
+    Err(ConsumerError::Unreadable)
+}
+
+async fn begin_named(
+    bus: &Bus,
+    target: &StreamFilter,
+    name: String,
+    policy: DeliverPolicy,
+) -> Result<Begun, ConsumerError> {
     let client = bus.client();
     let deliver = client.new_inbox();
     let inbox = client.subscribe(deliver.clone()).await.map_err(|_| ConsumerError::Unreadable)?;
     let StreamFilter { stream, filter, .. } = target;
     let config = push::Config {
-        name: Some(name.to_owned()),
+        name: Some(name.clone()),
         deliver_subject: deliver,
         deliver_policy: policy,
         ack_policy: AckPolicy::None,
@@ -151,16 +182,17 @@ async fn begin(
             return pending;
         }
         // The consumer is left over from a lost connection or an earlier run. If it stays, the next attempt says so.
-        let _ = jetstream().delete_consumer_from_stream(name, stream).await;
+        let _ = jetstream().delete_consumer_from_stream(&name, stream).await;
         create().await
     };
     // No reply comes over a new connection. A request that is made without one is sent over the next.
     let mut connects = bus.connects();
     connects.mark_unchanged();
-    tokio::select! {
-     pending = replace => Ok((inbox, pending?)),
-     _ = connects.changed(), if is_machine && bus.is_connected() => Err(ConsumerError::Unreadable),
-    }
+    let pending = tokio::select! {
+        pending = replace => pending?,
+        _ = connects.changed(), if is_machine && bus.is_connected() => return Err(ConsumerError::Unreadable),
+    };
+    Ok(Begun { name, inbox, pending })
 }
 
 /// The interval of an idle consumer's heartbeats. Every machine that has joined follows the registry, which rarely changes.
@@ -222,8 +254,7 @@ pub(crate) async fn read_all(
     most: u64,
     limit: usize,
 ) -> Result<Vec<StreamEntry>, ConsumerError> {
-    let name = consumer_name(bus, Account::reader);
-    let (mut inbox, pending) = begin(bus, target, &name, policy).await?;
+    let Begun { name, mut inbox, pending } = begin(bus, target, Account::reader, policy).await?;
     let (mut found, mut length) = (Vec::new(), 0);
     for number in 1..=pending.min(most) {
         let entry = loop {

@@ -119,6 +119,29 @@ fn replicas_can_be_raised_later() {
     });
 }
 
+/// Brokers before 2.15 put consumers on one that has crashed.
+#[tokio::test]
+async fn commands_work_at_the_first_try_after_a_failover() {
+    let mut team = Team::init(3, "").await;
+    team.nats = require::old_nats_server("2.11");
+    team.start_brokers();
+    team.start("serve", "serve");
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.until("apply site").await;
+    let machine = team.machines("web1", "first").await;
+    team.until("status --fail-on services").await;
+    team.kill("broker3");
+    // These wait for the elections.
+    team.until("config set @web app title second").await;
+    Fleet::until(true, async || team.run("status").await.out.contains("does not keep up")).await;
+    for number in 1..=4 {
+        team.ok(&format!("config set @web app title number{number}")).await;
+        team.fails("status --fail-on services", "mesh-3 does not keep up").await;
+    }
+    Fleet::all_have(&machine, "number4").await;
+}
+
 #[tokio::test]
 async fn the_oldest_broker_in_the_manual_runs_a_mesh() {
     let mut team = Team::init(3, "").await;
