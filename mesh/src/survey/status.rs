@@ -243,19 +243,19 @@ impl MeshStatus {
 
 /// Describes the first stream of an account that has fewer working replicas than it should.
 async fn replica_problem(bus: &Bus, wanted: usize) -> Result<Option<String>, MeshError> {
-    let streams: Vec<_> = bus
-        .jetstream()
-        .streams()
-        .try_collect()
-        .await
-        .map_err(|_| MeshError::NoAnswer("the list of streams".to_owned()))?;
+    let no_answer = |_| MeshError::NoAnswer("the list of streams".to_owned());
+    let names: Vec<String> = bus.jetstream().stream_names().try_collect().await.map_err(no_answer)?;
+    let streams: Vec<_> = bus.jetstream().streams().try_collect().await.map_err(no_answer)?;
+    // The list leaves out the streams that nobody has answered for.
+    if let Some(name) = names.iter().find(|name| streams.iter().all(|stream| stream.config.name != **name)) {
+        return Ok(Some(format!("{name} has no leader")));
+    }
     Ok(streams.into_iter().find_map(|stream| {
         let (name, configured) = (&stream.config.name, stream.config.num_replicas);
-        let lagging = stream
-            .cluster
-            .iter()
-            .flat_map(|cluster| &cluster.replicas)
-            .find(|peer| peer.offline || peer.active.as_secs() > 5);
+        // A crashed broker is only `offline` after minutes, and a leader that was elected since has never heard of it.
+        let mut peers = stream.cluster.iter().flat_map(|cluster| &cluster.replicas);
+        let lagging = peers
+            .find(|peer| peer.offline || peer.active.as_secs() > 5 || peer.active.is_zero() && !peer.current);
         match lagging {
             _ if configured < wanted => {
                 Some(format!("{name} has {configured} of {wanted} replicas: run `quartermaster-mesh init`"))

@@ -96,7 +96,14 @@ async fn waiting_survives_a_failover_and_machines_that_are_off() {
     Fleet::until(true, async || machines.count("second one one") > 0).await;
     for number in 1..=3 {
         team.kill(&format!("broker{number}"));
-        Fleet::until(true, async || team.run("status").await.out.contains("does not keep up")).await;
+        // A broker may be silent for five seconds. The last one leads all streams.
+        tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+        Fleet::until(true, async || {
+            let status = team.run("status --fail-on services").await;
+            assert_eq!(status.code, Some(1), "broker {number} is down: {status:?}");
+            status.out.contains("does not keep up")
+        })
+        .await;
         team.start_broker(number);
         team.until("status --fail-on services").await;
     }
