@@ -29,6 +29,8 @@ use crate::wire::unesc;
 const AT_ONCE: usize = 16;
 /// How often the brokers' JWTs are compared although no broker was started.
 const ACCOUNTS_EVERY: Duration = Duration::from_secs(30);
+/// How long after the last new broker or revocation the brokers check their connections again.
+const RECHECK_AFTER: Duration = Duration::from_secs(5);
 /// How often the vault is told that it has all members.
 const CONFIRM_EVERY: Duration = Duration::from_hours(1);
 
@@ -261,40 +263,50 @@ impl Service {
             );
             return std::future::pending().await;
         };
-        let (mut checked, mut complaint) = (None, Complaint::default());
+        let (mut checked, mut recheck, mut complaint) = (None, None, Complaint::default());
         loop {
             sleep(TICK / 2).await;
-            let Some(access) = self
+            let Some((access, has_revoked)) = self
                 .roll()
                 .newest_access()
-                .map(|access| access.list.updated)
+                .map(|access| (access.list.updated, !access.list.revoked.is_empty()))
                 .filter(|_| system.is_connected())
             else {
                 continue;
             };
             let Ok(brokers) = system.ask_brokers(BROKER_IDS.to_owned()).await else { continue };
             let now = (access, brokers.into_iter().collect::<BTreeSet<_>>());
-            if checked
-                .as_ref()
-                .is_none_or(|(known, at): &(_, Instant)| *known != now || at.elapsed() > ACCOUNTS_EVERY)
-                && complaint.note("send the revoked keys to the brokers", self.send_if_older(system).await)
+            let known = checked.as_ref().filter(|(known, _): &&(_, Instant)| *known == now);
+            if known.is_none() && has_revoked {
+                recheck = Some(Instant::now() + RECHECK_AFTER);
+            }
+            let what = "send the revoked keys to the brokers";
+            if known.is_none_or(|(_, at)| at.elapsed() > ACCOUNTS_EVERY) {
+                if complaint.note(what, self.send_if_older(system).await) {
+                    checked = Some((now, Instant::now()));
+                }
+            } else if recheck.is_some_and(|at| at < Instant::now())
+                && *self.is_leader.borrow()
+                && complaint.note(what, self.recheck_connections().await)
             {
-                checked = Some((now, Instant::now()));
+                // A connection that was missed needn't answer a survey, and its name may have a new owner.
+                recheck = None;
             }
         }
     }
 
     /// Makes the brokers close the connections of revoked keys. They can miss one that is made while they get the revocation.
     pub(super) async fn recheck_connections(&self) -> Result<(), MeshError> {
-        let newest = self.roll().newest_access().cloned();
-        let (Some(system), Some(access)) = (&self.system, newest) else { return Ok(()) };
+        let Some(system) = &self.system else { return Ok(()) };
         let jwts = account_jwts(system, &self.settings.account).await?;
+        // Only now, so that a revocation that was made meanwhile isn't replaced.
+        let Some(access) = self.roll().newest_access().cloned() else { return Ok(()) };
         if jwts.iter().any(|jwt| {
             unverified_claims::<Value>(jwt).get("iat").and_then(Value::as_i64) > Some(access.list.updated)
         }) {
             return Ok(());
         }
-        tracing::warn!("a machine that was removed is connected, so the revoked keys are sent again");
+        tracing::info!("the brokers check their connections against the revoked keys");
         let mut earlier = access.clone();
         earlier.accounts = earlier.earlier.take().map(|jwt| ("mesh".to_owned(), jwt)).into_iter().collect();
         send_accounts(system, &earlier).await?;

@@ -83,6 +83,7 @@ impl Service {
     ) -> Result<(), MeshError> {
         if status.has_intruder && memory.rechecked.is_none_or(|at| at.elapsed() > RECHECK_EVERY) {
             memory.rechecked = Some(Instant::now());
+            tracing::warn!("a machine that was removed is connected, so the revoked keys are sent again");
             self.recheck_connections().await?;
         }
         let state = &self.connections.state;
