@@ -97,6 +97,9 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
     }
     let stored = owners.into_iter().try_for_each(|node| store_credentials(&site, args, node, command));
     show(&site, args, &changed, &removed, &broker, out);
+    if matches!(command, MachineCommand::Rotate(_)) && !args.json {
+        out.text(&format!("next: copy these files to {}\n", escaped(&args.node)));
+    }
     if !is_own && !args.json {
         out.text(&format!("next: reload {} in the broker (nats-server --signal reload)\n", broker.display()));
     }

@@ -251,7 +251,7 @@ fn a_machine_that_is_shut_out_stays_out() {
     let bound = "bind web1 web sql --refuse full --provider db";
     operator.done(bound);
     let old = std::fs::read(operator.at("mesh/accounts/provider.db1.db")).unwrap();
-    operator.done("machine rotate db1");
+    assert!(operator.done("machine rotate db1").contains("next: copy these files to db1"));
     operator.fails(bound, 1, "refused the login of provider.db1.db");
     broker.restart_with(operator.options());
     operator.servers = Some(broker.url());
