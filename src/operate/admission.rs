@@ -61,7 +61,7 @@ pub(super) fn verbs() -> [Verb; 5] {
         ),
         Verb::change(
             "remove",
-            "Forget a host, and free its name for another machine",
+            "Forget a server, and free its name for another machine",
             &["/hosts/{name}/remove"],
             button(
                 ButtonPlace::Bound { done: "The server was removed, and its name is free." },
@@ -107,7 +107,7 @@ struct UninviteRequest {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct AcceptRequest {
-    /// Name of the host.
+    /// Name of the server.
     name: String,
     /// Fingerprint of the machine's SSH host key, as `ssh-keygen -l` prints it.
     #[schema(max_length = 255)]

@@ -28,7 +28,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
         Verb::query(
             "status",
-            "Show run state, broker connection, hosts by state, failures and internal parts",
+            "Show run state, broker connection, servers by state, failures and internal parts",
             &["/status"],
             status,
         ),
@@ -42,8 +42,8 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 overview,
             )
         },
-        Verb::query("hosts", "Show hosts, ordered by name", &["/hosts"], hosts),
-        Verb::query("host", "Show the state and history of one host", &["/hosts/{name}"], host),
+        Verb::query("hosts", "Show servers, ordered by name", &["/hosts"], hosts),
+        Verb::query("host", "Show the state and history of one server", &["/hosts/{name}"], host),
         Verb::query("config", "Show the active configuration, without secrets", &[], config),
         Verb::change(
             "pause",
@@ -91,7 +91,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             one_of: &["name", "cause"],
             ..Verb::change(
                 "retry",
-                "Retry one host now, whatever it waits for, or all that fail with one cause",
+                "Retry one server now, whatever it waits for, or all that fail with one cause",
                 &["/hosts/{name}/retry", "/failures/{cause}/retry"],
                 Some(Button {
                     place: ButtonPlace::Host { done: "The server is being retried." },
@@ -121,7 +121,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         ),
         Verb::change(
             "forget",
-            "Forget a host and its history, or all hosts that match a pattern, a state and a cause",
+            "Forget a server and its history, or all servers that match a pattern, a state and a cause",
             &["/hosts/{name}/forget"],
             Some(Button {
                 place: ButtonPlace::Host {
@@ -150,7 +150,7 @@ pub(super) struct NoFields {}
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct HostName {
-    /// Name of the host.
+    /// Name of the server.
     pub name: String,
 }
 
@@ -158,12 +158,12 @@ pub(super) struct HostName {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ForgetRequest {
-    /// Name of the host. `*` stands for any text.
+    /// Name of the server. `*` stands for any text.
     #[schema(max_length = 255)]
     name: Option<String>,
-    /// Only hosts in this state, such as `absent`.
+    /// Only servers in this state, such as `absent`.
     state: Option<HostState>,
-    /// Only hosts that fail with this cause or reason.
+    /// Only servers that fail with this cause or reason.
     #[schema(max_length = 255)]
     cause: Option<String>,
 }
@@ -172,9 +172,9 @@ struct ForgetRequest {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RetryRequest {
-    /// Name of the host.
+    /// Name of the server.
     name: Option<String>,
-    /// All hosts that are retrying or failed with this cause or reason, except those that need an operator's decision.
+    /// All servers that are retrying or failed with this cause or reason, except those that need an operator's decision.
     cause: Option<String>,
 }
 
@@ -182,16 +182,16 @@ struct RetryRequest {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 struct ReprovisionRequest {
-    /// Names of the hosts.
+    /// Names of the servers.
     names: Vec<String>,
-    /// All hosts whose token or certificate expires within this time, such as `7d`.
+    /// All servers whose token or certificate expires within this time, such as `7d`.
     #[schema(max_length = 40)]
     expires_within: Option<String>,
-    /// All running hosts whose expiry date is unknown, such as those of another provisioner.
+    /// All running servers whose expiry date is unknown, such as those of another provisioner.
     expiry_unknown: bool,
-    /// Only show how many hosts would be called back, how long it takes, and which are left out.
+    /// Only show how many servers would be called back, how long it takes, and which are left out.
     dry_run: bool,
-    /// Cancel earlier requests for all hosts that have not been called yet.
+    /// Cancel earlier requests for all servers that have not been called yet.
     cancel: bool,
 }
 
@@ -247,7 +247,7 @@ pub struct HostsReport {
 pub struct HostReport {
     /// Identity of the instance.
     pub instance: String,
-    /// Name of the host.
+    /// Name of the server.
     pub host: String,
     /// Current state. Null if the host has left and only its history is known.
     pub now: Option<HostView>,

@@ -21,27 +21,27 @@ pub const CANNOT_CONFIRM: &str = "its restart cannot be confirmed, because no se
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct HostQuery {
-    /// Only hosts in this state.
+    /// Only servers in this state.
     pub state: Option<HostState>,
-    /// Only hosts in one of these states.
+    /// Only servers in one of these states.
     #[serde(skip)]
     pub any_of: Option<&'static [HostState]>,
-    /// Only hosts whose name matches this, where `*` stands for any text.
+    /// Only servers whose name matches this, where `*` stands for any text.
     #[serde(skip)]
     pub pattern: Option<String>,
-    /// Only hosts that fail with this cause or reason.
+    /// Only servers that fail with this cause or reason.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
-    /// Only hosts whose name contains this text.
+    /// Only servers whose name contains this text.
     #[schema(max_length = 255)]
     pub text: Option<String>,
-    /// Only hosts whose token or certificate expires within this time, such as `30d`, and stranded hosts.
+    /// Only servers whose token or certificate expires within this time, such as `30d`, and stranded servers.
     #[schema(max_length = 40)]
     pub expires_within: Option<String>,
-    /// Only hosts whose name sorts after this one, such as `next` of the previous page.
+    /// Only servers whose name sorts after this one, such as `next` of the previous page.
     #[schema(max_length = 255)]
     pub after: Option<String>,
-    /// Maximum number of hosts. Default: 100.
+    /// Maximum number of servers. Default: 100.
     #[schema(minimum = 1, maximum = 1000)]
     pub most: usize,
 }

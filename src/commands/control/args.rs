@@ -80,7 +80,7 @@ fn time(text: &str) -> Result<Duration, String> {
 /// Arguments of `watch`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct WatchArgs {
-    /// Name of the host [default: show what instances are doing]
+    /// Name of the server [default: show what instances are doing]
     #[arg(add = ArgValueCompleter::new(complete_servers))]
     pub name: Option<String>,
     /// Time between two looks
@@ -186,7 +186,7 @@ fn argument(field: &'static RequestField) -> Arg {
             arg.long(name).help(help).required(false)
         }
         // The command asks for as many pages as needed.
-        "most" => arg.long(name).help("Maximum number of hosts of each instance; 0 = all [default: 100]"),
+        "most" => arg.long(name).help("Maximum number of servers of each instance; 0 = all [default: 100]"),
         "why" => arg.long(name).alias("reason"),
         "expires_within" | "valid_for" => arg.long(field.option.as_str()).value_name("TIME"),
         _ => arg.long(field.option.as_str()),
