@@ -1,6 +1,9 @@
 //! Follows the assignments bucket. If controller keys are pinned, only assignments signed with one of them are accepted.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::time::timeout;
 
 use crate::bus::bucket::{BucketEvent, BucketWatcher};
 use crate::bus::seen::{EntryError, Seen};
@@ -9,6 +12,12 @@ use crate::wire::nkey::PublicNkey;
 use crate::wire::plan::{Assignment, read_assignment};
 use crate::wire::signature::{HEADER, SignatureError};
 use crate::wire::{esc, key};
+
+/// Every batch of changes saves all serial numbers. In a flood, a batch therefore has one change for this many of them, or reading a
+/// large bucket would take quadratic time.
+const SERIALS_PER_CHANGE: usize = 16;
+/// A flood is over after a pause of this length.
+const FLOOD_PAUSE: Duration = Duration::from_millis(20);
 
 /// A change in the assignments bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,6 +55,8 @@ pub struct AssignmentWatcher {
     bus: Bus,
     pins: Vec<PublicNkey>,
     seen: Seen,
+    /// The events of the next batch.
+    received: Vec<BucketEvent>,
 }
 
 impl AssignmentWatcher {
@@ -65,12 +76,21 @@ impl AssignmentWatcher {
             bus,
             pins,
             seen,
+            received: Vec::new(),
         }
     }
 
     /// Waits for changes and returns them in order. It is cancel safe.
     pub async fn next(&mut self) -> Vec<Assigned> {
-        let events = self.bucket.next().await.into_iter();
+        if self.received.is_empty() {
+            self.received = self.bucket.next().await;
+        }
+        while self.received.len() < self.seen.serials() / SERIALS_PER_CHANGE
+            && let Ok(more) = timeout(FLOOD_PAUSE, self.bucket.next()).await
+        {
+            self.received.extend(more);
+        }
+        let events = std::mem::take(&mut self.received).into_iter();
         let changes = events.filter_map(|event| self.read(event)).collect();
         // Save before the changes take effect, so that no older assignment is accepted after a crash.
         self.seen.save();

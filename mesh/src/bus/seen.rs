@@ -218,6 +218,11 @@ impl Seen {
         Ok(())
     }
 
+    /// The number of keys with a serial number.
+    pub(crate) fn serials(&self) -> usize {
+        lock(&self.state).serials.len()
+    }
+
     /// True if a signed entry of this key was accepted.
     pub(crate) fn has_serial(&self, key: &str) -> bool {
         lock(&self.state).serials.contains_key(key)
