@@ -137,7 +137,20 @@ impl Browser {
     /// Clicks the first matching element.
     pub async fn click(&self, selector: &str) {
         let clicked = async || self.driver.find(By::Css(selector.to_owned())).await?.click().await;
-        self.patiently(&format!("{selector} cannot be clicked on"), async || clicked().await.is_ok()).await;
+        // On a busy machine, a live part is always replaced between finding and clicking. This does both at once, if nothing covers it.
+        let at_once = format!(
+            "(one => {{ if (!one) return false; one.scrollIntoView({{block: 'center'}}); const box = one.getClientRects()[0]; \
+             const hit = !!box && one.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2)); \
+             if (hit) one.click(); return hit; }})(document.querySelector({}))",
+            json!(selector)
+        );
+        let done = async || match clicked().await {
+            Err(error) if error.to_string().to_lowercase().contains("stale") => {
+                self.value(&at_once).await == true
+            }
+            result => result.is_ok(),
+        };
+        self.patiently(&format!("{selector} cannot be clicked on"), done).await;
     }
 
     /// Types into the first matching element.
