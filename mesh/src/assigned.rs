@@ -13,10 +13,10 @@ use crate::wire::plan::{Assignment, read_assignment};
 use crate::wire::signature::{HEADER, SignatureError};
 use crate::wire::{esc, key};
 
-/// Every batch of changes saves all serial numbers. In a flood, a batch therefore has one change for this many of them, or reading a
-/// large bucket would take quadratic time.
+/// Each batch of changes rewrites the file of serial numbers. To avoid quadratic time, a batch grows until it has one change for
+/// this many known serial numbers.
 const SERIALS_PER_CHANGE: usize = 16;
-/// A flood is over after a pause of this length.
+/// A batch ends early if no change arrives for this long.
 const FLOOD_PAUSE: Duration = Duration::from_millis(20);
 
 /// A change in the assignments bucket.

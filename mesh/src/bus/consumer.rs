@@ -109,8 +109,8 @@ struct Begun {
 
 /// Creates a consumer. Accounts that several processes use at once need a new name for each. The others are only allowed their `own`.
 ///
-/// For minutes after one of its brokers has crashed, a cluster before 2.15 still puts consumers there, and then nobody replies. So
-/// those who may ask for further consumers do, and use the first that they get.
+/// Before nats-server 2.15, a cluster keeps placing consumers on a crashed broker for minutes, and such a request gets no reply.
+/// Accounts that may choose names therefore send further requests, and use the first consumer that is created.
 async fn begin(
     bus: &Bus,
     target: &StreamFilter,

@@ -289,7 +289,7 @@ impl Service {
                 && *self.is_leader.borrow()
                 && complaint.note(what, self.recheck_connections().await)
             {
-                // A connection that was missed needn't answer a survey, and its name may have a new owner.
+                // The survey can't replace this check: a revoked machine may not answer, or its name may have a new owner.
                 recheck = None;
             }
         }
@@ -299,7 +299,7 @@ impl Service {
     pub(super) async fn recheck_connections(&self) -> Result<(), MeshError> {
         let Some(system) = &self.system else { return Ok(()) };
         let jwts = account_jwts(system, &self.settings.account).await?;
-        // Only now, so that a revocation that was made meanwhile isn't replaced.
+        // Read after the lookup, so that an older list doesn't overwrite a revocation that was made meanwhile.
         let Some(access) = self.roll().newest_access().cloned() else { return Ok(()) };
         if jwts.iter().any(|jwt| {
             unverified_claims::<Value>(jwt).get("iat").and_then(Value::as_i64) > Some(access.list.updated)

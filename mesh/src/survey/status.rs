@@ -246,7 +246,7 @@ async fn replica_problem(bus: &Bus, wanted: usize) -> Result<Option<String>, Mes
     let no_answer = |_| MeshError::NoAnswer("the list of streams".to_owned());
     let names: Vec<String> = bus.jetstream().stream_names().try_collect().await.map_err(no_answer)?;
     let streams: Vec<_> = bus.jetstream().streams().try_collect().await.map_err(no_answer)?;
-    // The list leaves out the streams that nobody has answered for.
+    // A stream without a leader has a name, but is missing from the detailed list.
     if let Some(name) = names.iter().find(|name| streams.iter().all(|stream| stream.config.name != **name)) {
         return Ok(Some(format!("{name} has no leader")));
     }

@@ -137,7 +137,7 @@ impl Browser {
     /// Clicks the first matching element.
     pub async fn click(&self, selector: &str) {
         let clicked = async || self.driver.find(By::Css(selector.to_owned())).await?.click().await;
-        // On a busy machine, a live part is always replaced between finding and clicking. This does both at once, if nothing covers it.
+        // On a busy machine, a live part can be replaced between finding and clicking. This script does both, if nothing covers it.
         let at_once = format!(
             "(one => {{ if (!one) return false; one.scrollIntoView({{block: 'center'}}); const box = one.getClientRects()[0]; \
              const hit = !!box && one.contains(document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2)); \

@@ -89,7 +89,7 @@ impl Roster {
     }
 
     /// Handles a server that is known to serve. Returns the time since the start of its cycle, or `None` if that is still running,
-    /// if this was known, or if nothing that this instance has sent explains it.
+    /// if it was already confirmed, or if nothing that this instance has sent explains it.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
         let (must_undo, may_have_left) = (entry.must_undo(), entry.may_have_left());
