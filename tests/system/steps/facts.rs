@@ -15,7 +15,8 @@ async fn huge_numbers_fail_only_their_servers() {
     fs::write(&steps.site.files.config, config).unwrap();
     let mut process = steps.site.run();
     process.ready().await;
-    let facts = format!(r#"{{"a":[{}1]}}"#, "1e300,".repeat(90_000));
+    // 28 MB of digits from a short message. With a long one, the retries of eight servers keep a core busy.
+    let facts = format!(r#"{{"a":[{}1]}}"#, "1e4000,".repeat(7_000));
     let _hostile = steps.site.servers("bad", 8, |settings| settings.facts = facts).await;
     let healthy = steps.site.servers("web", 1, |_| {}).await;
     healthy.wait_until(PATIENCE, |stats| stats.provisioned == 1).await.unwrap();
