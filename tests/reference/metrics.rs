@@ -20,7 +20,7 @@ const INTRODUCTION: &str = "# Metrics
 Every metric that Quartermaster's programs export for Prometheus, with its type, labels and meaning. \
 See [watching.md](../watching.md#metrics-and-alerts) for how to collect them, and for alerts.
 
-Counters start at 0 when a program starts. No label contains the name of a host, so the number of series doesn't grow with the fleet.
+Counters start at 0 when a program starts. No label contains the name of a server, so the number of series doesn't grow with the fleet.
 ";
 
 /// The headings: title, beginnings of names and an introduction. A name belongs to the longest beginning.

@@ -8,7 +8,7 @@ metric_group! {
     AdmissionMetrics {
         /// Names that were bound to a machine
         bound: IntCounter = counter("quartermaster_names_bound_total"),
-        /// Hosts that were called back and are pending. Renewal stops meanwhile
+        /// Servers that were called back and are pending. Renewal stops meanwhile
         called_back: IntGauge = gauge("quartermaster_hosts_pending_after_call"),
         /// Machines that were refused without being listed, because `admission.max_pending` were pending
         unlisted: IntCounter = counter("quartermaster_pending_dropped_total"),

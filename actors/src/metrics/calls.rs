@@ -39,9 +39,9 @@ impl CallMetrics {
     pub(super) fn new(make: &MetricFactory<'_>) -> prometheus::Result<Self> {
         let help = "Seconds that one try of a step of a cycle took";
         let seconds = make.histogram_family("quartermaster_step_seconds", help, &["step"])?;
-        let help = "Failed tries of calls to hosts";
+        let help = "Failed tries of calls to servers";
         let errors = make.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
-        let help = "Seconds that calls to hosts took, one observation for each try";
+        let help = "Seconds that calls to servers took, one observation for each try";
         let time = make.opts("choria_provisioner_rpc_time", help);
         let mut actions = Vec::new();
         for call in CALLS {

@@ -17,13 +17,13 @@ const MAX_NAME: usize = 255;
 metric_group! {
     /// All are 0 if the instance doesn't share its work with others.
     ClaimMetrics {
-        /// Hosts claimed by this instance
+        /// Servers claimed by this instance
         held: IntGauge = gauge("quartermaster_claims_held"),
-        /// Hosts seen here that are left to another instance first. High for long: the others don't keep up
+        /// Servers seen here that are left to another instance first. High for long: the others don't keep up
         elsewhere: IntGauge = gauge("quartermaster_claims_elsewhere"),
         /// Instances that share the work, including this one. 0 without shared work
         members: IntGauge = gauge("quartermaster_cluster_members"),
-        /// Hosts that another instance claimed first, which is harmless
+        /// Servers that another instance claimed first, which is harmless
         contended: IntCounter = counter("quartermaster_claims_contended_total"),
         /// Claims that ended before their cycle, which should not happen
         lost: IntCounter = counter("quartermaster_claims_lost_total"),

@@ -39,7 +39,7 @@ metric_group! {
         discover_cycles: IntCounter = counter("choria_provisioner_discover_cycles"),
         /// Failed discoveries
         discovery_errors: IntCounter = counter("choria_provisioner_discovery_errors"),
-        /// Discovered hosts dropped because a queue was full. The next discovery finds them again. Both labels have the same value
+        /// Discovered servers dropped because a queue was full. The next discovery finds them again. Both labels have the same value
         dropped_sightings: IntCounterVec = counters(
             "quartermaster_dropped_sightings_total",
             ["stage", compat::STAGE_LABEL],

@@ -7,32 +7,32 @@ use crate::model::{EXPIRY_DAYS, PausedBy, RenewalResult, RolloutView};
 
 metric_group! {
     RolloutMetrics {
-        /// Hosts that were configured or called back and are not confirmed yet. They count against the limit of staging
+        /// Servers that were configured or called back and are not confirmed yet. They count against the limit of staging
         unconfirmed: IntGauge = gauge("quartermaster_hosts_unconfirmed"),
-        /// Hosts that may be unconfirmed at once. 0 if staging is disabled
+        /// Servers that may be unconfirmed at once. 0 if staging is disabled
         limit: IntGauge = gauge("quartermaster_staging_limit"),
         /// 1 while provisioning is paused, by cause: staging or operator
         paused: IntGaugeVec = gauge_family("quartermaster_provisioning_paused", &["cause"]),
-        /// Hosts whose token or certificate expires within 1d, 7d or 30d
+        /// Servers whose token or certificate expires within 1d, 7d or 30d
         expiring: IntGaugeVec = gauge_family("quartermaster_credentials_expiring", &["within"]),
-        /// Hosts that should have been renewed by now
+        /// Servers that should have been renewed by now
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
-        /// Hosts whose credentials have expired, or that are not serving since they were configured or called back
+        /// Servers whose credentials have expired, or that are not serving since they were configured or called back
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
         /// Seconds until the signing token (signer), the CA (ca) or the file of a login (its configuration key) expires. +Inf if there is none
         issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),
-        /// Running hosts that are not renewed, because their expiry date or their provisioning.jwt is unknown
+        /// Running servers that are not renewed, because their expiry date or their provisioning.jwt is unknown
         expiry_unknown: IntGauge = gauge("quartermaster_credentials_unknown"),
         /// 1 while renewal is slowed down or stopped
         renewal_held: IntGauge = gauge("quartermaster_renewal_held"),
-        /// 1 while no host can be provisioned or confirmed because of a connection, JetStream or the signing token
+        /// 1 while no server can be provisioned or confirmed because of a connection, JetStream or the signing token
         blocked: IntGauge = gauge("quartermaster_provisioning_blocked"),
-        /// Times that another machine, running or in provisioning mode, had the name of a running host
+        /// Times that another machine, running or in provisioning mode, had the name of a running server
         duplicates: IntCounter = counter("quartermaster_duplicates_total"),
-        /// Attempts to call a host back and provision it again, by result
+        /// Attempts to call a server back and provision it again, by result
         renewals: IntCounterVec =
             counters("quartermaster_renewals_total", ["result"], RenewalResult::ALL.map(|result| [result.name()])),
-        /// Hosts with valid credentials that returned to provisioning mode without being called back
+        /// Servers with valid credentials that returned to provisioning mode without being called back
         unexpected_returns: IntCounter = counter("quartermaster_unexpected_returns_total"),
     }
 }

@@ -9,25 +9,25 @@ use crate::model::{Counts, CycleOutcome, HostState, PendingMachine};
 
 metric_group! {
     ServerMetrics {
-        /// Hosts found by discovery
+        /// Servers found by discovery
         discovered: IntCounter = counter("choria_provisioner_discovered"),
-        /// Hosts found by their startup event. Stays at 0 if startup events don't arrive
+        /// Servers found by their startup event. Stays at 0 if startup events don't arrive
         event_discovered: IntCounter = counter("choria_provisioner_event_discovered"),
-        /// Failed cycles, including those deferred by the helper, but not hosts locked by another provisioner
+        /// Failed cycles, including those deferred by the helper, but not servers locked by another provisioner
         provision_errors: IntCounter = counter("choria_provisioner_provision_errors"),
-        /// Successful cycles: the host was configured and restarted, told to update, or told to shut down
+        /// Successful cycles: the server was configured and restarted, told to update, or told to shut down
         provisioned: IntCounter = counter("choria_provisioner_provisioned"),
-        /// Hosts shut down at the helper's request
+        /// Servers shut down at the helper's request
         shutdown_requests: IntCounter = counter("choria_provisioner_helper_shutdown_requests"),
-        /// Hosts in a cycle. At in_flight for long: hosts or the helper are slow
+        /// Servers in a cycle. At in_flight for long: servers or the helper are slow
         busy_workers: IntGauge = gauge("choria_provisioner_busy_workers"),
-        /// Hosts in the queue. High with few busy workers: the helper is the limit, or the instance is paused
+        /// Servers in the queue. High with few busy workers: the helper is the limit, or the instance is paused
         work_queue_entries: IntGauge = gauge("choria_provisioner_work_queue_entries"),
-        /// Hosts still to be provisioned: in the queue, in a cycle or waiting for a retry. Should return to 0
+        /// Servers still to be provisioned: in the queue, in a cycle or waiting for a retry. Should return to 0
         waiting_nodes: IntGauge = gauge("choria_provisioner_waiting_nodes"),
-        /// Hosts by state. Check unconfirmed and failed
+        /// Servers by state. Check unconfirmed and failed
         by_state: IntGaugeVec = gauge_family("quartermaster_hosts", &["state"]),
-        /// Seconds that hosts waited in the queue
+        /// Seconds that servers waited in the queue
         queue_wait: Histogram = histogram("quartermaster_queue_wait_seconds"),
         /// Seconds that successful cycles took
         cycle_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
@@ -37,13 +37,13 @@ metric_group! {
             ["cause"],
             CycleOutcome::labels().chain(compat::CAUSES).map(|label| [label])
         ),
-        /// Seconds from the end of a cycle until the host came up as an ordinary server
+        /// Seconds from the end of a cycle until the server came up in normal mode
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),
-        /// Hosts that came up as ordinary servers after their restart
+        /// Servers that came up in normal mode after their restart
         confirmed: IntCounter = counter("quartermaster_hosts_confirmed_total"),
-        /// Hosts that were not seen as ordinary servers in time after their restart
+        /// Servers that were not seen in normal mode in time after their restart
         unconfirmed: IntCounter = counter("quartermaster_hosts_unconfirmed_total"),
-        /// Hosts removed because they were not seen again, for example because they were switched off
+        /// Servers removed because they were not seen again, for example because they were switched off
         aged_out: IntCounter = counter("quartermaster_hosts_aged_out_total"),
     }
 }
