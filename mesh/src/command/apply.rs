@@ -306,7 +306,14 @@ async fn arrival(
             );
         }
         if lacking.is_empty() {
-            say("the change has arrived\n");
+            let reached = status.views.iter().filter(|(node, view)| {
+                let is_changed = changed.values().any(|nodes| nodes.contains(*node));
+                view.is_online && (is_changed || view.modules.keys().any(|module| counts(node, module)))
+            });
+            say(&match reached.count() {
+                0 => "the change is stored, but no machine that it concerns is online\n".to_owned(),
+                reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
+            });
             return Ok(Exit::Success);
         }
         if began.elapsed() >= args.timeout {

@@ -187,8 +187,15 @@ async fn the_tutorial_works_as_written() {
     let log = tutorial.log();
     assert!(!log.to_lowercase().contains("warning"));
     assert!(
-        ["\nHello\n", "\nGood morning\n", "from @web", ": done; 1 healthy", "\nGood evening\n"]
-            .iter()
-            .all(|text| log.contains(text))
+        [
+            "\nHello\n",
+            "\nGood morning\n",
+            "from @web",
+            ": done; 1 healthy",
+            "arrived on 1 machine\n",
+            "\nGood evening\n"
+        ]
+        .iter()
+        .all(|text| log.contains(text))
     );
 }
