@@ -91,7 +91,7 @@ impl<'a> Fields<'a> {
     pub fn of(value: &'a RawValue, place: String) -> Result<Self, FieldError> {
         match type_name(value.get()) {
             "object" => {}
-            found => return Err(FieldError::new(place, format!("is a {found}, not an object"))),
+            _ => return Err(FieldError::new(place, wrong_type(value.get(), "an object"))),
         }
         match serde_json::from_str::<Object<_>>(value.get()) {
             Ok(Object(members)) => Ok(Self { place, members }),
@@ -120,7 +120,7 @@ impl<'a> Fields<'a> {
     pub fn text(&mut self, member: &str) -> Result<Option<String>, FieldError> {
         let Some(value) = self.take(member) else { return Ok(None) };
         if type_name(value.get()) != "string" {
-            return Err(self.fault(member, format!("is a {}, not a string", type_name(value.get()))));
+            return Err(self.fault(member, wrong_type(value.get(), "a string")));
         }
         serde_json::from_str(value.get()).map(Some).map_err(|_| self.fault(member, "is not a valid string"))
     }
@@ -162,7 +162,7 @@ impl<'a> Fields<'a> {
         match self.take(member).map(RawValue::get) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(self.fault(member, format!("is a {}, not a boolean", type_name(other)))),
+            Some(other) => Err(self.fault(member, wrong_type(other, "a boolean"))),
         }
     }
 
@@ -184,7 +184,7 @@ impl<'a> Fields<'a> {
         let Some(value) = self.take(member) else { return Ok(Vec::new()) };
         let place = self.at(member);
         if type_name(value.get()) != "list" {
-            return Err(FieldError::new(place, format!("is a {}, not a list", type_name(value.get()))));
+            return Err(FieldError::new(place, wrong_type(value.get(), "a list")));
         }
         let items = serde_json::from_str::<Vec<&RawValue>>(value.get());
         let items = items.map_err(|error| FieldError::json(&place, &JsonError::invalid(&error)))?;
@@ -195,7 +195,7 @@ impl<'a> Fields<'a> {
     pub fn texts(&mut self, member: &str) -> Result<Vec<(String, String)>, FieldError> {
         let text = |(place, item): (String, &RawValue)| match serde_json::from_str(item.get()) {
             Ok(text) => Ok((place, text)),
-            Err(_) => Err(FieldError::new(place, format!("is a {}, not a string", type_name(item.get())))),
+            Err(_) => Err(FieldError::new(place, wrong_type(item.get(), "a string"))),
         };
         self.list(member)?.into_iter().map(text).collect()
     }
@@ -214,5 +214,14 @@ impl<'a> Fields<'a> {
     /// Adds the places of all members that have not been read to `unknown`.
     pub(crate) fn note_unknown(&self, unknown: &mut Vec<String>) {
         unknown.extend(self.members.keys().map(|member| self.at(member)));
+    }
+}
+
+/// Says which type the JSON text `found` has instead of the expected one.
+fn wrong_type(found: &str, expected: &str) -> String {
+    match type_name(found) {
+        "null" => format!("is null, not {expected}"),
+        "object" => format!("is an object, not {expected}"),
+        other => format!("is a {other}, not {expected}"),
     }
 }

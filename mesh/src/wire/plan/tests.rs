@@ -123,6 +123,7 @@ fn a_fault_has_its_place() {
     check_fault(file, &path("/etc/forge/site.toml"), "provisioning.files[1].path: is listed twice");
     check_fault(file, &path("/etc/forge/token"), "provisioning.provisions[1].path: is listed twice");
     check_fault(file, r#"{"path":7"#, "provisioning.files[0].path: is a number, not a string");
+    check_fault(file, r#"{"path":{}"#, "provisioning.files[0].path: is an object, not a string");
     check_fault(file, "{\"x\":1", "provisioning.files[0].path: is missing");
 }
 
