@@ -56,7 +56,7 @@ pictures:
 fuzz:
 	@tools/fuzz $(FUZZ)
 
-# The tests that can run on this machine, without the few slow ones in .config/nextest.toml. The last lines name those that
+# The tests that can run on this machine, without the slow ones in .config/nextest.toml. The last lines name those that
 # can't run. With QM_REQUIRE_ALL=1 these fail, and the slow ones run too.
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 # They start Python a thousand times, which is much faster in an empty environment.
