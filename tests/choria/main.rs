@@ -20,6 +20,7 @@ mod emulated;
 mod endings;
 mod first_server;
 mod joining;
+mod manual;
 mod mesh;
 mod networks;
 mod renewal;

@@ -100,7 +100,7 @@ fn recommended_commands_are_whole() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-/// The tutorials, the README and the pages on certificates and admission are also run, in tests/choria and tests/system.
+/// Most of these commands are also run, in tests/choria and tests/system.
 #[test]
 fn commands_in_the_manual_are_valid() {
     let pages = quartermaster_testkit::require::success(

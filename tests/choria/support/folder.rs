@@ -38,10 +38,22 @@ pub struct Folder {
     dir: TempDir,
 }
 
-/// The `sh` blocks of a page of the documentation.
-pub fn blocks(page: &str) -> Vec<String> {
+/// Language and text of each code block of a page of the documentation.
+fn code(page: &str) -> Vec<(String, String)> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
-    text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
+    let parts = text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
+    parts.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()
+}
+
+/// The `sh` blocks of a page.
+pub fn blocks(page: &str) -> Vec<String> {
+    code(page).into_iter().filter(|(language, _)| language == "sh").map(|(_, text)| text).collect()
+}
+
+/// The first code block of `docs/<page>.md` that contains `words`.
+pub fn block(page: &str, words: &str) -> String {
+    let found = code(&format!("docs/{page}.md")).into_iter().find(|(_, text)| text.contains(words));
+    found.unwrap_or_else(|| panic!("no block of {page} has {words}")).1
 }
 
 impl Folder {
@@ -53,6 +65,8 @@ impl Folder {
             fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
             fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
         }
+        let mesh = quartermaster_lab::program("quartermaster-mesh").unwrap();
+        std::os::unix::fs::symlink(mesh, dir.path().join("bin/quartermaster-mesh")).unwrap();
         let replacements = vec![("choria.example.net", format!("localhost:{}", free_port()))];
         Self { processes: Vec::new(), replacements, listen: format!("127.0.0.1:{}", free_port()), dir }
     }
@@ -85,6 +99,7 @@ impl Folder {
         ]);
         shell
             .env("HOME", self.dir.path())
+            .env("QM_MESH_SITE", self.file("keys"))
             .env("LAB", lab().program())
             .env("QUARTERMASTER", env!("CARGO_BIN_EXE_quartermaster"));
         shell

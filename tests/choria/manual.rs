@@ -1,0 +1,197 @@
+//! Runs the commands that the task pages of the manual show. Only addresses, paths and placeholders are replaced.
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::require;
+
+use super::first_server::five_commands;
+use super::support::folder::{Folder, block};
+use super::support::{PATIENCE, eventually_blocking_within};
+
+const CONFIG: &str = "provisioner/provisioner.yaml";
+
+fn lines(page: &str, words: &str) -> Vec<String> {
+    block(page, words).lines().map(str::to_owned).collect()
+}
+
+#[track_caller]
+fn has(text: &str, words: &str) {
+    assert!(text.contains(words), "no {words:?} in:\n{text}");
+}
+
+/// Repeats a command until it succeeds with these words, as a person does while a service starts.
+fn until(folder: &Folder, script: &str, words: &str) {
+    eventually_blocking_within(PATIENCE, &format!("{words:?} from {script}"), || {
+        let output = folder.attempt(script);
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        (output.status.success() && text.contains(words)).then_some(())
+    });
+}
+
+#[test]
+fn a_network_is_checked_and_controlled() {
+    require::programs(&["curl"]);
+    let (mut folder, first) = (Folder::new(), five_commands());
+    folder.replacements.extend([
+        ("/etc/choria-provisioner/choria-provisioner.yaml", CONFIG.to_owned()),
+        ("/etc/choria-provisioner/", "provisioner/".to_owned()),
+        ("127.0.0.1:8322", "$LISTEN".to_owned()),
+    ]);
+    folder.follow(&first[0]);
+    folder.change(CONFIG, "strict: true", "strict: true\nretry: {first: 1s, cap: 1s, give_up_after: 1s}");
+    let failing = "\nrules:\n  - {names: ['bad*'], configuration: {a: '${server.facts.missing}'}}\n";
+    folder.change("provisioner/rules.yaml", "\nrules:\n", failing);
+    folder.follow(&first[1]);
+
+    let checks = lines("configuration", "check --connect");
+    until(&folder, &checks[..2].join("\n"), "No problems found");
+    has(&folder.run(&format!("cd provisioner && {}", checks[2])), "No problems found");
+    has(&folder.run(&block("operations", "helper test")), "good: the server would be configured");
+    let tests = lines("helpers", "helper test");
+    let shown = folder.run(&format!("{} --show-secrets", tests[0]));
+    let input = shown.split_once("\ninput\n").unwrap().1.split_once("\n\n").unwrap().0;
+    fs::write(folder.file("recorded-input.json"), input).unwrap();
+    has(&folder.run(&tests[1]), "good: the server would be configured");
+
+    folder.start(&format!("cd provisioner && {}", checks[3]));
+    folder.follow(&first[3]);
+    folder.follow(&first[4]);
+    let renewal = lines("renewal", "--expires-within");
+    for line in &renewal[..4] {
+        until(&folder, line, "");
+    }
+    folder.logs("Renewed web1.example.net");
+    until(&folder, &renewal[4], "");
+    folder.logs("wrong servers");
+
+    folder.follow(&first[3].replace("web1", "bad1"));
+    let retry = block("control", "xargs");
+    until(&folder, &format!("{retry}cat provisioner/state/audit.log"), "the helper is fixed");
+    folder.run(&format!("cd provisioner && {}", block("reference/control", "curl")));
+    until(&folder, "quartermaster status || true", "broker upgrade");
+}
+
+#[test]
+fn machines_are_invited_accepted_and_removed() {
+    require::programs(&["ssh-keygen"]);
+    let (mut folder, first) = (Folder::new(), five_commands());
+    folder.follow(&format!("{} --admission", first[0]));
+    let key = folder.run("ssh-keygen -q -t ed25519 -N '' -f host && ssh-keygen -lf host.pub | cut -d' ' -f2");
+    folder.replacements.push(("SHA256:…", key.trim().to_owned()));
+    for line in &first[1..4] {
+        folder.follow(line);
+    }
+    let commands = lines("admission", "--state pending");
+    until(&folder, &commands[0], "web1.example.net");
+    folder.run(&block("admission", "--uses"));
+    has(&folder.text("invitation.json"), "quartermaster_invitation");
+    has(&folder.run("quartermaster invitations"), "web*.example.net");
+    folder.run(&commands[1]);
+    has(&folder.run("quartermaster host web1.example.net"), key.trim());
+    folder.run(&commands[2]);
+    has(&folder.text("provisioner/state/audit.log"), "retired");
+}
+
+#[test]
+fn networks_are_created_joined_and_renewed() {
+    let folder = Folder::new();
+    let run = |name: &str, script: &str| folder.run(&format!("mkdir -p {name} && cd {name}\n{script}"));
+    let (new, joining) = (lines("init", "--certificates"), lines("init", "--issuer"));
+    for (index, kind) in ["tokens", "certificates"].into_iter().enumerate() {
+        has(&run(kind, &new[index]), &format!("network with {kind}"));
+        let other = format!("other-{kind}");
+        run(&other, &format!("cp ../{kind}/offline/* .\n{}\ntest -s broker/additions.conf", joining[index]));
+        has(&run(&other, "quartermaster check"), "No problems found");
+        has(&run(kind, &block("init", "--renew")), "provisioner/");
+    }
+    run("service", &lines("init", "--service")[0]);
+    has(&folder.text("service/provisioner/provisioner.yaml"), "/etc/quartermaster/");
+}
+
+#[test]
+fn steps_and_scenarios_are_applied_and_undone() {
+    require::programs(&["python3"]);
+    let mut folder = Folder::new();
+    let own = folder.file("").display().to_string();
+    folder.run(&format!(
+        "cp -r '{}/examples' . && cp examples/providers/python/*.py .",
+        env!("CARGO_MANIFEST_DIR")
+    ));
+    folder.change("examples/steps/records.yaml", "/tmp/", &own);
+    folder.replacements =
+        vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}")), ("\"/tmp/", format!("\"{own}"))];
+    folder.replacements.push(("20261130T034154Z_a1a641dc", "*".into()));
+    for (page, words) in [("plan-apply-undo", "steps plan"), ("scenarios", "quartermaster plan")] {
+        let commands = lines(page, words);
+        has(&folder.run(&commands[0]), "record_create");
+        folder.run(&commands[1]);
+        has(&folder.text("records.json"), "alias-of-");
+        folder.run(&commands[2]);
+        assert_eq!(folder.text("records.json").trim(), "{}");
+    }
+    has(&folder.run(&block("writing-a-provider", "provider check")), "record_create");
+}
+
+/// A running mesh with one broker, and the module `forge` of the manual.
+fn mesh() -> Folder {
+    let mut folder = Folder::new();
+    symlink(require::nats_server(), folder.file("bin/nats-server")).unwrap();
+    folder.run("mkdir -p forge/templates site/modules && printf hunter2 > password.txt");
+    fs::write(folder.file("forge/module.json"), block("modules", "on-change")).unwrap();
+    fs::write(folder.file("forge/templates/app.ini"), block("modules", "${port:http}")).unwrap();
+    folder.run(&format!("quartermaster-mesh init --broker 127.0.0.1:{}", free_port()));
+    for service in ["nats-server -c keys/nats.conf", "quartermaster-mesh serve", "quartermaster-mesh vault"] {
+        folder.start(service);
+    }
+    until(&folder, "quartermaster-mesh status --fail-on services", "");
+    folder
+}
+
+#[test]
+fn a_mesh_is_declared() {
+    let mut folder = mesh();
+    fs::write(folder.file("site/mesh.yaml"), block("mesh", "assignments:")).unwrap();
+    folder.run("cp -r forge site/modules/");
+    folder.change("site/modules/forge/module.json", "{\"files\"", "{\"rollout\":{},\"files\"");
+    has(&folder.run(&block("mesh", "--secret")), "updated 1000 machines");
+    folder.change("site/mesh.yaml", "workers: 4", "workers: 6");
+    let shown = lines("mesh", "diff site");
+    has(&folder.run(&shown[0][2..]), &shown[1]);
+    has(&folder.run(&shown[2][2..]), "no machine that it concerns is online");
+
+    let issuer = "1454a451cdefe5937da64a79faffa6e54f3c083ae78f72bb7f39a7aa37975c8b";
+    folder.replacements = vec![("ISSUER-KEY", issuer.into())];
+    for host in ["a.example.net:4222", "b.example.net:4222", "c.example.net:4222"] {
+        folder.replacements.push((host, format!("localhost:{}", free_port())));
+    }
+    folder.run(&format!("QM_MESH_SITE=three {}", block("mesh", "tls://")));
+    has(&folder.text("three/nats-3.conf"), "broker.crt");
+}
+
+#[test]
+fn a_module_gets_values_bindings_and_secrets() {
+    let mut folder = mesh();
+    let provisions =
+        r#"{"provisions":[{"provision":"postgres","provider":"db","credential":"none"}],"files""#;
+    folder.change("forge/module.json", "{\"files\"", provisions);
+    has(&folder.run(&block("modules", "check forge")), "0 faults");
+    has(&folder.run("quartermaster-mesh config get web1 forge title"), "our forge");
+    fs::write(folder.file("db.json"), r#"{"provides":["postgres"]}"#).unwrap();
+    folder.run("quartermaster-mesh assign db1 db --module db.json");
+    let binding = lines("modules", "bind web1");
+    folder.run(&binding[0]);
+    for (line, state) in binding[1..].iter().zip(["bound", "refused"]) {
+        has(&folder.run(&format!("{line} --json")), &format!("\"state\":\"{state}\""));
+    }
+
+    folder.replacements = vec![("FILE", "password.txt".into()), ("OLD", "keys/vault/key".into())];
+    let commands = lines("vault", "vault rotate");
+    folder.run(&commands[..2].join("\n"));
+    has(&folder.run(&commands[3]), "own/forge/admin-password");
+    folder.run(&commands[2]);
+    assert!(!folder.run(&commands[3]).contains("own/forge/admin-password"));
+    drop(folder.processes.pop());
+    folder.run("umask 077 && head -c 32 /dev/urandom > NEW");
+    until(&folder, &commands[4], "encrypted with the new key");
+}
