@@ -23,9 +23,11 @@ fn package() -> TempDir {
     write("Cargo.toml", MANIFEST);
     let require = repository().join("testkit/src/require.rs");
     write("lib.rs", &format!("#[path = r\"{}\"] pub mod require;{TESTS}", require.display()));
-    // The overrides name test programs that this package doesn't have.
+    // The overrides and the filter name test programs that this package doesn't have.
     let settings = fs::read_to_string(repository().join(".config/nextest.toml")).unwrap();
     fs::create_dir(folder.path().join(".config")).unwrap();
+    let (before, filter) = settings.split_once("default-filter = '''").unwrap();
+    let settings = format!("{before}{}", filter.split_once("'''").unwrap().1);
     write(".config/nextest.toml", settings.split("\n[[").next().unwrap());
     folder
 }

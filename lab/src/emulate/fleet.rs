@@ -8,6 +8,7 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::{Identity, IdentityError};
 use serde::Serialize;
+use serde_json::value::RawValue;
 use tokio::sync::{Barrier, mpsc};
 use tokio::task::JoinSet;
 
@@ -131,8 +132,7 @@ impl Fleet {
     /// and wait for the broker if it isn't running yet.
     #[expect(clippy::unused_async, reason = "must be called inside a runtime, and callers await the start")]
     pub async fn start(settings: EmulatorSettings) -> Result<Self, FleetError> {
-        serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(&settings.facts)
-            .map_err(FleetError::Facts)?;
+        serde_json::from_str::<BTreeMap<String, &RawValue>>(&settings.facts).map_err(FleetError::Facts)?;
         if settings.brokers.is_empty() {
             return Err(FleetError::NoBroker);
         }
