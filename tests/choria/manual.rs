@@ -178,7 +178,7 @@ fn a_module_gets_values_bindings_and_secrets() {
     has(&folder.run(&block("modules", "check forge")), "0 faults");
     has(&folder.run("quartermaster-mesh config get web1 forge title"), "our forge");
     fs::write(folder.file("db.json"), r#"{"provides":["postgres"]}"#).unwrap();
-    folder.run("quartermaster-mesh assign db1 db --module db.json");
+    folder.run("mkdir empty && quartermaster-mesh assign db1 db --module db.json --templates empty");
     let binding = lines("modules", "bind web1");
     folder.run(&binding[0]);
     for (line, state) in binding[1..].iter().zip(["bound", "refused"]) {
@@ -193,5 +193,9 @@ fn a_module_gets_values_bindings_and_secrets() {
     assert!(!folder.run(&commands[3]).contains("own/forge/admin-password"));
     drop(folder.processes.pop());
     folder.run("umask 077 && head -c 32 /dev/urandom > NEW");
-    until(&folder, &commands[4], "encrypted with the new key");
+    let rekey = |store: &str| commands[4].replace("rekey", &format!("rekey --store {store}"));
+    let wrong = folder.attempt(&rekey("typo/store"));
+    has(&String::from_utf8_lossy(&wrong.stderr), "there is no store at typo/store");
+    assert!(!wrong.status.success() && !folder.file("typo").exists());
+    until(&folder, &rekey("keys/vault/store"), "keys/vault/store is encrypted with the new key");
 }

@@ -16,10 +16,10 @@ use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{OwnBroker, Site};
 use crate::vault::kv::{KvAuth, KvClient, KvConfigError, KvSettings};
+use crate::vault::service;
 use crate::vault::service::{
     AdminRequest, ExternalStore, RunningVault, ServiceError, VaultConfig, VaultMetrics, VaultOptions,
 };
-use crate::vault::{StoreKey, service};
 use crate::wire::accounts::Account;
 
 const STORE: &str = "/var/lib/quartermaster-vault/store";
@@ -216,9 +216,8 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         }
         Some(VaultCommand::Rekey { store, new_key_file }) => {
             return offline(store, out, |store, key| {
-                let new = StoreKey::from_file(new_key_file)?;
-                service::open_store(store, key)?.rekey(new)?;
-                Ok("encrypted with the new key\n".to_owned())
+                service::rekey(store, key, new_key_file)?;
+                Ok(format!("{} is encrypted with the new key\n", store.display()))
             });
         }
         Some(VaultCommand::Set { name: Some(name), now, trim, socket, .. }) => {

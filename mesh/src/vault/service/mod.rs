@@ -106,6 +106,8 @@ pub enum ServiceError {
     Bus(#[from] BusError),
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
+    #[error("there is no store at {0}: name the vault's store with --store")]
+    NoStore(PathBuf),
     #[error("the vault cannot continue: {0}")]
     Fatal(String),
 }
@@ -123,13 +125,22 @@ impl ServiceError {
 }
 
 /// Opens the store, or creates an empty one, with the key in `key_file`.
-pub(crate) fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
+fn open_store(store: &Path, key_file: &Path) -> Result<SecretStore, ServiceError> {
     let key = StoreKey::from_file(key_file)?;
     if let Some(folder) = store.parent() {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
         created.map_err(ServiceError::file(folder))?;
     }
     Ok(SecretStore::open(store, key)?)
+}
+
+/// Encrypts an existing store with the key in `new_key_file`.
+pub(crate) fn rekey(store: &Path, key_file: &Path, new_key_file: &Path) -> Result<(), ServiceError> {
+    if !store.try_exists().map_err(ServiceError::file(store))? {
+        return Err(ServiceError::NoStore(store.to_owned()));
+    }
+    let new = StoreKey::from_file(new_key_file)?;
+    Ok(open_store(store, key_file)?.rekey(new)?)
 }
 
 /// Creates the store if it doesn't exist. Returns the public key for encrypting deposits, in base64.
