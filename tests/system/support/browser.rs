@@ -230,6 +230,22 @@ impl Browser {
         self.cdp("Emulation.setEmulatedMedia", taste).await;
     }
 
+    /// For `make pictures`: saves the page for a desktop and a phone, light and dark, in target/tmp/pictures.
+    pub async fn save_every_look(&self, name: &str) {
+        if std::env::var_os("QM_PICTURES").is_none() {
+            return;
+        }
+        let folder = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("pictures");
+        std::fs::create_dir_all(&folder).unwrap();
+        for (width, height) in [(360, 740), (1180, 900)] {
+            for scheme in ["dark", "light"] {
+                self.looks(width, height, scheme).await;
+                std::fs::write(folder.join(format!("{name}-{width}-{scheme}.png")), self.picture().await)
+                    .unwrap();
+            }
+        }
+    }
+
     /// A screenshot as PNG.
     pub async fn picture(&self) -> Vec<u8> {
         self.driver.screenshot_as_png().await.unwrap()

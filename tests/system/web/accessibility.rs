@@ -155,6 +155,8 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.go(&watched.page("/invitations")).await;
     browser.enter("[name='field.name']", "db*").await;
     browser.click("button[value=invite]").await;
+    browser.until("main", "db*").await;
+    browser.save_every_look("invitations").await;
     browser.click("button[name='field.id']").await;
     browser.until("main", "No invitation is valid").await;
     browser.quit().await;

@@ -331,6 +331,7 @@ async fn pictures_for_the_docs_are_drawn_on_request() {
     let browser = Browser::start(browsers).await;
     tokio::time::sleep(Duration::from_secs(42)).await;
     browser.go(&watched.page("/login")).await;
+    browser.save_every_look("login").await;
     log_in(&browser, TOKEN).await;
     let draw = async |name: &str, page: &str, size: (u32, u32), scheme: &str| {
         browser.looks(size.0, size.1, scheme).await;
@@ -342,20 +343,16 @@ async fn pictures_for_the_docs_are_drawn_on_request() {
     draw("fleet-dark.png", "/?range=15m", (1180, 960), "dark").await;
     draw("phone.png", "/", (360, 740), "dark").await;
     draw("host.png", "/hosts/node3.example.net", (1180, 760), "light").await;
-    let all = Path::new(env!("CARGO_TARGET_TMPDIR")).join("pictures");
-    std::fs::create_dir_all(&all).unwrap();
-    for (number, page) in
-        ["/", "/hosts", "/hosts/node1.example.net", "/hosts/node3.example.net", "/runbook"].iter().enumerate()
-    {
+    for (name, page) in [
+        ("fleet", "/"),
+        ("hosts", "/hosts"),
+        ("serving", "/hosts/node1.example.net"),
+        ("failing", "/hosts/node3.example.net"),
+        ("runbook", "/runbook"),
+    ] {
         browser.go(&watched.page(page)).await;
         browser.value("document.querySelectorAll('#now details').forEach((one) => one.open = true)").await;
-        for ((width, height), scheme) in
-            [(1180, 900), (360, 740)].into_iter().flat_map(|size| [(size, "light"), (size, "dark")])
-        {
-            browser.looks(width, height, scheme).await;
-            std::fs::write(all.join(format!("{number}-{width}-{scheme}.png")), browser.picture().await)
-                .unwrap();
-        }
+        browser.save_every_look(name).await;
     }
     browser.quit().await;
     fleet.stop().await;

@@ -34,9 +34,7 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     browser.until("#verdict", "2 of 4 machines need attention").await;
     browser.until("#findings", "offline last seen").await;
     assert!(browser.complaints().await.is_empty());
-    if let Some(file) = std::env::var_os("QM_PICTURE") {
-        std::fs::write(file, browser.picture().await).unwrap();
-    }
+    browser.save_every_look("mesh").await;
     for (width, height, scheme) in [(1280, 900, "light"), (360, 740, "dark")] {
         browser.looks(width, height, scheme).await;
         browser.go(&format!("http://127.0.0.1:{port}/")).await;
@@ -45,6 +43,8 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
         let barriers = browser.barriers(&axe).await;
         assert!(barriers.is_empty(), "{barriers:#?}");
     }
+    let label = "getComputedStyle(document.querySelector('#findings .many'), '::before').content";
+    assert_eq!(browser.value(label).await, "\"machines: \"", "on a phone");
     mesh.kill("serve").await;
     browser.until("#stale", "out of date").await;
     assert_eq!(browser.value("document.getElementById('verdict').offsetParent").await, Value::Null);
