@@ -58,6 +58,10 @@ fn account_of_several<'a>(attempts: impl Iterator<Item = (usize, &'a AttemptReco
         seen[instance] += 1;
         account.trimmed |= seen[instance] >= HistoryLimits::STANDARD.of_one;
         let steps = || attempt.steps.iter().enumerate().filter(|(_, step)| step.step == CONFIGURE);
+        // An instance that restarts and finds the claim taken has lost it, like one that keeps running.
+        if attempt.ending == AttemptResult::Elsewhere && replied == Some((Some(instance), false)) {
+            replied = Some((None, false));
+        }
         if steps().next().is_none() {
             continue;
         }
@@ -210,6 +214,10 @@ fn what_one_instance_noted_before_it_died_another_cannot_know() {
         account,
         "it leads again and starts over"
     );
+    let taken = attempt("elsewhere", &[]);
+    assert_eq!(again(&[(0, &died), (0, &taken), (0, &good)]), 0, "its claim expired while it was down");
+    assert_eq!(again(&[(0, &died), (1, &taken), (0, &good)]), 1, "it still has its claim");
+    assert_eq!(again(&[(0, &good), (0, &taken), (0, &good)]), 1, "the server was restarted");
     let unheard = attempt("failed", &[("configure", 5, Some("no reply"))]);
     assert_eq!(again(&[(0, &good), (1, &unheard)]), 0, "it was dead meanwhile, and nobody heard it");
     assert_eq!(again(&[(0, &good), (0, &unheard)]), 1, "its own notes it knows");
