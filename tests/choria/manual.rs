@@ -1,4 +1,5 @@
-//! Runs the commands that the task pages of the manual show. Only addresses, paths and placeholders are replaced.
+//! Runs the commands that the task pages of the manual show. Addresses, paths and placeholders are replaced, and a few
+//! commands get a further option, such as `--json` or `--store`.
 use std::fs;
 use std::os::unix::fs::symlink;
 

@@ -139,8 +139,8 @@ async fn commands_work_at_the_first_try_after_a_failover() {
         team.ok(&format!("config set @web app title number{number}")).await;
         team.fails("status --fail-on services", "mesh-3 does not keep up").await;
     }
-    // A machine may only ask for one consumer at a time. It can be placed on the crashed broker for four minutes, and the last
-    // attempt then waits for two timeouts.
+    // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's last attempt in that
+    // time can take two more minutes, because its timeouts grow.
     let limit = std::time::Duration::from_mins(7);
     quartermaster_testkit::wait::eventually_within(limit, "the last value", || machine.count("number4") == 1)
         .await;
