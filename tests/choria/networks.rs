@@ -1,6 +1,7 @@
 //! Provisions two servers in each kind of network with the configuration files of a Choria Provisioner.
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -245,16 +246,22 @@ fn servers_of_an_x509_network_rejoin_with_a_certificate_for_their_own_key() {
 
 #[test]
 fn servers_of_an_x509_network_rejoin_with_a_certificate_and_a_key_from_the_helper() {
+    // The search for primes takes a random time, which on a busy machine can exceed the helper's timeout.
+    let keys = tempfile::tempdir().expect("a folder for keys");
+    for name in SERVERS {
+        let script = r#"openssl genrsa -traditional -out "$0.key" 2048 || openssl genrsa -out "$0.key" 2048"#;
+        let made =
+            Command::new("sh").args(["-c", script, name]).current_dir(&keys).output().expect("a shell");
+        assert!(made.status.success(), "{made:?}");
+    }
     let request = r#"
-key="$net/issued/$identity.key"
 csr="$1.csr"
-openssl genrsa -traditional -out "$key" 2048 2>/dev/null || openssl genrsa -out "$key" 2048 2>/dev/null
 openssl req -new -key "$key" -subj "/CN=$identity" -out "$csr"
 "#;
-    let (network, _) = x509(request);
+    let (network, _) = x509(&format!("key='{}'/$identity.key{request}", keys.path().display()));
     for name in SERVERS {
         let server = network.server(name);
-        let issued = std::fs::read_to_string(network.file(&format!("issued/{name}.key"))).expect("a key");
+        let issued = std::fs::read_to_string(keys.path().join(format!("{name}.key"))).expect("a key");
         assert_eq!(server.text("ssl/private.pem"), issued, "the key {name} holds");
         assert!(!server.has("ssl/csr.pem"), "{name} kept the request of a key it no longer has");
         let configure = network.tap().request(name, "configure", 1).json();
