@@ -96,11 +96,18 @@ impl FleetVerdict {
             TroubleKind::Stranded => "servers are stranded",
             TroubleKind::Renewal => "renewal is late or held",
         });
+        // A standby doesn't know which servers fail.
+        let is_led = instances.iter().any(|status| status.run_state.leading);
+        let other_leader =
+            instances.iter().find_map(|status| status.ready.leader.as_ref()).filter(|_| !is_led);
         let headline = match (root, &of_servers) {
             (Some(root), Some(servers)) => format!("{root}, and {servers}"),
             (Some(root), None) => root.to_owned(),
             (None, Some(servers)) => servers.clone(),
             (None, None) if has_fault => "a warning needs attention".to_owned(),
+            (None, None) if let Some(leader) = other_leader => {
+                format!("on standby; only the leader {} knows whether servers fail", leader.name)
+            }
             (None, None) if absent > 0 => {
                 format!("no server fails, but {absent} of {} went silent", servers(all))
             }
@@ -165,7 +172,7 @@ mod tests {
     use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
 
     use super::*;
-    use crate::operate::report::{ElectionView, PauseView};
+    use crate::operate::report::{ElectionView, LeaderView, PauseView};
     use crate::operate::{Operator, tests};
 
     /// The status of an instance with which all is right.
@@ -208,6 +215,14 @@ mod tests {
         standby.run_state.leading = false;
         assert_eq!(judge(&[&standby]).headline, "no instance leads");
         assert!(!judge(&[&standby, &standby]).is_good && judge(&[&standby, &leader]).is_good);
+
+        standby.ready.leader =
+            Some(LeaderView { name: "prov1".to_owned(), own: false, for_seconds: 9, silent_seconds: 1 });
+        assert_eq!(
+            judge(&[&standby]).headline,
+            "on standby; only the leader prov1 knows whether servers fail"
+        );
+        assert_eq!(judge(&[&standby, &leader]).headline, "no server has been seen yet");
     }
 
     #[actix::test]

@@ -81,7 +81,7 @@ fn context(first: &StatusReport, all: &[&StatusReport]) -> String {
         (1, None) if first.cluster == "election" => format!("{site}{}, on standby", first.instance),
         (1, _) => format!("{site}{}", first.instance),
         (count, Some(leader)) => format!("{site}{count} instances, leader {}", leader.instance),
-        (count, None) if first.cluster == "election" => format!("{site}{count} instances, no leader"),
+        (count, None) if first.cluster == "election" => format!("{site}{count} instances, all on standby"),
         (count, None) => format!("{site}{count} instances"),
     }
 }
