@@ -27,7 +27,7 @@ fn apply(folder: &Path, provider: &Value, steps: &Value) -> (Option<i32>, String
     command
         .args(["steps", "apply", "s.yaml", "--trace-wire", "wire"])
         .current_dir(folder)
-        .env("XDG_STATE_HOME", folder);
+        .env("XDG_STATE_HOME", folder.join("state"));
     let output = command.output().unwrap();
     (output.status.code(), text(&output.stdout) + &text(&output.stderr))
 }
