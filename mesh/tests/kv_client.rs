@@ -1,5 +1,5 @@
-//! Tests the vault's client for key-value stores with a simulated store that gives recorded replies, with HashiCorp Vault itself
-//! (`QM_KV_LAB=1`), and with a store given by `QM_KV_ADDRESS` and `QM_KV_TOKEN`.
+//! Tests the vault's client for key-value stores with a simulated store that gives recorded replies, with HashiCorp Vault itself,
+//! and with a store given by `QM_KV_ADDRESS` and `QM_KV_TOKEN`.
 
 use std::{fs, path::PathBuf, time::Duration};
 
@@ -90,7 +90,7 @@ async fn a_real_store_does_what_a_store_does() {
 
 /// With a token that has the policy from docs/vault.md, then with `AppRole`, then over TLS.
 #[tokio::test]
-#[ignore = "on request"]
+#[ignore = "long"]
 async fn hashicorp_vault_does_what_a_store_does() {
     let lab = KvLab::start(&[fixture("server.pem"), fixture("server.key")]);
     let folder = tempfile::tempdir().unwrap();
@@ -109,7 +109,7 @@ fn role(lab: &KvLab, life: &str, secret: PathBuf) -> KvAuth {
 /// If the store is sealed between or during requests, an existing value is never reported as missing, and the request never as
 /// rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "on request"]
+#[ignore = "long"]
 async fn hashicorp_vault_that_is_sealed_in_use_is_silent_and_heals() {
     let lab = KvLab::start(&[]);
     let folder = tempfile::tempdir().unwrap();
@@ -164,7 +164,7 @@ async fn hashicorp_vault_that_is_sealed_in_use_is_silent_and_heals() {
 
 /// An expired or revoked token isn't reported as a rejected name, and a new token in the file is used.
 #[tokio::test]
-#[ignore = "on request"]
+#[ignore = "long"]
 async fn hashicorp_vault_s_tokens_that_end_are_had_anew() {
     let lab = KvLab::start(&[]);
     let folder = tempfile::tempdir().unwrap();

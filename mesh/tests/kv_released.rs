@@ -13,7 +13,7 @@ const NAME: &str = "own/forge/pw";
 
 #[tokio::test]
 async fn logins_quotas_and_deletion_times_work() {
-    let (lab, folder) = (KvLab::released(), tempfile::tempdir().unwrap());
+    let (lab, folder) = (KvLab::start(&[]), tempfile::tempdir().unwrap());
     lab.must("POST", &format!("{MOUNT}/config"), &json!({"delete_version_after": "8760h"}));
     lab.write(NAME, "kept");
     let role = lab.role("12s");

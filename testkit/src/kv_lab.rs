@@ -1,18 +1,15 @@
-//! Runs HashiCorp Vault's server (`mesh/tests/node/kv-lab`) if `QM_KV_LAB=1` is set: its Go modules are large, and the first build
-//! takes minutes.
+//! Runs the released server of HashiCorp Vault, with its storage in memory.
 
 use std::{
     fs,
-    io::{BufRead as _, BufReader, Read as _, Write as _},
+    io::{Read as _, Write as _},
     net::TcpStream,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::{Child, ChildStdin, Command, Stdio},
-    sync::OnceLock,
-    time::{Duration, Instant},
+    process::{Child, Command, Stdio},
 };
 
-use crate::require;
+use crate::{broker::free_port, require, wait::eventually_blocking};
 use serde_json::{Value, json};
 
 /// The mount of the key-value engine.
@@ -23,8 +20,6 @@ const POLICY: &str = r#"path "secret/*" { capabilities = ["create", "read", "upd
 /// A running server with a key-value engine (version 2), `AppRole` login and a policy for the vault. It is killed on drop.
 pub struct KvLab {
     process: Child,
-    /// The server ends when this is closed, even if the test is killed.
-    _alive: Option<ChildStdin>,
     /// Its address without TLS.
     pub address: String,
     /// Its address with TLS, if certificates were given.
@@ -34,61 +29,36 @@ pub struct KvLab {
 }
 
 impl KvLab {
-    /// Starts a server.
+    /// Starts a server, and unseals it. With a certificate and its key, it also listens for TLS.
     pub fn start(certificate: &[PathBuf]) -> Self {
-        let program = program();
-        let mut process = Command::new(program)
-            .args(certificate)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut line = String::new();
-        BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        let ready: Value = serde_json::from_str(&line).unwrap();
-        let text = |name: &str| ready[name].as_str().map(str::to_owned);
-        let lab = Self {
-            _alive: process.stdin.take(),
-            process,
-            address: text("address").unwrap(),
-            tls: text("tls"),
-            root: text("token").unwrap(),
-            unseal: text("unseal").unwrap(),
-        };
-        lab.must("POST", &format!("sys/mounts/{MOUNT}"), &json!({"type": "kv", "options": {"version": "2"}}));
-        lab.prepared()
-    }
-
-    /// Starts the released program as `vault server -dev`, which has the engine already. It can't be unsealed.
-    pub fn released() -> Self {
-        let host = format!("127.0.0.1:{}", crate::broker::free_port());
+        let (host, mut tls) = (format!("127.0.0.1:{}", free_port()), None);
+        let mut listeners = vec![json!({"tcp": {"address": host, "tls_disable": true}})];
+        if let [certificate, key] = certificate {
+            let port = free_port();
+            let address = format!("127.0.0.1:{port}");
+            listeners.push(
+                json!({"tcp": {"address": address, "tls_cert_file": certificate, "tls_key_file": key}}),
+            );
+            tls = Some(format!("https://localhost:{port}"));
+        }
+        let (address, folder) = (format!("http://{host}"), tempfile::tempdir().unwrap());
+        let settings = json!({"storage": {"inmem": {}}, "listener": listeners, "api_addr": address, "disable_mlock": true});
         let mut vault = Command::new(require::fetched("vault"));
-        vault.args([
-            "server",
-            "-dev",
-            "-dev-no-store-token",
-            "-dev-root-token-id=root",
-            "-dev-listen-address",
-            &host,
-        ]);
-        let mut process = vault.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.starts_with("Root Token:")), "vault does not start");
-        std::thread::spawn(move || lines.count());
-        let (address, root) = (format!("http://{host}"), "root".to_owned());
-        Self { process, _alive: None, address, tls: None, root, unseal: String::new() }.prepared()
-    }
-
-    fn prepared(self) -> Self {
-        let lab = self;
+        vault.args(["server", "-log-level=error", "-config"]);
+        vault.arg(private(folder.path(), "vault.json", &settings.to_string()));
+        let process = vault.stdout(Stdio::null()).spawn().unwrap();
+        let mut lab = Self { process, address, tls, root: String::new(), unseal: String::new() };
+        eventually_blocking("vault listens", || TcpStream::connect(&host).ok());
+        let made = lab.must("PUT", "sys/init", &json!({"secret_shares": 1, "secret_threshold": 1}));
+        [lab.root, lab.unseal] =
+            [&made["root_token"], &made["keys"][0]].map(|text| text.as_str().unwrap().to_owned());
+        lab.unseal();
+        lab.must("POST", &format!("sys/mounts/{MOUNT}"), &json!({"type": "kv", "options": {"version": "2"}}));
         lab.must("POST", "sys/auth/approle", &json!({"type": "approle"}));
         lab.must("PUT", "sys/policies/acl/mesh-vault", &json!({ "policy": POLICY }));
-        let end = Instant::now() + Duration::from_secs(20);
-        // A new engine needs a moment to become ready.
-        while lab.ask("GET", &format!("{MOUNT}/data/none"), &Value::Null).0 != 404 {
-            assert!(Instant::now() < end, "the key-value engine does not come up");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        eventually_blocking("the key-value engine is ready", || {
+            (lab.ask("GET", &format!("{MOUNT}/data/none"), &Value::Null).0 == 404).then_some(())
+        });
         lab
     }
 
@@ -193,26 +163,4 @@ pub fn private(folder: &Path, name: &str, text: &str) -> PathBuf {
     fs::write(&path, text).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     path
-}
-
-fn program() -> &'static Path {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    BUILT.get_or_init(|| {
-        if std::env::var("QM_KV_LAB").as_deref() != Ok("1") {
-            require::skip("needs QM_KV_LAB=1, which builds HashiCorp Vault with Go");
-        }
-        let source = crate::repository().join("mesh/tests/node/kv-lab");
-        let folder = crate::repository().join("target/tmp/kv-lab");
-        fs::create_dir_all(&folder).unwrap();
-        let fresh = folder.join(format!("kv-lab.{}", std::process::id()));
-        let built = Command::new("go")
-            .args(["build", "-buildvcs=false", "-o"])
-            .args([fresh.as_os_str(), ".".as_ref()])
-            .current_dir(source)
-            .status();
-        assert!(built.is_ok_and(|status| status.success()), "mesh/tests/node/kv-lab does not build");
-        let program = folder.join("kv-lab");
-        fs::rename(&fresh, &program).unwrap();
-        program
-    })
 }

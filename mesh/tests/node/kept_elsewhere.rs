@@ -1,5 +1,5 @@
-//! Tests secrets stored in HashiCorp Vault, with its real server: changes by others, sealing and expired logins. Only runs with
-//! `QM_KV_LAB=1`; tests with a simulated server are in `mesh/tests`.
+//! Tests secrets stored in HashiCorp Vault, with its real server: changes by others, sealing and expired logins. Tests
+//! with a simulated server are in `mesh/tests`.
 
 use std::fs;
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn write(site: &mut Site, lab: &KvLab, name: &str, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "on request"]
+#[ignore = "long"]
 async fn a_value_of_hashicorp_vault_is_in_its_file_and_so_is_what_others_make_of_it() {
     let (lab, mut site, _folder, _) = site().await;
     site.assign(&site.web1().module("forge").file("a", "pw=${secret:pw}").secret("pw")).await;
@@ -59,7 +59,7 @@ async fn a_value_of_hashicorp_vault_is_in_its_file_and_so_is_what_others_make_of
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "on request"]
+#[ignore = "long"]
 async fn hashicorp_vault_that_is_sealed_takes_nothing_away_and_is_waited_for() {
     let (lab, mut site, folder, id) = site().await;
     write(&mut site, &lab, "own/forge/pw", "t-kv-sealed");

@@ -77,7 +77,7 @@ async fn a_new_vault_accepts_all_members_by_itself() {
 
 #[tokio::test]
 async fn several_vaults_on_one_hashicorp_vault_work_together() {
-    let (mut team, lab) = (Team::running("").await, KvLab::released());
+    let (mut team, lab) = (Team::running("").await, KvLab::start(&[]));
     let token = private(team.dir.path(), "token", &lab.token("1h"));
     let [one, other] = [vault_in(&team, "one").await, vault_in(&team, "other").await].map(|vault| {
         format!("{vault} --kv {} --kv-mount {MOUNT} --kv-token-file {}", lab.address, token.display())
