@@ -307,6 +307,21 @@ async fn a_keeper_that_ends_in_any_way_leaves_no_host_behind() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_host_counts_as_stuck_after_the_whole_process_was_frozen() {
+    run_local(async {
+        let slow = FakeHelper::new(2 * MINUTE, |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));
+        let mut site = Site::start(roster(), slow).await;
+        site.add(names("web", 8), FakeHost::default());
+        site.discover_every(MINUTE);
+        site.until(MINUTE, |site| site.helper.runs() == 8).await;
+        tokio::time::advance(MINUTE).await;
+        site.until(5 * MINUTE, |site| site.hosts.restarted() == 8).await;
+        assert_eq!((site.fleet.snapshot().failed, site.helper.runs()), (0, 8));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_hung_host_fails_alone_and_is_tried_again() {
     run_local(async {
         let slow = FakeHelper::new(Duration::from_secs(20), |_| Ok(r#"{"configuration":{"a":"b"}}"#.into()));

@@ -193,6 +193,8 @@ impl FleetKeeper {
     }
 
     pub(super) fn ping_hosts(&mut self, ctx: &mut Context<Self>) {
+        // Not an interval: after this process was frozen, that would catch up without leaving time for replies.
+        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
         let mut blocked = Vec::new();
         for thread in &mut self.threads {
             if thread.is_blocked() {

@@ -324,7 +324,7 @@ impl Actor for FleetKeeper {
             let journal = &self.settings.cycles.journal;
             journal.change(|journal| journal.lose_cycle(identity, cycle, server, clocks.wall_ms));
         }
-        ctx.run_interval(self.settings.host_ping_every, Self::ping_hosts);
+        ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
         self.keep_counting(ctx);
         // What a standby has restored from its journal is only of use if it leads soon.
         ctx.run_later(STANDBY_MEMORY, |me, ctx| {
