@@ -176,9 +176,10 @@ impl App {
             ShutdownMode::Orderly(exit) => exit,
             ShutdownMode::Immediate => {
                 parts.cluster.leave(STOP_AT_ONCE_WITHIN).await;
-                // A short wait, only so that no helper outlives this process.
                 let stopped = overseer.stop(STOP_AT_ONCE_WITHIN);
                 drop(tokio::time::timeout(STOP_WITHIN, stopped).await);
+                // A runner kills its processes only after it has reported its end.
+                parts.orphans.kill_all();
                 return Exit::Success;
             }
         };

@@ -99,6 +99,7 @@ impl Shutdown<'_> {
     async fn stop(&self, signal: &'static str, signals: &mut Signals) -> ShutdownMode {
         // Not sent when a drain starts, because the service manager's stop timeout runs from this notification.
         notify::stopping();
+        self.parts.control.drain();
         tracing::info!(signal, "stopping: no new servers, finishing those in progress");
         tokio::select! {
             () = self.finish() => ShutdownMode::Orderly(Exit::Success),
@@ -110,11 +111,10 @@ impl Shutdown<'_> {
         }
     }
 
-    /// Admits no new hosts and waits for the cycles in flight: first for all of them, for a limited time, then only for those
-    /// between `configure` and `restart`, which are never interrupted.
+    /// Waits for the cycles in flight: first for all of them, for a limited time, then only for those between
+    /// `configure` and `restart`, which are never interrupted.
     async fn finish(&self) {
         let AppParts { control, fleet, .. } = self.parts;
-        control.drain();
         let mut snapshots = fleet.subscribe();
         if tokio::time::timeout(FINISH_WITHIN, self.done()).await.is_ok() {
             return;

@@ -21,8 +21,10 @@ use super::program;
 use super::session::ProviderSession;
 use crate::provider::PingMode;
 
-/// After a process has ended or closed its output, how long to wait for the rest of its output and its exit status.
+/// After a process has ended or closed its output, how long to wait for the rest of its output.
 const LINGER: Duration = Duration::from_millis(500);
+/// How long to wait for the exit status of a process that has closed its output. An exiting process closes its pipes first.
+const EXIT_LIMIT: Duration = Duration::from_secs(2);
 /// Missed pings in a row after which a process counts as crashed.
 const MAX_MISSED_PINGS: u32 = 3;
 /// Progress reports extend a timeout to at most this multiple of it.
@@ -200,7 +202,11 @@ async fn failure(process: &Connection) -> ProcessEnding {
         let is_over = status.exited.is_some() && status.output_closed && status.errors_closed;
         status.fault.is_some() || is_over
     });
-    let _ = timeout(LINGER, rest).await;
+    let is_exiting = {
+        let status = process.status();
+        status.output_closed && status.exited.is_none()
+    };
+    let _ = timeout(if is_exiting { EXIT_LIMIT } else { LINGER }, rest).await;
     let (fault, how) = {
         let status = process.status();
         let closed =

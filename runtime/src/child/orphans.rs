@@ -2,8 +2,9 @@
 //! daemons do. When their parent has exited, the kernel makes them our children. They are killed when their run is over, and
 //! reaped, so that neither processes nor zombies accumulate.
 //!
-//! Children that this process started itself belong to the code that started them and are never touched. They are registered
-//! under the same lock under which orphans are examined: the process of a run by [`RunMark::start`], others by [`Orphans::own`].
+//! Children that this process started itself belong to the code that started them and are only touched by [`Orphans::kill_all`].
+//! They are registered under the same lock under which orphans are examined: the process of a run by [`RunMark::start`], others
+//! by [`Orphans::own`].
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::process::Child;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use rustix::process::{
-    Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, set_child_subreaper, waitid,
+    Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, kill_process_group, set_child_subreaper, waitid,
 };
 
 use super::leader::MARK;
@@ -122,6 +123,13 @@ impl Orphans {
         let limit = Instant::now() + SWEEP;
         while self.registry.scan() && Instant::now() < limit {
             std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// Kills the process groups of all registered children, for use before this process exits without waiting for their owners.
+    pub fn kill_all(&self) {
+        for pid in self.registry.lock().own.iter().copied().filter_map(Pid::from_raw) {
+            let _ = kill_process_group(pid, Signal::KILL);
         }
     }
 

@@ -141,17 +141,21 @@ impl Telemetry {
             return;
         }
         let telemetry = self.clone();
+        let (starting, started) = std::sync::mpsc::sync_channel::<()>(0);
         let spawned = std::thread::Builder::new().name("log-reopen".to_owned()).spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let Ok(runtime) = runtime else { return };
             runtime.block_on(async {
                 let hangup = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup());
                 let Ok(mut hangup) = hangup else { return };
+                drop(starting);
                 while hangup.recv().await.is_some() {
                     telemetry.reopen();
                 }
             });
         });
+        // Until the thread has its handler, SIGHUP would end the process.
+        let _ = started.recv();
         if let Err(error) = spawned {
             tracing::error!(component = "log", %error, "SIGHUP will not reopen the log file");
         }
