@@ -14,7 +14,8 @@ use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
 use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 
-/// Without a new reply for this long, and with a reply from every known instance, the request is complete.
+/// Without a new reply for this long, and with a reply from every known instance, the request is complete. A long timeout
+/// extends it, for instances that are too slow to become known in this time.
 const QUIET: Duration = Duration::from_millis(300);
 /// Maximum number of replies, far above any real number of instances.
 const MAX_REPLIES: usize = 1000;
@@ -138,11 +139,12 @@ impl<'a> Instances<'a> {
         client.flush().await.map_err(AskFault::broker)?;
 
         let (end, mut last) = (Instant::now() + self.access.timeout, Instant::now());
+        let quiet = QUIET.max(self.access.timeout / 20);
         let mut replies: Vec<InstanceReply> = Vec::new();
         let mut present: BTreeSet<String> = BTreeSet::new();
         loop {
             let is_complete = !replies.is_empty() && present.iter().all(|name| has_replied(&replies, name));
-            let until = if is_complete { end.min(last + QUIET) } else { end };
+            let until = if is_complete { end.min(last + quiet) } else { end };
             tokio::select! {
                 () = tokio::time::sleep_until(until) => break,
                 Some(message) = messages.next() => {
