@@ -142,6 +142,14 @@ impl BenchRun<'_> {
             self.warm_up(network).await?;
             self.prove(network, &mut probe, children).await?;
             probe.ask().await;
+            // The provisioner counts a server a moment after the fleet does.
+            let end = Instant::now() + CONFIRM_LIMIT;
+            while to_count(probe.latest().sum(PROVISIONED)) < self.setting.warm_up as u64
+                && Instant::now() < end
+            {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                probe.ask().await;
+            }
             probe.forget();
             let before = children.usage();
             let fleet = self.start_fleet(network, children)?;
@@ -379,9 +387,9 @@ impl BenchRun<'_> {
                 _ = ticks.tick() => {
                     probe.ask().await;
                     most_waiting = most_waiting.max(to_count(probe.latest().sum("choria_provisioner_work_queue_entries")));
-                    // `provisioned` is counted after the restart. By then the metrics include the server's last step.
                     let lone_done = lone.as_ref().is_none_or(|lone| lone.stats.provisioned == 1);
-                    let confirmed = since(&probe, CONFIRMED) >= servers;
+                    let confirmed = since(&probe, CONFIRMED) >= servers
+                        && since(&probe, PROVISIONED) >= servers + u64::from(lone.is_some());
                     if lone_done && all_back.is_some_and(|back| confirmed || back.elapsed() >= CONFIRM_LIMIT) {
                         break;
                     }
@@ -424,6 +432,7 @@ impl BenchRun<'_> {
 
 const FAILURES: &str = "choria_provisioner_provision_errors";
 const HELPER_RUNS: &str = "choria_provisioner_helper_time_count";
+const PROVISIONED: &str = "choria_provisioner_provisioned";
 pub(super) const CONFIRMED: &str = "quartermaster_hosts_confirmed_total";
 
 fn usage(running: Option<&ChildProcess>) -> Usage {
