@@ -94,7 +94,8 @@ async fn five_hundred_runs_leave_no_process_no_defunct_entry_and_no_descriptor()
     assert!(neighbour.wait().unwrap().success(), "a child in the books is never taken from its owner");
     drop(entry);
     assert_eq!(defunct_children(), 0);
-    assert!(open_files() <= files, "{} > {files}", open_files());
+    // The thread that looks for orphans opens files in /proc for a moment.
+    eventually("no descriptor is left", || open_files() <= files).await;
 
     // A child process that nobody waits for is reaped eventually.
     start_and_forget();

@@ -1,6 +1,5 @@
 //! Tests the helper runner with small shell scripts: slots, queue, pause, and what its endings mean for waiting callers.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -330,6 +329,8 @@ async fn after_the_runner_ends_no_caller_waits_and_no_process_is_left() {
         eventually("another runner is there", || bench.handle.slot().addr().is_some_and(|now| now != before))
             .await;
         eventually("the old processes have gone", || alive_in(bench.script.dir.path()).is_empty()).await;
+        bench.running(0).await;
+        bench.queued(0).await;
         bench.run("b1").await.unwrap_or_else(|error| panic!("{ending:?}: {error}"));
     }
     bench.stop().await;
@@ -349,8 +350,8 @@ async fn stopping_the_runner_ends_its_processes() {
     let bench = Bench::start(with_slots(waiting(), 4, 10)).up().await;
     let runs: Vec<Running> = (0..4).map(|n| bench.ask(&format!("w{n}"))).collect();
     bench.running(4).await;
-    let pids: BTreeSet<i32> = alive_in(bench.script.dir.path()).into_iter().collect();
-    assert!(pids.len() >= 4);
+    // A run counts before its process exists.
+    eventually("their processes have started", || alive_in(bench.script.dir.path()).len() >= 4).await;
     bench.stop().await;
     for run in runs {
         assert!(matches!(run.await.unwrap(), Err(FailedRun { error: HelperError::Lost, .. })));

@@ -197,7 +197,6 @@ async fn t18_a_secret_is_asked_for_in_the_own_name_and_only_its_box_crosses_the_
     let broker = MeshBroker::start(&[node("web1"), Account::Vault, Account::Controller]);
     let vault = broker.connect(&Account::Vault).await;
     let mut asked = vault.client().subscribe("mesh-vault.get.>").await.unwrap();
-    vault.client().flush().await.unwrap();
     let answers = vault.client().clone();
     let serving = tokio::spawn(async move {
         let mut boxes = Vec::new();
@@ -237,8 +236,10 @@ async fn t18_a_secret_is_asked_for_in_the_own_name_and_only_its_box_crosses_the_
     let client = VaultClient::new(broker.connect(&node("web1")).await, machine_key());
     let at = now();
     let latest = format!("s3cret@{}", next_serial(0, at) + 5 * 60 * 1_000);
-    for expected in ["s3cret@3", "absent", "refused no", "nothing", "nothing", "nothing", &latest, "nothing"]
-    {
+    // The broker may not have the subscription yet.
+    let first = || async { shown(&client.ask(&source, &name, 81, at).await) };
+    quartermaster_testkit::wait::eventually_equals("s3cret@3".to_owned(), first).await;
+    for expected in ["absent", "refused no", "nothing", "nothing", "nothing", &latest, "nothing"] {
         assert_eq!(shown(&client.ask(&source, &name, 81, at).await), expected);
     }
     let restarted = VaultClient::new(broker.connect(&node("web1")).await, machine_key());

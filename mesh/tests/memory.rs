@@ -152,7 +152,9 @@ fn nothing_of_a_secret_is_left_in_the_engines_memory_when_its_file_is_written() 
         let unwiped: Vec<_> = counts.iter().filter(|(name, count)| *name != "toml" && *count > 0).collect();
         assert!(unwiped.is_empty(), "round {round}: {unwiped:?} of {counts:?}");
     }
-    assert!(fs::read(engine.at("state/status.json")).is_ok());
+    quartermaster_testkit::wait::eventually_blocking("the status is written", || {
+        engine.at("state/status.json").exists()
+    });
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn fast() -> RestartPolicy {
 
 /// Time after which an actor counts as stuck, in tests about stuck actors. In other tests they never do, because a panic may take
 /// long: its backtrace is written before the actor is dropped.
-const STUCK: Duration = Duration::from_secs(1);
+const STUCK: Duration = Duration::from_secs(4);
 
 fn watching(stuck_after: Duration) -> OverseerSettings {
     OverseerSettings { ping_every: Duration::from_millis(10), stuck_after, restarts_at_once: 2 }
@@ -157,7 +157,7 @@ async fn a_child_that_panics_in_its_own_future_is_restarted() {
 #[actix::test]
 async fn a_child_that_hangs_is_replaced() {
     let child = check_replaced(force(Ending::Hang), ExitCause::Stuck).await;
-    assert!(child.last_decision.contains("no response within 1 s"), "{}", child.last_decision);
+    assert!(child.last_decision.contains("no response within 4 s"), "{}", child.last_decision);
 }
 
 #[actix::test]

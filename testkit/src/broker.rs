@@ -152,7 +152,7 @@ impl BrokerOptions {
         self.store.clone().unwrap_or_else(|| dir.join("store"))
     }
 
-    fn config(&self, dir: &Path, port: i32, monitor: i32) -> String {
+    fn config(&self, dir: &Path, port: u16, monitor: u16) -> String {
         let number = self.cluster.as_ref().map(|(port, _)| port.to_string()).unwrap_or_default();
         let mut text = format!(
             "listen: \"127.0.0.1:{port}\"\nhttp: \"127.0.0.1:{monitor}\"\nserver_name: test{number}\n"
@@ -215,8 +215,6 @@ pub struct Broker {
     dir: TempDir,
     port: u16,
     monitor: u16,
-    /// Both ports as its configuration has them; -1 lets it choose. It refuses a reload that changes them.
-    configured: (i32, i32),
     child: Option<Child>,
     starts: usize,
 }
@@ -228,16 +226,13 @@ impl Broker {
             program: program.to_owned(),
             options,
             dir,
-            port: 0,
-            monitor: 0,
-            configured: (0, 0),
+            // Reserved, so that no other test takes them while it is stopped.
+            port: free_port(),
+            monitor: free_port(),
             child: None,
             starts: 0,
         };
-        // At the first start, the server takes free ports and writes them to a file.
-        broker.spawn(-1, -1, &["--ports_file_dir"]);
-        broker.read_ports();
-        broker.wait_ready();
+        broker.restart();
         broker
     }
 
@@ -270,7 +265,7 @@ impl Broker {
     /// Stops it if necessary and starts it on the same ports.
     pub fn restart(&mut self) {
         self.stop();
-        self.spawn(i32::from(self.port), i32::from(self.monitor), &[]);
+        self.spawn();
         self.wait_ready();
     }
 
@@ -282,7 +277,7 @@ impl Broker {
 
     /// Makes it use other options without a restart.
     pub fn reload_with(&self, options: &BrokerOptions) {
-        let config = options.config(self.dir.path(), self.configured.0, self.configured.1);
+        let config = options.config(self.dir.path(), self.port, self.monitor);
         std::fs::write(self.dir.path().join("nats.conf"), config).unwrap();
         self.signal(Signal::HUP);
     }
@@ -333,41 +328,15 @@ impl Broker {
         kill_process(pid, signal).unwrap();
     }
 
-    fn spawn(&mut self, port: i32, monitor: i32, ports_file: &[&str]) {
-        self.configured = (port, monitor);
+    fn spawn(&mut self) {
         let dir = self.dir.path();
         let config = dir.join("nats.conf");
-        std::fs::write(&config, self.options.config(dir, port, monitor)).unwrap();
+        std::fs::write(&config, self.options.config(dir, self.port, self.monitor)).unwrap();
         let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("log")).unwrap();
         let mut command = Command::new(&self.program);
         command.arg("--config").arg(&config);
-        for option in ports_file {
-            command.arg(option).arg(dir);
-        }
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
         self.child = Some(child);
-    }
-
-    fn read_ports(&mut self) {
-        let pid = self.pid().unwrap();
-        let is_its = |file: &PathBuf| file.to_string_lossy().ends_with(&format!("_{pid}.ports"));
-        let end = Instant::now() + READY_LIMIT;
-        let ports: serde_json::Value = loop {
-            let file =
-                std::fs::read_dir(self.dir.path()).unwrap().flatten().map(|entry| entry.path()).find(is_its);
-            let read = file.and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
-            if let Some(ports) = read {
-                break ports;
-            }
-            self.check_alive(end);
-            std::thread::sleep(Duration::from_millis(10));
-        };
-        let port = |key: &str| {
-            let url = ports[key][0].as_str().expect("the ports file names the listener");
-            url.rsplit(':').next().unwrap().parse().unwrap()
-        };
-        self.port = port("nats");
-        self.monitor = port("monitoring");
     }
 
     /// Waits for the line in its log. A test connection would appear in the monitoring data.

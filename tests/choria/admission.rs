@@ -252,6 +252,9 @@ fn known_names(option: &str) {
         [Value::Null, Value::Null, Value::Null]
     );
     site.restart_with("# no admission", ADMISSION);
+    // The killed instance may not have stored that they serve.
+    site.serves(&web1);
+    site.serves(&web2);
 
     site.reset(web3);
     let web3 = site.boot("true", "web3", Shows::Evidence, None);

@@ -284,13 +284,13 @@ fn an_existing_governor_needs_only_the_permissions_streams_user_and_governor() {
     Provisioner::configure(&network, "admin.yaml", shared("fleet-admin.jwt"));
     let mut check = std::process::Command::new(env!("CARGO_BIN_EXE_quartermaster"));
     check.args(["check", "--connect", "--config"]).arg(network.file("admin.yaml"));
-    let checked = check
-        .arg("--choria-config")
-        .arg(network.file("choria.cfg"))
-        .env("SSL_CERT_FILE", "/dev/null")
-        .output()
-        .unwrap();
-    assert!(checked.status.success(), "{checked:?}");
+    check.arg("--choria-config").arg(network.file("choria.cfg")).env("SSL_CERT_FILE", "/dev/null");
+    // The broker accepts clients before it has enabled JetStream.
+    quartermaster_testkit::wait::eventually_blocking("the check passes", || {
+        let checked = check.output().unwrap();
+        println!("{checked:?}");
+        checked.status.success()
+    });
 
     let mut provisioner = start(&network, shared("fleet-cluster.jwt"));
     network.start_server(WEB);

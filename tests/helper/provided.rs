@@ -271,13 +271,16 @@ fn what_goes_wrong_is_told_to_the_author() {
 #[test]
 fn c60_a_line_of_a_hundred_mebibytes_is_refused_for_what_it_is_in_bounded_memory() {
     let site = Site::new("FOLDER/provider", "helper_timeout: 5m");
+    // The line waits until the memory is being watched.
+    let go = site.folder.path().join("go").display().to_string();
     site.program(
         "provider",
         &format!(
             "schema='{SCHEMA}'\n[ \"$1\" = schema ] && {{ echo \"$schema\"; exit 0; }}\n\
              read -r line; echo \"{{\\\"id\\\":1,\\\"result\\\":{{\\\"schema\\\":$schema}}}}\"\n\
              read -r line; echo '{{\"id\":2,\"result\":{{}}}}'\n\
-             read -r line; head -c 104857600 /dev/zero | tr '\\0' x; echo; read -r line"
+             read -r line; until [ -e '{go}' ]; do sleep 0.05; done\n\
+             head -c 104857600 /dev/zero | tr '\\0' x; echo; read -r line"
         ),
     );
     let mut host = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
@@ -293,6 +296,9 @@ fn c60_a_line_of_a_hundred_mebibytes_is_refused_for_what_it_is_in_bounded_memory
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         let now = line.and_then(|line| line.split_whitespace().next()?.parse().ok());
         peak = peak.max(now.unwrap_or(0));
+        if peak > 0 {
+            fs::write(&go, "").unwrap();
+        }
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
     let report: Value = serde_json::from_slice(&host.wait_with_output().unwrap().stdout).unwrap();

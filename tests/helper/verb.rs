@@ -283,12 +283,15 @@ fn what_the_helper_leaves_behind_is_gone_with_it() {
         .output()
         .unwrap();
     assert!(output.status.success());
-    let left = fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
-        fs::read(entry.path().join("environ")).is_ok_and(|env| {
-            env.split(|byte| *byte == 0).any(|entry| entry == format!("HELPER_MARKER={marker}").as_bytes())
+    let left = || {
+        fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
+            fs::read(entry.path().join("environ")).is_ok_and(|env| {
+                env.split(|byte| *byte == 0)
+                    .any(|entry| entry == format!("HELPER_MARKER={marker}").as_bytes())
+            })
         })
-    });
-    assert_eq!(left.count(), 0);
+    };
+    quartermaster_testkit::wait::eventually_blocking("the killed process is gone", || left().count() == 0);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::support::program;
 
-fn alive(pid: &str) -> bool {
+pub fn alive(pid: &str) -> bool {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.trim_start().starts_with(['Z', 'X']))
 }

@@ -213,7 +213,7 @@ async fn slow_requests_and_many_queries_do_not_block_commands() {
     assert_eq!(rig.answered("slow.199").await.0, "busy");
     rig.ask("qm.change", b"done", "command");
     assert_eq!(rig.answered("command").await.0, "done");
-    assert_eq!(rig.service.snapshot().under_way, 64);
+    eventually("only the slow requests are left", || rig.service.snapshot().under_way == 64).await;
     rig.gate.add_permits(64);
     rig.answered("slow.0").await;
     rig.service.settled(Duration::from_secs(20)).await;
@@ -277,7 +277,13 @@ async fn the_id_and_statistics_survive_reconnects_and_restarts() {
     let before = rig.task.addr();
     rig.task.try_send(Force(Ending::Panic)).unwrap();
     eventually("it lives again", || rig.task.addr().is_some_and(|now| Some(now) != before)).await;
-    rig.asked_once_heard("third").await;
+    // The old task's subscriptions may still be open, but only the new one answers.
+    eventually("the new task answers", || {
+        rig.broker.deliver(&asked("$SRV.PING", b"", "probe"));
+        rig.broker.answers().iter().any(|answer| answer.to == inbox("probe"))
+    })
+    .await;
+    rig.ask("qm.echo", b"x", "third");
     rig.answered("third").await;
     rig.service.settled(Duration::from_secs(5)).await;
     let stats = rig.json("$SRV.STATS").await;

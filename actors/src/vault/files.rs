@@ -223,9 +223,9 @@ mod tests {
         let get = |now| watched.get(now, |text, _| Ok(text.to_owned())).unwrap();
         let first = get(far_ahead());
         assert!(Arc::ptr_eq(&first, &get(far_ahead())), "answered from memory");
-        std::fs::write(file.path(), "other").unwrap();
+        std::fs::write(file.path(), "another").unwrap();
         let changed = get(far_ahead());
-        assert_eq!(*changed, "other");
+        assert_eq!(*changed, "another");
         assert!(Arc::ptr_eq(&changed, &get(far_ahead())));
     }
 

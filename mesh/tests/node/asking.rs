@@ -60,9 +60,12 @@ async fn t55_a_declared_value_of_an_assigned_module_is_answered_as_it_is_stored(
     site.assign_text("web1.plain", r#"{"node":"web1","module":"plain","serial":1}"#).await;
     site.says("web1", "forge", "applied a=written").await;
     let runner = ToolRunner::connect(&site).await;
+    quartermaster_testkit::wait::eventually_equals(r#"{"value":"x"}"#.to_owned(), || {
+        runner.ask("plain", "config", "a")
+    })
+    .await;
     assert_eq!(runner.ask("forge", "config", "http.port").await, r#"{"value":9007199254740993}"#);
     assert_eq!(runner.ask("forge", "config", "object").await, r#"{"value":{"b": 1, "a":[]}}"#);
-    assert_eq!(runner.ask("plain", "config", "a").await, r#"{"value":"x"}"#);
     let question =
         |module: &str, key: &str| json!({"module": module, "kind": "config", "key": key}).to_string();
     assert_eq!(runner.word(question("forge", "nothing")).await, "undeclared");
@@ -123,14 +126,14 @@ async fn t57_what_moved_is_said_and_never_the_value() {
     let place = site.tap.here();
     site.config("web1", "forge", "a", "\"another-of-t57\"").await;
     eventually("the change is said", || (said(&site, place) == [one.clone()]).then_some(())).await;
+    site.web1().holds("f", "another-of-t57t57-secret").await;
     let place = site.tap.here();
     site.no_config("web1", "forge", "a").await;
     eventually("the deletion is said", || (said(&site, place) == [one.clone()]).then_some(())).await;
     site.config("web1", "forge", "a", "\"value-of-t57\"").await;
     site.web1().holds("f", "value-of-t57t57-secret").await;
 
-    let place = site.tap.here();
-    site.broker.start_again();
+    let place = site.restart_broker_under_the_tap().await;
     eventually("the return is said", || said(&site, place).contains(&all).then_some(())).await;
     let place = site.tap.here();
     site.rotate("own/forge/pw");

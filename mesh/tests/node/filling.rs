@@ -5,6 +5,7 @@ use std::process::Command;
 
 use quartermaster_mesh::wire::plan::Digest;
 use quartermaster_mesh::wire::{Kind, esc, key, registry, unesc};
+use quartermaster_testkit::wait::eventually_equals;
 use serde_json::json;
 
 use crate::support::Site;
@@ -89,8 +90,9 @@ async fn t3_a_placement_value_and_an_owner_of_a_kind_are_waited_for() {
     assert_eq!(site.web1().read("a").unwrap(), "3000");
 
     site.unregister("config").await;
-    site.config("web1", "hub", "a", "1").await;
     site.assign(&site.web1().module("hub").file("b", "${config:a}")).await;
+    site.says("web1", "hub", "waiting registry config no-entry").await;
+    site.config("web1", "hub", "a", "1").await;
     site.says("web1", "hub", "waiting registry config no-entry").await;
     let entries = registry::RegistryEntry::defaults(None);
     site.register(entries.iter().find(|entry| entry.kind == Kind::Config).unwrap()).await;
@@ -257,9 +259,11 @@ async fn t10_names_with_dots_and_colons_are_tokens_in_every_key() {
     site.assign(&module).await;
     site.says(node, "forge", APPLIED_ONE).await;
     assert_eq!(site.web1().read("a").unwrap(), "1 dotted");
-    let items = site.bus.entries(key::COLLECT, "").await;
-    assert_eq!(items.into_keys().collect::<Vec<_>>(), ["web1=2Eexample=2Ecom.shell=3Azsh=3Anormal.forge"]);
-    assert_eq!(site.needs(node, "forge").await, ["config.http=2Ehost", "config.http=2Eport"]);
+    let items =
+        || async { site.bus.entries(key::COLLECT, "").await.into_keys().collect::<Vec<_>>().join(" ") };
+    eventually_equals("web1=2Eexample=2Ecom.shell=3Azsh=3Anormal.forge".to_owned(), items).await;
+    let needs = || async { site.needs(node, "forge").await.join(" ") };
+    eventually_equals("config.http=2Ehost config.http=2Eport".to_owned(), needs).await;
 }
 
 /// Needs are recorded once per kind and name while values are missing. Needs that a new plan no longer has are removed, and known
@@ -277,7 +281,8 @@ async fn t11_needs_are_recorded_at_once_and_dropped_with_their_placeholders() {
         .secret("pw");
     site.assign(&module).await;
     site.says("web1", "forge", "waiting config a no-entry, config b no-entry").await;
-    assert_eq!(site.needs("web1", "forge").await, ["config.a", "config.b", "secret.pw"]);
+    let needs = || async { site.needs("web1", "forge").await.join(" ") };
+    eventually_equals("config.a config.b secret.pw".to_owned(), needs).await;
     let need: serde_json::Value =
         serde_json::from_slice(&site.bus.get(key::NEEDS, "web1.forge.config.a").await.unwrap()).unwrap();
     let path = |name: &str| site.web1().path(name).to_str().unwrap().to_owned();

@@ -46,8 +46,7 @@ async fn t50_files_are_kept_while_the_broker_is_away_and_filled_anew_when_it_is_
     site.web1().client.as_ref().unwrap().signal(rustix::process::Signal::CONT);
     site.web1().holds("a", "2 t50-secret").await;
     for _ in 0..3 {
-        site.broker.start_again();
-        let place = site.tap.here();
+        let place = site.restart_broker_under_the_tap().await;
         site.tap
             .until(place, "the client is back", |heard| {
                 (heard.subject == "prov.changed.web1.forge").then_some(())

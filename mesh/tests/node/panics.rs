@@ -111,11 +111,13 @@ async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
     let module = site.web1().module("forge").file("a", "${secret:pw} ${secret:other}");
     site.assign(&module.secret("pw").secret("other")).await;
     site.web1().holds("a", "canary-t19-first canary-t19-other").await;
+    site.tap.caught_up().await;
     let (first, asked) = (keys(&site)[0], keys(&site).len());
 
     aim(&site, Signal::USR1).await;
     site.store("own/forge/pw", b"canary-t19-second");
     site.web1().holds("a", "canary-t19-second canary-t19-other").await;
+    site.tap.caught_up().await;
     assert_eq!((count(&site, FORCED), count(&site, "a module failed unexpectedly")), (1, 1));
     assert_eq!(keys(&site)[asked..], [first], "asked for the new value alone, with the key that is held");
     site.check_secrets();
@@ -123,6 +125,7 @@ async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
     aim(&site, Signal::USR2).await;
     site.store("own/forge/pw", b"canary-t19-third");
     site.web1().holds("a", "canary-t19-third canary-t19-other").await;
+    site.tap.caught_up().await;
     assert_eq!((count(&site, FORCED), count(&site, "a part of the client ended")), (2, 1));
     // One more request with the key that was lost in the panic, then all others with the new one.
     let later = &keys(&site)[asked + 1..];
@@ -134,6 +137,7 @@ async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
     // The new key stays in use.
     site.store("own/forge/other", b"canary-t19-fourth");
     site.web1().holds("a", "canary-t19-third canary-t19-fourth").await;
+    site.tap.caught_up().await;
     assert_eq!(keys(&site).last(), Some(&later[1]));
     site.check_secrets();
 }

@@ -78,12 +78,18 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
     site.stop_vault().await;
     fs::copy(site.at("store"), site.at("store.old")).unwrap();
     site.start_vault().await;
-    site.store("own/forge/pw", b"t25-second");
+    let version = site.store("own/forge/pw", b"t25-second");
     for machine in &site.machines {
         machine.holds("a", "t25-second").await;
     }
     // The client saves its knowledge every second.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
+    eventually("the client has saved the version", || {
+        let seen = fs::read(site.web1().state().join("seen.json")).ok()?;
+        let seen: serde_json::Value = serde_json::from_slice(&seen).ok()?;
+        (seen["secrets"]["own/forge/pw"].as_u64()? >= version).then_some(())
+    })
+    .await;
     site.stop_vault().await;
     fs::copy(site.at("store.old"), site.at("store")).unwrap();
     site.start_vault().await;

@@ -135,9 +135,13 @@ async fn consumer(
         },
     });
     let subject = accounts::create(stream, subject_name, subject_filter);
-    let asked = client.request(subject, request.to_string().into());
-    let reply = tokio::time::timeout(Duration::from_secs(1), asked).await.ok()?.ok()?;
+    let reply = client.request(subject, request.to_string().into()).await.ok()?;
     serde_json::from_slice(&reply.payload).ok()
+}
+
+/// The reply to a request that should get none.
+async fn briefly<T>(asked: impl Future<Output = Option<T>>) -> Option<T> {
+    tokio::time::timeout(Duration::from_secs(1), asked).await.ok().flatten()
 }
 
 /// Connects as controller and creates the streams, like `init`.
@@ -166,7 +170,7 @@ async fn t54_a_consumer_sees_no_more_than_its_subject_says() {
     for filter in [&others, &all] {
         let reply = consumer(&client, &stream, (&name, &own), (&name, filter)).await.unwrap();
         assert!(reply["error"]["err_code"].is_number(), "{reply}");
-        assert_eq!(consumer(&client, &stream, (&name, filter), (&name, filter)).await, None);
+        assert_eq!(briefly(consumer(&client, &stream, (&name, filter), (&name, filter))).await, None);
     }
     assert!(consumer(&client, &stream, (&name, &own), (&name, &own)).await.unwrap()["error"].is_null());
 }
@@ -193,7 +197,7 @@ async fn t54_a_login_has_one_consumer_and_a_thousand_machines_can_read() {
     assert!(second["error"].is_object(), "its name is the one in the subject: {second}");
     let others = Account::Engine { node: "web1.example".to_owned() }.follower();
     for name in ["second", &web2.reader(), &others] {
-        assert_eq!(consumer(&thief, &stream, (name, &all), (name, &all)).await, None, "{name}");
+        assert_eq!(briefly(consumer(&thief, &stream, (name, &all), (name, &all))).await, None, "{name}");
     }
     thief.publish(accounts::delete(&stream, &others), "".into()).await.unwrap();
     judged(&thief, &refused, "nobody.may.do.this").await;

@@ -86,6 +86,7 @@ async fn t24_a_rotation_is_not_missed_by_a_client_that_was_cut_off() {
     let client = || site.web1().client.as_ref().unwrap();
     client().signal(Signal::STOP);
     site.broker.start_again();
+    site.tap.caught_up().await;
     site.rotate("own/forge/pw");
     // Wait until the vault's notification is on the broker before the client continues.
     let subject = "mesh-vault.secret-changed.provisioner.web1.own/forge/pw";

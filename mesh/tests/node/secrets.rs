@@ -136,6 +136,7 @@ async fn t20_a_vault_that_is_away_and_a_secret_that_is_not_stored_are_waited_for
     site.says("web1", "forge", "waiting secret pw absent").await;
     // Wait until the client's own retry interval is longer than two seconds.
     eventually("it has asked three times", || (gets(&site, "absent") >= 3).then_some(())).await;
+    site.tap.caught_up().await;
     let place = site.tap.here();
     site.store("own/forge/pw", b"t20-secret");
     site.says("web1", "forge", "applied a=written").await;

@@ -63,6 +63,8 @@ async fn t59_one_client_has_the_seat_and_reads_its_credential_at_every_connect()
 async fn t60_a_vault_that_cannot_open_its_store_ends_with_78() {
     let mut site = Site::running(&["web1"], 1).await;
     site.store("own/forge/pw", b"t60-secret");
+    let last = "mesh-vault.secret-changed.last.last";
+    site.tap.until(0, last, |heard| (heard.subject == last).then_some(())).await;
     site.stop_vault().await;
     fs::write(site.at("other.key"), [2; 32]).unwrap();
     fs::set_permissions(site.at("other.key"), fs::Permissions::from_mode(0o600)).unwrap();

@@ -42,7 +42,12 @@ async fn no_state_is_better_than_the_truth() {
     team.sh("mkdir -p clone/web2; cd machines/web2; cp machine.nk provisioner-broker engine.creds ../../clone/web2");
     let clone = team.machines_in("clone", "web2", "").await;
     shows(&team, ["applied", "failed"]).await;
-    team.fails("status --fail-on failed", "several machines use this name").await;
+    // One survey can miss a clone that replies much later than its original.
+    Fleet::until(true, async || {
+        let ran = team.run("status --fail-on failed").await;
+        ran.code == Some(1) && format!("{}{}", ran.out, ran.err).contains("several machines use this name")
+    })
+    .await;
 
     drop((clone, web2));
     shows(&team, ["applied", "offline"]).await;

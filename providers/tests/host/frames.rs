@@ -142,7 +142,10 @@ def execute(id, params):
     if params["attrs"]["x"] == "twice":
         ok(id); ok(id)
     elif params["attrs"]["x"] == "late":
-        threading.Timer(1.0, lambda: (ok(id), told.set())).start()
+        def late():
+            while not os.path.exists(os.path.join(here, "go")): time.sleep(0.01)
+            ok(id); told.set()
+        threading.Thread(target=late).start()
     elif params["attrs"]["x"] == "slow":
         threading.Thread(target=lambda: (told.wait(), time.sleep(0.3), ok(id))).start()
     else:
@@ -160,7 +163,12 @@ serve(declaring(max_in_flight=3), execute)
         super::support::members(r#"{"x":"late"}"#),
     );
     late.timeout = Some(Duration::from_millis(200));
-    let (late, slow) = tokio::join!(limited(bench.handle.call(late, None)), bench.act("\"slow\""));
+    let late = async {
+        let end = limited(bench.handle.call(late, None)).await;
+        std::fs::write(bench.dir.path().join("go"), "").unwrap();
+        end
+    };
+    let (late, slow) = tokio::join!(late, bench.act("\"slow\""));
     assert_eq!(late.unwrap_err().outcome, CallOutcome::Unknown);
     slow.unwrap();
     super::support::eventually("the late answer was counted", || bench.has_fact("Late")).await;

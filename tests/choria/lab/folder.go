@@ -4,9 +4,6 @@ import (
 	"crypto/ed25519"
 	"encoding/hex"
 	"encoding/json"
-	"fmt"
-	"math/rand/v2"
-	"net"
 	"os"
 	"path/filepath"
 )
@@ -71,16 +68,4 @@ func (f folder) description() (d description, err error) {
 		return d, err
 	}
 	return d, json.Unmarshal(text, &d)
-}
-
-// freePort finds a port below the range for outgoing connections, so that none of these takes it before the broker starts.
-func freePort() (int, error) {
-	for range 200 {
-		port := 12000 + rand.IntN(18000)
-		l, err := net.Listen("tcp", fmt.Sprintf(":%d", port))
-		if err == nil {
-			return port, l.Close()
-		}
-	}
-	return 0, fmt.Errorf("found no free port")
 }

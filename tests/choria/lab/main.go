@@ -14,7 +14,7 @@ import (
 	"syscall"
 )
 
-const usage = `lab network plain|x509|issuer DIR NAME…   prepare a network in DIR with a server folder for every NAME
+const usage = `lab network plain|x509|issuer DIR PORT MONITOR-PORT NAME…   prepare a network in DIR with a server folder for every NAME
 lab broker DIR                            run the network's broker
 lab choria-broker FILE                    run a Choria broker with this configuration, for measurements
 lab server [--disable-tls] DIR/servers/NAME   run a server: provisioning mode until server.cfg says otherwise
@@ -46,8 +46,8 @@ func run(args []string) error {
 	}
 	command, args := args[0], args[1:]
 	switch {
-	case command == "network" && len(args) >= 3:
-		return prepareNetwork(args[0], args[1], args[2:])
+	case command == "network" && len(args) >= 5:
+		return prepareNetwork(args[0], args[1], args[2], args[3], args[4:])
 	case command == "broker":
 		return runBroker(untilOrphaned(), args[0])
 	case command == "choria-broker":

@@ -4,6 +4,7 @@ import (
 	"crypto/ed25519"
 	"encoding/hex"
 	"fmt"
+	"strconv"
 	"strings"
 	"time"
 
@@ -19,16 +20,16 @@ const (
 )
 
 // prepareNetwork creates one of the three kinds of networks in DIR.
-func prepareNetwork(kind, dir string, servers []string) error {
+func prepareNetwork(kind, dir, port, monitor string, servers []string) error {
 	f, err := openFolder(dir)
 	if err != nil {
 		return err
 	}
 	d := description{Kind: kind}
-	if d.Port, err = freePort(); err != nil {
+	if d.Port, err = strconv.Atoi(port); err != nil {
 		return err
 	}
-	if d.MonitorPort, err = freePort(); err != nil {
+	if d.MonitorPort, err = strconv.Atoi(monitor); err != nil {
 		return err
 	}
 	var token string

@@ -46,7 +46,8 @@ impl Network {
             Kind::Issuer => "issuer",
         };
         let dir = path.to_str().expect("a path in UTF-8");
-        lab.run(path, &[&["network", word, dir], servers].concat());
+        let [port, monitor] = [(); 2].map(|()| quartermaster_testkit::broker::free_port().to_string());
+        lab.run(path, &[&["network", word, dir, &port, &monitor], servers].concat());
         let facts: Value =
             serde_json::from_slice(&fs::read(path.join("network.json")).expect("network.json"))
                 .expect("JSON");

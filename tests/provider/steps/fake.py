@@ -198,7 +198,7 @@ if sys.argv[1:] == ["schema"]:
         sys.exit("no such subcommand")
     print(json.dumps(SCHEMA, indent=1))
     sys.exit(0)
-note("start")
+note("start", pid=os.getpid())
 while True:
     frame = read(None)
     if "id" not in frame:

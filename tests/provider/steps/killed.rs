@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use super::site::{Running, Site, eventually_blocking, lines, make, step};
+use crate::killed::alive;
 
 /// The provider can look up the outcome of a step, and its undo may be repeated.
 const MORE: &str =
@@ -16,6 +17,14 @@ fn site() -> Site {
     site
 }
 
+/// Also waits for its providers, which finish their current call.
+fn end(site: &Site, running: Running) {
+    running.end();
+    eventually_blocking("its providers have ended", || {
+        site.calls().iter().filter_map(|call| call["pid"].as_u64()).all(|pid| !alive(&pid.to_string()))
+    });
+}
+
 /// Kills it when the record has this many lines. Returns false if it ended before.
 fn kill_at(site: &Site, mut running: Running, count: usize) -> bool {
     let mut killed = false;
@@ -27,7 +36,7 @@ fn kill_at(site: &Site, mut running: Running, count: usize) -> bool {
         }
         killed || running.has_ended()
     });
-    running.end();
+    end(site, running);
     killed
 }
 
@@ -65,7 +74,7 @@ fn apply_killed_during_any_step_can_be_undone() {
             site.calls().iter().any(|call| call["what"] == "execute" && call["attrs"]["name"] == name)
         });
         running.signal(Signal::KILL);
-        running.end();
+        end(&site, running);
         site.undo().ended(0);
         assert!(site.things().is_empty(), "{name}: {:?}", site.things());
         nothing_was_done_twice(&site);

@@ -101,7 +101,8 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     members[1].start();
     becomes(&site, binding, &bound).await;
     members[1].becomes("sharing").await;
-    assert!(members[1].process().metric("quartermaster_admission_restored_total") > 0);
+    eventually("it is counted", || members[1].process().metric("quartermaster_admission_restored_total") > 0)
+        .await;
 
     // A forged record says that web2 was called back.
     let now = quartermaster_runtime::clock::unix_ms();

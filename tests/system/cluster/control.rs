@@ -55,7 +55,7 @@ fn said(key: &str, value: &[u8]) -> Option<Said> {
 async fn listen(client: &Client) -> Arc<Mutex<BTreeSet<Said>>> {
     let prefix = format!("$KV.{BUCKET}.");
     let mut writes = client.subscribe(format!("{prefix}>")).await.unwrap();
-    client.flush().await.unwrap();
+    crate::support::link::settle(client).await;
     let heard = Arc::new(Mutex::new(BTreeSet::new()));
     let writes_down = Arc::clone(&heard);
     tokio::spawn(async move {

@@ -75,7 +75,7 @@ async fn askers(broker: &Broker) -> Arc<Mutex<Vec<String>>> {
             }
         });
     }
-    client.flush().await.unwrap();
+    crate::support::link::settle(&client).await;
     heard
 }
 

@@ -78,7 +78,9 @@ impl Member {
     /// Runs an operator's command with its files.
     pub async fn command(&self, arguments: &[&str]) -> Ran {
         let [config, choria] = [&self.config, &self.choria].map(|file| file.to_str().unwrap());
-        verb(&[arguments, &["--config", config, "--choria-config", choria]].concat()).await
+        // With this timeout, it waits for instances that are up to 1.5 s slower than the others.
+        verb(&[arguments, &["--config", config, "--choria-config", choria, "--timeout", "30s"]].concat())
+            .await
     }
 
     /// Kills it with SIGKILL.

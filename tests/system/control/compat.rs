@@ -83,7 +83,7 @@ async fn old_members_are_answered() {
             assert_eq!(new[host][member], old[host][member], "{host} {member}");
         }
     }
-    assert_eq!(process.status()["overview"]["failures"][0]["identity"], "node2.example.net");
+    assert_eq!(super::screen::overview(&process)["failures"][0]["identity"], "node2.example.net");
 
     let old = parsed(&seen(sample.path(), "config.json"))["answers"][0]["config"].clone();
     let new = run(&site, "config --json").await.json()["answers"][0]["config"].clone();

@@ -60,6 +60,8 @@ async fn a_pause_begins_nothing_leaves_nobody_half_done_and_a_resume_goes_on_at_
     let (started, looked) = (helpers_started(&site), looks(&instance));
     let provisioned = fleet.stats().provisioned;
     assert!(started < 60 && provisioned < 60, "{started} {provisioned}");
+    // A server restarts a moment after it has replied.
+    fleet.wait_until(PATIENCE, |stats| stats.restarts == stats.configures).await.unwrap();
     assert_none_half_done(&fleet);
     let more = site.servers("late", 5, |_| ()).await;
     let queued = async || good(&client, "quartermaster.status", json!({})).await["fleet"]["waiting"].clone();
@@ -106,6 +108,9 @@ async fn a_drain_finishes_what_is_in_flight_begins_nothing_and_leaves_with_zero(
     instance.answers(&client).await;
     let fleet = site.servers("web", 20, |_| ()).await;
     eventually("four helpers run", || helpers_started(&site) == 4).await;
+    let in_flight =
+        async || good(&client, "quartermaster.status", json!({})).await["fleet"]["provisioning"].clone();
+    quartermaster_testkit::wait::eventually_equals(json!(4), in_flight).await;
     let answer = good(&client, "quartermaster.drain", by("ann", "a new version")).await;
     assert_eq!((&answer["run_state"]["draining"], &answer["in_flight"]), (&json!(true), &json!(4)));
     let status = good(&client, "quartermaster.status", json!({})).await;

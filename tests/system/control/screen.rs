@@ -10,14 +10,13 @@ use super::site::{BINARY, Ran, client, heard, verb};
 use crate::support::eventually;
 use crate::support::site::{Process, Site};
 
+/// Asks again if the instance was too busy to include its figures.
 fn shown(site: &Site, line: &str, columns: usize) -> String {
-    on_terminal(
-        Command::new(BINARY)
-            .args(line.split(' '))
-            .args(["--server", &site.broker.url()])
-            .env("NO_COLOR", "1"),
-        columns,
-    )
+    let mut command = Command::new(BINARY);
+    command.args(line.split(' ')).args(["--server", &site.broker.url()]).env("NO_COLOR", "1");
+    quartermaster_testkit::wait::eventually_blocking("the figures are there", || {
+        Some(on_terminal(&mut command, columns)).filter(|text| !text.contains("The figures of"))
+    })
 }
 
 async fn run(site: &Site, line: &str) -> Ran {
@@ -31,8 +30,15 @@ async fn start(site: &Site) -> Process {
     process
 }
 
+/// `status` leaves it out if the instance is too busy.
+pub fn overview(process: &Process) -> serde_json::Value {
+    quartermaster_testkit::wait::eventually_blocking("the overview is there", || {
+        Some(process.status()["overview"].take()).filter(serde_json::Value::is_object)
+    })
+}
+
 fn problems(process: &Process) -> Vec<(String, u64)> {
-    let problems = process.status()["overview"]["problems"].as_array().cloned().unwrap_or_default();
+    let problems = overview(process)["problems"].as_array().cloned().unwrap_or_default();
     problems
         .iter()
         .map(|one| (one["reason"].as_str().unwrap().to_owned(), one["hosts"].as_u64().unwrap()))

@@ -24,7 +24,7 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     two.answers(&client).await;
     let url = site.broker.url();
     let at = |arguments: &[&str]| -> Vec<String> {
-        arguments.iter().copied().chain(["--server", &url]).map(str::to_owned).collect()
+        arguments.iter().copied().chain(["--server", &url, "--timeout", "40s"]).map(str::to_owned).collect()
     };
     let run = async |arguments: &[&str]| {
         let arguments = at(arguments);
@@ -275,8 +275,12 @@ async fn a_host_is_followed_and_one_that_nobody_knows_is_not_guessed_in_silence(
     // What a shell runs to complete `host web`.
     let mut completing = Command::new(BINARY);
     completing.args(["--", "quartermaster", "host", "web", "--server", &url]);
-    let told = completing.env("COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", "2").output().unwrap();
-    let told = String::from_utf8(told.stdout).unwrap();
+    completing.env("COMPLETE", "bash").env("_CLAP_COMPLETE_INDEX", "2");
+    // It offers nothing if the answer takes more than a second.
+    let told = eventually("it completes in time", || {
+        String::from_utf8(completing.output().unwrap().stdout).ok().filter(|told| !told.is_empty())
+    })
+    .await;
     assert_eq!(
         told.lines().collect::<Vec<_>>(),
         ["web1.example.net", "web2.example.net", "web3.example.net"]

@@ -297,7 +297,7 @@ async fn with_room_for_ten_two_hundred_servers_get_done_once_however_often_their
     site.helper_also(&format!("echo $identity >> {}", runs.display()));
     let listener = publisher(&site).await;
     let mut starts = listener.subscribe(SUBJECT).await.unwrap();
-    listener.flush().await.unwrap();
+    crate::support::link::settle(&listener).await;
     let inside = site
         .inside(|config| {
             config.roster.queue = 10;

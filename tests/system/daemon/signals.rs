@@ -46,6 +46,7 @@ async fn what_is_in_flight_is_finished_and_nothing_else_begun(signal: Signal) {
     let pid_file = site.path("pid");
     let mut process = site.run_with(&["--pid", pid_file.to_str().unwrap()]);
     process.ready().await;
+    eventually("it is up", || process.log().contains("Quartermaster is up")).await;
     assert_eq!(fs::read_to_string(&pid_file).unwrap(), process.pid().to_string());
     let fleet = site.servers("web", 20, |_| ()).await;
     eventually("four helpers run", || helpers_started(&site) == 4).await;

@@ -16,7 +16,7 @@ const ROWS: &[Row] = &[
     ("facts:300KiB", Provisioned),
     ("duplicate", Provisioned),
     ("late:1500ms", Provisioned),
-    ("late:5s/inventory", Refused("inventory", "failed after 5 attempts: no reply within")),
+    ("late:8s/inventory", Refused("inventory", "failed after 5 attempts: no reply within")),
     ("two_replies", Refused("conflict", "two different replies to one request")),
     ("lock:10m", Busy),
     ("wrong_token", Refused("jwt", "failed after 1 attempt: the server refused: Incorrect provision token")),
@@ -99,8 +99,8 @@ async fn every_attempt_is_told_and_counted_once_with_its_number() {
     };
     eventually("it is tried again and again", || attempts(&field).len() >= 4).await;
     let counted = || field.daemon.metric("quartermaster_cycle_ends_total", "cause")["token"];
-    let (before, seen, after) = (counted(), attempts(&field), counted());
+    let seen = attempts(&field);
     assert_eq!(seen, (1..=seen.len() as u64).collect::<Vec<_>>());
-    assert!((before..=after).contains(&(seen.len() as u64)), "{before} {} {after}", seen.len());
+    eventually("each is counted once", || counted() == attempts(&field).len() as u64).await;
     assert_eq!(field.fleet.server(&node(1)).unwrap().record.configures, 0);
 }

@@ -92,6 +92,11 @@ impl Bench {
         self.reached(step, &fleet, &server).await;
         // The test is about this exact moment, so a fixed delay is right here.
         tokio::time::sleep(after).await;
+        // `restart` shows that the reply to `configure` is in the journal.
+        if step == Seen::Call("configure") && after > REPLY {
+            self.reached(Seen::Call("restart"), &fleet, &server).await;
+        }
+        let was_answered = fleet.server(&server).unwrap().record.last_action.as_deref() == Some("restart");
         process.signal(Signal::KILL);
         let at_ms = quartermaster_runtime::clock::now().nanos() / 1_000_000;
         process.wait(PATIENCE).await;
@@ -103,20 +108,17 @@ impl Bench {
         let phase = || fleet.server(&server).unwrap().record.phase;
         eventually("it has done what it said", || phase() != ServerPhase::Stopping).await;
         let record = fleet.server(&server).unwrap().record;
-        Killed { server, record, at_ms }
+        Killed { server, record, at_ms, was_answered }
     }
 
     /// Kills the provisioner this long after the start of each step, and restarts it.
     async fn kill_in_every_step(self, after: Duration) {
         let mut process = self.provisioner().await;
         for (number, step) in STEPS.into_iter().enumerate() {
-            let Killed { server, record, at_ms: killed_ms } =
+            let Killed { server, record, at_ms: killed_ms, was_answered } =
                 self.kill_in_step(&mut process, number, step, after).await;
             assert_eq!(record.phase, ServerPhase::Provisioned);
-            let reply_ms = i64::try_from((REPLY + MARGIN).as_millis()).unwrap();
-            // If `restart` was requested, the reply to `configure` had arrived.
-            let lost = step != Seen::Call("restart")
-                && record.configured.iter().any(|done| (0..reply_ms).contains(&(killed_ms - done.at_ms)));
+            let lost = !was_answered && record.configured[0].sent_ms <= killed_ms;
             let again = record.configures - 1;
             assert!(again <= u32::from(lost), "configured when killed in {step:?}:\n{}", process.log());
             if step == Seen::Call("configure") && after < REPLY {
@@ -137,6 +139,8 @@ struct Killed {
     server: String,
     record: EmulatedHistory,
     at_ms: i64,
+    /// Whether `restart` had been requested, so that the reply to `configure` had arrived.
+    was_answered: bool,
 }
 
 impl Process {
@@ -168,6 +172,8 @@ const MOMENTS: [Duration; 2] = [Duration::ZERO, REPLY.saturating_add(MARGIN.satu
 async fn killed_around_the_reply_with_a_certificate_request_a_server_is_configured_once() {
     let bench = Bench::new();
     replace(&bench.site.files.config, "  ed25519: true", "  pki: true");
+    // The kill after the reply must come before `configure`.
+    bench.site.helper_also("sleep 4");
     let mut process = bench.provisioner().await;
     for (number, after) in MOMENTS.into_iter().enumerate() {
         let killed = bench.kill_in_step(&mut process, number, Seen::Call("gencsr"), after).await;

@@ -197,7 +197,9 @@ fn an_interrupt_ends_every_process() {
     }
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(1));
-    assert_eq!(mentions(dir.path()), Vec::<String>::new());
+    quartermaster_testkit::wait::eventually_blocking("no process is left", || {
+        mentions(dir.path()).is_empty()
+    });
 }
 
 #[test]

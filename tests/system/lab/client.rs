@@ -28,7 +28,7 @@ impl Scripted {
         let prefix = subject::reply_prefix("provisioning", CALLER);
         let replies = client.subscribe(format!("{prefix}.>")).await.unwrap();
         let events = client.subscribe("choria.lifecycle.event.>").await.unwrap();
-        client.flush().await.unwrap();
+        crate::support::link::settle(&client).await;
         Self { client, replies, events, generation }
     }
 

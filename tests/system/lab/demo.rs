@@ -40,7 +40,7 @@ fn a_provisioner_that_ends_is_shown_with_its_last_words() {
 fn an_interrupt_ends_every_process() {
     let dir = tempfile::tempdir().unwrap();
     let started = dir.path().join("started");
-    let mut child = demo(dir.path(), &format!("touch {}; exec sleep 300", started.display()));
+    let mut child = demo(dir.path(), &format!(": > {}; exec sleep 300", started.display()));
     let begin = Instant::now();
     while !started.exists() {
         assert!(begin.elapsed() < Duration::from_mins(2), "the provisioner was not started");

@@ -101,7 +101,8 @@ async fn connected_at_the_first_announcement(together: bool) -> u64 {
     connected
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// On one thread, so that the fleet can't connect while the observer is delayed.
+#[tokio::test]
 async fn a_fleet_that_comes_together_announces_nobody_before_all_are_connected() {
     assert_eq!(connected_at_the_first_announcement(true).await, 100);
     let connected = connected_at_the_first_announcement(false).await;

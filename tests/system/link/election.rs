@@ -133,7 +133,7 @@ async fn the_delete_marker_of_an_expired_value_is_replaced() {
     create_bucket_with(&broker, TTL, Some(TTL)).await;
     let client = as_choria(&broker).await;
     let mut writes = client.subscribe("$KV.CHORIA_LEADER_ELECTION.provisioner").await.unwrap();
-    client.flush().await.unwrap();
+    crate::support::link::settle(&client).await;
     let first = Member::start(&broker, "p1.example.net").await;
     eventually("the first one leads", || first.leads()).await;
     first.stop().await;
@@ -211,9 +211,9 @@ async fn a_bucket_that_comes_late_is_taken_up() {
     .await;
     assert!(!member.leads());
     create_bucket(&broker).await;
-    eventually("it leads", || member.leads()).await;
-    let snapshot = member.election.snapshot();
-    assert_eq!((snapshot.state, snapshot.trouble), (ElectionState::Leader, None));
+    eventually("it leads", || member.leads() && member.election.snapshot().state == ElectionState::Leader)
+        .await;
+    assert_eq!(member.election.snapshot().trouble, None);
 }
 
 #[actix::test]

@@ -161,8 +161,10 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
         "the warning names the path",
         "journalctl --priority=warning --unit=quartermaster-node | grep 'host=web1 module=site' | grep '/srv/www/site.conf' | grep -q 'Read-only file system'",
     );
-    let report = text_of(&installed.mesh("report web1 site"));
-    assert!(report.contains("/srv/www/site.conf") && report.contains("Read-only file system"), "{report}");
+    quartermaster_testkit::wait::eventually_blocking("the report names the path", || {
+        let report = String::from_utf8(installed.mesh("report web1 site").stdout).unwrap();
+        report.contains("/srv/www/site.conf") && report.contains("Read-only file system")
+    });
     machine.must(
         "mkdir -p /run/systemd/system/quartermaster-engine.service.d && printf '[Service]\\nReadWritePaths=/srv/www\\n' \
          > /run/systemd/system/quartermaster-engine.service.d/open.conf && systemctl daemon-reload && systemctl restart quartermaster-engine",

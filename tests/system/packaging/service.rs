@@ -117,7 +117,8 @@ async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotat
         .must("cd /var/log/quartermaster && stat -c '%a %U %n' * && grep -c 'is up' quartermaster.log.1");
     assert_eq!(rotated, "640 quartermaster quartermaster.log\n640 quartermaster quartermaster.log.1\n1\n");
     machine.must("systemctl reload quartermaster");
-    assert_eq!(machine.property("ActiveState"), "active");
+    machine.until("it has reloaded", "test $(systemctl show --value -p ActiveState quartermaster) = active");
+    assert_eq!(machine.property("NRestarts"), "0");
     machine.must("systemctl stop quartermaster");
     assert_eq!(
         (machine.property("Result").as_str(), machine.property("ExecMainStatus").as_str()),

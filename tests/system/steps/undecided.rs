@@ -35,11 +35,11 @@ async fn undecided() -> (Steps, Instance, quartermaster_lab::emulate::Fleet, Str
         instance.log().contains("then run `retry` or `forget`")
     })
     .await;
-    let status = verb(&["status", "--server", &url, "--json"]).await;
-    assert!(
-        status.out.contains("\"pending_undo\": 1") || status.out.contains("\"pending_undo\":1"),
-        "{status:?}"
-    );
+    quartermaster_testkit::wait::eventually_equals(true, || async {
+        let status = verb(&["status", "--server", &url, "--json"]).await;
+        status.out.contains("\"pending_undo\": 1") || status.out.contains("\"pending_undo\":1")
+    })
+    .await;
     let status = verb(&["status", "--server", &url]).await;
     assert!(status.out.contains("1 of these servers are waiting for `retry` or `forget`"), "{status:?}");
     let host = verb(&["host", HOST, "--server", &url]).await;

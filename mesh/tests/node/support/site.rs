@@ -384,6 +384,16 @@ impl Site {
         String::from_utf8(run.stdout).unwrap().trim().to_owned()
     }
 
+    /// Restarts the broker, and holds web1's client until the tap listens again. Returns the tap's position at that time.
+    pub async fn restart_broker_under_the_tap(&mut self) -> usize {
+        self.web1().client.as_ref().unwrap().signal(rustix::process::Signal::STOP);
+        self.broker.start_again();
+        self.tap.caught_up().await;
+        let place = self.tap.here();
+        self.web1().client.as_ref().unwrap().signal(rustix::process::Signal::CONT);
+        place
+    }
+
     /// Stores a secret and includes it in the search for leaks.
     #[track_caller]
     pub fn store(&mut self, name: &str, value: &[u8]) -> u64 {

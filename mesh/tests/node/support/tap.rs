@@ -45,7 +45,6 @@ impl Tap {
     /// Starts recording.
     pub async fn start(client: &Client) -> Self {
         let mut all = client.subscribe(">").await.unwrap();
-        client.flush().await.unwrap();
         let heard: Arc<Mutex<Vec<Heard>>> = Arc::default();
         let keep = Arc::clone(&heard);
         let (mark, marked) = watch::channel(0);
@@ -64,7 +63,9 @@ impl Tap {
                 keep.lock().unwrap().push(heard);
             }
         });
-        Self { heard, client: client.clone(), marked, marks: Arc::default() }
+        let tap = Self { heard, client: client.clone(), marked, marks: Arc::default() };
+        tap.caught_up().await;
+        tap
     }
 
     /// Waits until all messages that the broker has delivered so far are recorded.

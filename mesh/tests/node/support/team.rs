@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -49,10 +49,14 @@ impl Team {
 
     pub fn empty(brokers: usize) -> Self {
         let _ = tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR).with_test_writer().try_init();
-        // The ports for the routes are 2,000 higher, where `free_port` gives none.
+        // The ports for the routes are 2,000 higher, where `free_port` gives none. They are reserved in the same way.
         let is_free = |port: &u16| {
             brokers == 1
-                || [0, 2_000].iter().all(|more| TcpListener::bind(("127.0.0.1", port + more)).is_ok())
+                || [0, 2_000].iter().all(|more| {
+                    let address = ("127.0.0.1", port + more);
+                    UdpSocket::bind(address).map(std::mem::forget).is_ok()
+                        && TcpListener::bind(address).is_ok()
+                })
         };
         let next = || if brokers == 1 { free_port() } else { rand::random_range(5_000..7_000) };
         let mut ports = std::collections::BTreeSet::new();
