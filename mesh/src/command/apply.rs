@@ -18,7 +18,7 @@ use super::status::gather;
 use crate::error::MeshError;
 use crate::folder::{Desired, Difference, SiteFolder, differences};
 use crate::lock;
-use crate::operator::{Change, Declared, ModuleChange, Operator};
+use crate::operator::{Change, Declared, ModuleChange, Operator, unused_secrets};
 use crate::state::DeclaredState;
 use crate::survey::Condition;
 use crate::vault::service::{AdminReply, AdminRequest};
@@ -93,8 +93,10 @@ impl FolderArgs {
     ) -> Result<(Operator, Desired), MeshError> {
         let folder = SiteFolder::read(&self.dir)?;
         let operator = site_args.operator().await?;
-        let mut desired =
-            folder.desired(&operator.connections.mesh, &operator.store.load().await?.declared()).await?;
+        let current = operator.store.load().await?.declared();
+        let mut desired = folder.desired(&operator.connections.mesh, &current).await?;
+        let names = folder.secrets.iter().chain(given.iter().map(|(name, _)| name));
+        desired.warnings.extend(unused_secrets(&desired.applied_to(current, self.prune), names));
         let needed: Vec<_> =
             folder.secrets.iter().filter(|name| !given.iter().any(|(given, _)| given == *name)).collect();
         if !needed.is_empty() {
@@ -217,7 +219,9 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     );
     let (stored, secrets) = set_secrets(&operator, values, folder.now, true).await?;
     let new = stored.iter().map(|(name, _)| name).chain(secrets.iter().map(|secret| &secret.name));
-    let with_new_secrets: BTreeSet<_> = new.filter_map(|name| name.split('/').nth(1)).collect();
+    let new_secrets: BTreeSet<_> = new.collect();
+    let with_new_secrets: BTreeSet<_> =
+        new_secrets.iter().filter_map(|name| name.split('/').nth(1)).collect();
     let seen = Mutex::new((DeclaredState::default(), DeclaredState::default(), Vec::new()));
     let edit = |current: DeclaredState| {
         let change = Change { secrets: secrets.clone(), ..folder.change(&desired, current.clone()) };
@@ -245,7 +249,10 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let found = std::mem::take(&mut lock(&seen).2);
     let (text, mut value) = describe(&done, true);
     value.insert("changes".to_owned(), json!(found));
-    let text = Some(lines(&found) + &text).filter(|text| !text.is_empty());
+    value.insert("secrets".to_owned(), json!(new_secrets));
+    let mut changes = lines(&found);
+    changes.extend(new_secrets.iter().map(|name| format!("~ secret {}\n", escaped(name))));
+    let text = Some(changes + &text).filter(|text| !text.is_empty());
     print(out, folder.json, &value.into(), text.as_deref().unwrap_or("no changes\n"));
     if !args.wait {
         return Ok(Exit::Success);
@@ -359,9 +366,12 @@ pub(super) async fn export(
             whole: snapshot.modules.keys().cloned().collect(),
             ..Change::default()
         };
-        warn(same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()).map(|(name, module)| {
- format!("a change of groups was rolled back for {name}; `apply` of this export would try it again on {}", counted(module.changed.len(), "machine"))
-}));
+        for (name, module) in same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()) {
+            let machines = counted(module.changed.len(), "machine");
+            warn([format!(
+                "a change of groups was rolled back for {name}; `apply` of this export would try it again on {machines}"
+            )]);
+        }
         let secrets = secrets.into_iter().flatten().filter(|name| name.starts_with("own/")).collect();
         files = crate::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await?;
     }

@@ -93,7 +93,12 @@ pub(super) async fn machine(site_args: &SiteArgs, command: &MachineCommand, out:
         out.text(&format!("{node} was removed from the mesh and disconnected\n"));
     }
     if changed.is_empty() && removed.is_empty() {
-        return Ok(fail(&format!("{} has no accounts", escaped(&args.node))));
+        let why = if is_own && is_removal {
+            "is not a member: see `quartermaster-mesh machine list`"
+        } else {
+            "has no accounts"
+        };
+        return Ok(fail(&format!("{} {why}", escaped(&args.node))));
     }
     let stored = owners.into_iter().try_for_each(|node| store_credentials(&site, args, node, command));
     show(&site, args, &changed, &removed, &broker, out);

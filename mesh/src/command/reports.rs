@@ -9,7 +9,7 @@ use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Value, json};
 
-use super::site::{CommandResult, SiteArgs, counted, escaped, print_json};
+use super::site::{CommandResult, SiteArgs, counted, escaped, print_json, warn};
 use super::status::{Findings, present};
 use crate::bus::Bus;
 use crate::error::MeshError;
@@ -51,9 +51,13 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         return watch(&bus, args, out).await;
     }
     let found = reports(&bus, &args.selection).await?;
-    let present =
-        present(site_args, &args.selection, found.iter().map(|report| report.node.clone()).collect(), true)
-            .await?;
+    let nodes = found.iter().map(|report| &report.node).chain(&args.selection.node).cloned().collect();
+    let present = present(site_args, &args.selection, nodes, true).await?;
+    let is_unknown = args.selection.node.is_some() && found.is_empty() && present.is_empty();
+    if is_unknown {
+        let mismatch = args.selection.mismatch(&bus).await?;
+        warn([mismatch.as_deref().unwrap_or("the machine's client has sent no report yet")]);
+    }
     let current = |report: &Report| present.get(&(report.node.clone(), report.module.clone()));
     if args.json {
         let row = |report| match (json!(report), current(report)) {
@@ -75,7 +79,8 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         args.fail_on.iter().any(|state| state == found.state.name())
             && !(found.is_expected && found.state == Condition::Offline)
     };
-    Ok(if found.iter().any(is_reported) || present.values().any(is_present) {
+    let fails_as_unknown = is_unknown && args.fail_on.iter().any(|state| state == Condition::Unknown.name());
+    Ok(if fails_as_unknown || found.iter().any(is_reported) || present.values().any(is_present) {
         Exit::Failure
     } else {
         Exit::Success
@@ -197,6 +202,9 @@ fn line(report: &Report) -> String {
 pub(super) async fn needs(site_args: &SiteArgs, args: &NeedsArgs, out: &mut Out) -> CommandResult {
     let (_, bus) = site_args.connect(&Account::Controller).await?;
     let found = read_needs(&bus, &args.selection).await?;
+    if found.is_empty() {
+        warn(args.selection.mismatch(&bus).await?);
+    }
     if args.json {
         print_json(out, &json!(found));
         return Ok(Exit::Success);

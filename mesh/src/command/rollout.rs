@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::suggest::{hint, near};
 use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::error::MeshError;
 use crate::operator::{Declared, Operator};
-use crate::rollout::start_staged_secrets;
-use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView};
+use crate::rollout::{has_staged_secrets, start_staged_secrets};
+use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot};
 use crate::wire::rollout::MaxParallel;
 
 /// How long a command that waits tolerates a broker that doesn't respond.
@@ -59,15 +60,27 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
     let operator = site_args.operator().await?;
     let store = &operator.store;
-    if !matches!(command, Status { .. }) {
+    let is_change = !matches!(command, Status { .. });
+    if is_change {
         operator.catch_up().await?;
     }
-    warn_without_service(&operator).await;
-    // The service may not have noticed a secret that was just set. It retries if this fails.
-    let _ = start_staged_secrets(&operator.connections, store).await;
+    let mut has_service = warn_without_service(&operator).await;
+    if let Status { module: Some(module), id: None, watch: true, .. } = command {
+        // The rollout to follow may not have begun yet.
+        while !has_service && has_staged_secrets(&operator.connections, module).await {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            has_service = operator.connections.has_service().await;
+        }
+    }
+    // Without the service, the state may be an older copy, and any change would make that copy the newest.
+    if has_service || is_change {
+        // The service may not have noticed a secret that was just set. It retries if this fails.
+        let _ = start_staged_secrets(&operator.connections, store).await;
+    }
     match command {
         Status { module: Some(module), id, watch, json } => {
             let snapshot = patiently(*watch, async || store.load().await).await?;
+            check_declared(&snapshot, module)?;
             let last = snapshot.rollouts(module).last;
             let Some(wanted) = id.as_ref().or(last.as_ref().map(|last| &last.id)) else {
                 say(&format!(
@@ -96,6 +109,7 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
             }
         }
         Pause(args) | Resume { args, .. } | Undo(args) | Finish(args) => {
+            check_declared(&*store.load().await?, &args.module)?;
             let snapshot = store
                 .update_rollouts(&args.module, |rollouts, module| {
                     control(command, &args.module, rollouts, module)
@@ -113,10 +127,21 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
     Ok(Exit::Success)
 }
 
-async fn warn_without_service(operator: &Operator) {
-    if !operator.connections.has_service().await {
+fn check_declared(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
+    if snapshot.modules.contains_key(module) {
+        return Ok(());
+    }
+    let similar = near(module, snapshot.modules.keys().map(String::as_str));
+    Err(MeshError::refused(format!("there is no module {module}{}", hint(similar))))
+}
+
+/// Returns whether the service responds.
+async fn warn_without_service(operator: &Operator) -> bool {
+    let has_service = operator.connections.has_service().await;
+    if !has_service {
         say("warning: `quartermaster-mesh serve` does not respond, so rollouts make no progress\n");
     }
+    has_service
 }
 
 fn control(

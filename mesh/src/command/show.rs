@@ -4,7 +4,6 @@ use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::suggest::{hint, near};
 use serde_json::{Value, json};
 
 use super::reports::{state_now, summarize};
@@ -42,11 +41,10 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
     }
     let registry = registry_faults(&bus, &pin).await?;
     let is_one = selection.node.is_some() && selection.module.is_some();
-    if found.is_empty() && selection.node.is_some() {
-        // The selected machine or module wasn't found.
-        let all = modules(&bus, &pin, &Selection::default()).await?;
-        let what = if is_one { "error" } else { "warning" };
-        say(&format!("{what}: {}\n", escaped(&unknown(selection, &all))));
+    if found.is_empty()
+        && let Some(mismatch) = selection.mismatch(&bus).await?
+    {
+        say(&format!("{}: {}\n", if is_one { "error" } else { "warning" }, escaped(&mismatch)));
     }
     if args.json {
         let needs = needs(&bus, selection).await?;
@@ -66,23 +64,6 @@ pub(super) async fn show(site_args: &SiteArgs, args: &ShowArgs, out: &mut Out) -
         }
     }
     Ok(if is_one && found.is_empty() { Exit::Failure } else { Exit::Success })
-}
-
-/// Returns the message for a selection without assignments. It suggests a similar name, if there is one.
-fn unknown(selection: &Selection, all: &[AssignedModule]) -> String {
-    let node = selection.node.as_deref().unwrap_or_default();
-    let of_node = all.iter().filter(|assigned| assigned.assignment.node == node);
-    let modules: Vec<&str> = of_node.map(|assigned| assigned.assignment.module.as_str()).collect();
-    let (what, like) = match selection.module.as_deref() {
-        Some(module) if !modules.is_empty() => {
-            (format!("{module} is not assigned to {node}"), near(module, modules))
-        }
-        _ => {
-            let nodes = all.iter().map(|assigned| assigned.assignment.node.as_str());
-            (format!("nothing is assigned to {node}"), near(node, nodes))
-        }
-    };
-    format!("{what}{}", hint(like))
 }
 
 fn module_json(assigned: &AssignedModule, needs: &[Need]) -> Value {
@@ -255,10 +236,10 @@ mod tests {
 
     #[test]
     fn what_is_not_there_is_named_with_what_is_like_it() {
-        let all = [with_plan()];
+        let all = [with_plan().assignment];
         let message = |node: &str, module: Option<&str>| {
             let selection = Selection { node: Some(node.to_owned()), module: module.map(str::to_owned) };
-            unknown(&selection, &all)
+            selection.mismatch_among(&all).unwrap()
         };
         assert_eq!(message("web1", Some("Forge")), "Forge is not assigned to web1; did you mean `forge`?");
         assert_eq!(message("web1", Some("x")), "x is not assigned to web1");

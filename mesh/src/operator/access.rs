@@ -29,6 +29,8 @@ use crate::wire::rollout::SignedText;
 const MAX_MISSED_GENERATIONS: u32 = 100;
 /// How long a command waits for a broker that is starting.
 const START_LIMIT: Duration = Duration::from_secs(3);
+/// How long a command waits for the brokers of a cluster to elect their leaders.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What may differ between the broker's JWT of an account and this folder's.
 #[derive(Default, Deserialize)]
@@ -63,10 +65,22 @@ impl OwnBroker {
                 connected => break connected?,
             }
         };
-        if stream_config(&connections.mesh, MACHINES).await?.is_none() {
-            prepare_service(&connections, self.settings.replicas).await?;
+        let is_cluster = connections.mesh.client().server_info().cluster.is_some();
+        loop {
+            match self.prepare_if_new(&connections).await {
+                Err(error) if is_cluster && error.is_transient() && began.elapsed() < ELECTION_TIMEOUT => {
+                    tokio::time::sleep(Duration::from_millis(500)).await;
+                }
+                prepared => return prepared.map(|()| connections),
+            }
         }
-        Ok(connections)
+    }
+
+    async fn prepare_if_new(&self, connections: &Connections) -> Result<(), MeshError> {
+        if stream_config(&connections.mesh, MACHINES).await?.is_none() {
+            prepare_service(connections, self.settings.replicas).await?;
+        }
+        Ok(())
     }
 
     async fn connect_system(&self) -> Result<Bus, MeshError> {

@@ -44,6 +44,6 @@ pub(crate) use site::SiteSettings;
 pub use site::{Site, User, configuration};
 pub(crate) use state::AssignedModule;
 pub use state::{Selection, modules, needs, registry_faults, reports};
-pub(crate) use unused::unused_values;
+pub(crate) use unused::{unused_secrets, unused_values};
 pub use values::{bind, set_config};
 pub(crate) use values::{unbind, unset_config};

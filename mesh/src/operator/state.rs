@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use quartermaster_runtime::suggest::{hint, near};
+
 use crate::bus::Bus;
 use crate::bus::entries::{BucketEntry, read_entries};
 use crate::error::MeshError;
@@ -36,6 +38,32 @@ impl Selection {
     pub fn takes(&self, node: &str, module: &str) -> bool {
         self.node.as_deref().is_none_or(|wanted| wanted == node)
             && self.module.as_deref().is_none_or(|wanted| wanted == module)
+    }
+
+    /// The message if a machine is selected, but none of its assignments is. It suggests a similar name.
+    pub(crate) async fn mismatch(&self, bus: &Bus) -> Result<Option<String>, MeshError> {
+        if self.node.is_none() {
+            return Ok(None);
+        }
+        let assignments = async |keys: &str| {
+            let rows = read_entries(bus, key::ASSIGNMENTS, keys).await?.into_iter();
+            let read = |row: BucketEntry| Some(read_assignment(&row.key, &row.value?).ok()?.0);
+            Ok::<Vec<_>, MeshError>(rows.filter_map(read).collect())
+        };
+        let own = assignments(&self.keys()).await?;
+        Ok(self.mismatch_among(&if own.is_empty() { assignments(">").await? } else { own }))
+    }
+
+    pub(crate) fn mismatch_among(&self, all: &[Assignment]) -> Option<String> {
+        let node = self.node.as_deref()?;
+        let modules: Vec<_> =
+            all.iter().filter(|one| one.node == node).map(|one| one.module.as_str()).collect();
+        if modules.is_empty() {
+            let similar = near(node, all.iter().map(|one| one.node.as_str()));
+            return Some(format!("nothing is assigned to {node}{}", hint(similar)));
+        }
+        let module = self.module.as_deref().filter(|module| !modules.contains(module))?;
+        Some(format!("{module} is not assigned to {node}{}", hint(near(module, modules))))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds declared values that nothing uses, which are mostly misspelled.
+//! Finds declared values and secrets that nothing uses, which are mostly misspelled.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,6 +50,28 @@ pub(crate) async fn unused_values<'a>(
         }
     }
     warnings
+}
+
+/// Returns a warning for each of these secrets of modules that no plan names.
+pub(crate) fn unused_secrets<'a>(
+    declared: &DeclaredState,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Vec<String> {
+    let mut used = BTreeSet::new();
+    for (setting, plans) in declared.values.iter().filter(|(setting, _)| setting.config.is_none()) {
+        let secrets =
+            plans.values().filter_map(|text| read_plan(text)).flat_map(|plan| plan.contents.secrets);
+        used.extend(secrets.map(|secret| format!("own/{}/{}", setting.module, secret.name)));
+    }
+    let is_for_one_machine = |name: &str| name.rsplit_once('/').is_some_and(|(name, _)| used.contains(name));
+    names
+        .into_iter()
+        .filter(|name| name.starts_with("own/") && !used.contains(*name) && !is_for_one_machine(name))
+        .map(|name| {
+            let similar = near(name, used.iter().map(String::as_str));
+            format!("no assigned module uses the secret {name}{}", hint(similar))
+        })
+        .collect()
 }
 
 /// The config values in the templates of these assignments; `None` if that isn't known for one of them.

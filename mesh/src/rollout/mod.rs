@@ -9,5 +9,5 @@ mod secrets;
 mod worker;
 
 pub(crate) use machine::ask_health;
-pub(crate) use secrets::start_staged_secrets;
+pub(crate) use secrets::{has_staged_secrets, start_staged_secrets};
 pub(crate) use worker::run_rollouts;

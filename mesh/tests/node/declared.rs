@@ -174,6 +174,42 @@ async fn an_older_copy_does_not_undo_a_rollback() {
     assert_eq!(team.ok("config get @web app title --raw --site other").await, "first");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn rollout_status_does_not_change_an_older_copy() {
+    let mut team = Team::running("").await;
+    let policy = serde_json::json!({"max_parallel": 1, "min_healthy_time": "0s"});
+    team.write_app("site", "${config:title} ${secret:key}", policy);
+    team.write_site("web1", "first");
+    team.ok("vault set own/app/key < good").await;
+    team.ok("apply site").await;
+    let machine = team.machines("web1", "first good").await;
+    team.ok("config set @web app title second --wait").await;
+    team.copy_keys("other");
+    team.ok("config list --site other").await;
+    team.ok("rollout undo app").await;
+    team.fails("rollout status app --watch", "rolled-back").await;
+    // The secret stays staged while the only machine is off.
+    drop(machine);
+    team.ok("vault set own/app/key < bad").await;
+    team.until("status --fail-on services").await;
+
+    team.kill("");
+    team.sh("rm -rf mesh/broker");
+    team.start_brokers();
+    team.until("config list --site other").await;
+    team.start("vault", "vault");
+    team.until("vault list --site other").await;
+    let watched = team.run("rollout status app --watch --site other");
+    team.ok("rollout status --site other").await;
+    team.start("serve", "serve --state-dir serve");
+    let machine = team.machines_in("machines", "web1", "").await;
+
+    let watched = watched.await;
+    assert!(watched.code == Some(1) && watched.out.contains("secret key"), "{watched:?}");
+    assert_eq!(team.ok("config get @web app title --raw").await, "first");
+    Fleet::all_have(&machine, "first good").await;
+}
+
 /// `web1` and the engine of `web2` have seen a plan that everybody else has lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_change() {
@@ -240,4 +276,40 @@ async fn a_copy_for_machines_that_stays_behind_is_created_again() {
     let log = || std::fs::read_to_string(fleet.mesh.dir.join("serve.log")).unwrap();
     Fleet::until(true, async || log().contains("is created again")).await;
     fleet.machines("web1", "first good").await;
+}
+
+#[tokio::test]
+async fn apply_names_the_secrets_that_it_changes() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title} ${secret:key}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    let line = "apply site --secret own/app/key=key";
+    team.write("key", "one");
+    assert_eq!(team.ok(line).await, "~ secret own/app/key");
+    let again = team.run(line).await;
+    assert_eq!((&*again.out, &*again.err), ("no changes\n", ""));
+    team.write("key", "two");
+    assert_eq!(team.json(line).await["secrets"], serde_json::json!(["own/app/key"]));
+
+    let typo = team.run("apply site --secret own/ap/key=key").await.err;
+    assert!(typo.contains("uses the secret own/ap/key; did you mean `own/app/key`?"), "{typo}");
+    assert_eq!(team.run("apply site --secret own/app/key/web1=key").await.err, "");
+}
+
+#[tokio::test]
+async fn apply_waits_until_new_brokers_have_a_leader() {
+    let mut team = Team::init(3, "").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.start_broker(1);
+    team.logged("broker1", "Server is ready").await;
+    let applied = team.run("apply site");
+    // Its first request arrives while there is no leader.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    team.start_broker(2);
+    team.start_broker(3);
+    let applied = applied.await;
+    assert_eq!(applied.code, Some(0), "{applied:?}");
+    assert_eq!(team.ok("config get web1 app title --raw").await, "first");
 }

@@ -111,3 +111,26 @@ async fn the_page_asks_for_its_token() {
         assert_eq!(&get(port, "/", header)[9..12], status, "{header}");
     }
 }
+
+#[tokio::test]
+async fn names_that_are_unknown_do_not_pass_as_good() {
+    let team = Team::running("").await;
+    team.write_app("site", "${config:title}", Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    for (line, says) in [
+        ("report web1 --fail-on offline", "not seen yet"),
+        ("report wbe1 --fail-on unknown", "nothing is assigned to wbe1; did you mean `web1`?"),
+        ("report web1 ap --fail-on unknown", "ap is not assigned to web1; did you mean `app`?"),
+        ("rollout status ap --watch", "there is no module ap; did you mean `app`?"),
+        ("rollout pause ap", "there is no module ap; did you mean `app`?"),
+        ("remove wbe1", "wbe1 is not a member"),
+    ] {
+        team.fails(line, says).await;
+    }
+    assert!(team.run("needs wbe1").await.err.contains("did you mean `web1`?"));
+    assert_eq!(team.run("needs web1").await.err, "");
+    // Names that a group has for future machines raise no alert.
+    team.ok("report --fail-on offline,unknown").await;
+    team.ok("rollout status app --watch").await;
+}
