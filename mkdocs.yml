@@ -74,6 +74,8 @@ nav:
       - development/protocols.md
       - development/provider-protocol.md
       - development/storage.md
+      - development/interfaces.md
+      - development/provisioner.md
       - development/mesh.md
       - development/compatibility.md
   - The project:

@@ -1,5 +1,5 @@
 //! Provider benchmarks: `cargo bench --bench providers`. They measure sequential and concurrent calls per second, memory with
-//! many pending calls, and restarts. docs/performance.md quotes the results; nothing asserts them.
+//! many pending calls, and restarts. Nothing asserts the results.
 //!
 //! The provider is this program itself, started again with an argument, so that nothing else has to be installed.
 

@@ -101,7 +101,7 @@ section! {
         broker_provisioning_password: SecretString = SecretString::default();
         /// (+) The choria.cfg of this instance, relative to this file. `--choria-config` takes precedence.
         choria_cfg: Option<PathBuf> = None, example "choria.cfg";
-        /// Connect without TLS and sign nothing. Stock brokers don't let such an instance meet servers.
+        /// Connect without TLS and sign nothing. A Choria broker doesn't let such an instance reach servers in provisioning mode.
         choria_insecure: bool = false;
         /// Several instances, of which one works while the others stand by.
         leader_election: bool = false;
@@ -129,7 +129,7 @@ section! {
         /// Port of the web listener, on every address. 0: off. See docs/watching.md.
         monitor_port: u16 = 0;
         /// (+) Address of the web listener instead of every address, with or without a port. A port alone means 127.0.0.1.
-        listen: Option<ListenAddress> = None, example "127.0.0.1:9090";
+        listen: Option<ListenAddress> = None, example "127.0.0.1:8322";
         /// (+) TLS for the web listener. Set both or none. Changed files are loaded automatically.
         listen_tls: Option<ListenTls> = None;
         /// (+) Who may use the web page and the API, see docs/watching.md#access. A token is one line of 16 to

@@ -22,7 +22,7 @@ section! {
         mode: ClusterMode = ClusterMode::Off, example "shared";
         /// The bucket for claims, the same for all instances that work together. It is created if it is missing.
         bucket: String = "QUARTERMASTER_CLAIMS".to_owned();
-        /// Whose login reaches the bucket: `provisioning`, or `control` for that of the section `control`.
+        /// The login that reaches the bucket: that for provisioning, or that of the section `control` or `fleet`.
         connection: ClaimsConnection = ClaimsConnection::Provisioning;
         /// When a claim expires that its instance doesn't renew.
         ttl: Duration = Duration::from_mins(1), in Duration::from_secs(5)..=Duration::from_hours(1);
@@ -188,7 +188,7 @@ impl SettingType for ListenAddress {
         let on_loopback = || Some(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port()?));
         let ip = || text.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().ok();
         let address = text.parse().ok().or_else(on_loopback).or_else(|| Some(SocketAddr::new(ip()?, 0)));
-        let help = "for example 127.0.0.1:9090 or [::1]:9090";
+        let help = "for example 127.0.0.1:8322 or [::1]:8322";
         address.map(Self::At).or_else(|| faults.reject(key, format!("{text:?} is not a valid address"), help))
     }
 

@@ -12,6 +12,8 @@ const INTRODUCTION: &str = "# Configuration keys
 
 Every key of the [two configuration files](../configuration.md), with its type, default and meaning. \
 `quartermaster check --print-default` prints the YAML file with all keys and defaults.
+
+(+) marks a key or a section that the Choria Provisioner doesn't have.
 ";
 
 #[test]
@@ -23,9 +25,7 @@ fn configuration() {
             write!(page, "\n## {heading}\n").unwrap();
         }
         let text = link.replace_all(&key.description, "[$1](../$1$2)");
-        let (addition, text) =
-            text.strip_prefix("(+) ").map_or(("", &*text), |text| (" Not in the Choria Provisioner.", text));
-        write!(page, "\n### `{}`\n\n{text}{addition}\n", key.path).unwrap();
+        write!(page, "\n### `{}`\n\n{text}\n", key.path).unwrap();
         // Otherwise, it is a map with keys of its own.
         if !key.kind.is_empty() {
             let range = if key.range.is_empty() { String::new() } else { format!(", {}", key.range) };

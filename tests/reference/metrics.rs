@@ -48,10 +48,10 @@ const GROUPS: [(&str, &[&str], &str); 9] = [
          `provider=\"helper\"`. All have the label `site`.",
     ),
     ("Provisioner: process", &["process_"], "Of the provisioner's own process."),
-    ("Node side: the whole mesh", &["quartermaster_mesh_"], "With `quartermaster-mesh serve --metrics`."),
-    ("Node side: client", &["quartermaster_node_"], "With `quartermaster-mesh node --metrics`."),
-    ("Node side: engine", &["quartermaster_engine_"], "With `quartermaster-mesh engine --metrics`."),
-    ("Node side: vault", &["quartermaster_vault_"], "With `quartermaster-mesh vault --metrics`."),
+    ("Mesh: all machines", &["quartermaster_mesh_"], "With `quartermaster-mesh serve --metrics`."),
+    ("Mesh: client", &["quartermaster_node_"], "With `quartermaster-mesh node --metrics`."),
+    ("Mesh: engine", &["quartermaster_engine_"], "With `quartermaster-mesh engine --metrics`."),
+    ("Mesh: vault", &["quartermaster_vault_"], "With `quartermaster-mesh vault --metrics`."),
 ];
 
 /// The heading that a metric belongs to.

@@ -1,6 +1,6 @@
 //! Measures how long a pause takes while 50,000 servers are announced at once. The time is printed, not asserted.
 //!
-//! `cargo test --test system control_flood -- --ignored --nocapture` prints the figure of docs/performance.md.
+//! `cargo test --test system control::flood -- --ignored --nocapture` prints it.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
