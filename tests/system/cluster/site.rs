@@ -79,8 +79,8 @@ impl Member {
     pub async fn command(&self, arguments: &[&str]) -> Ran {
         let [config, choria] = [&self.config, &self.choria].map(|file| file.to_str().unwrap());
         // With this timeout, it waits for instances that are up to 1.5 s slower than the others.
-        verb(&[arguments, &["--config", config, "--choria-config", choria, "--timeout", "30s"]].concat())
-            .await
+        let timeout: &[&str] = if arguments[0] == "check" { &[] } else { &["--timeout", "30s"] };
+        verb(&[arguments, &["--config", config, "--choria-config", choria], timeout].concat()).await
     }
 
     /// Kills it with SIGKILL.
