@@ -40,7 +40,7 @@ impl Selection {
             && self.module.as_deref().is_none_or(|wanted| wanted == module)
     }
 
-    /// The message if a machine is selected, but none of its assignments is. It suggests a similar name.
+    /// Returns a message if the selected machine has no modules, or lacks the selected one. It suggests a similar name.
     pub(crate) async fn mismatch(&self, bus: &Bus) -> Result<Option<String>, MeshError> {
         if self.node.is_none() {
             return Ok(None);

@@ -52,7 +52,7 @@ pub(crate) async fn unused_values<'a>(
     warnings
 }
 
-/// Returns a warning for each of these secrets of modules that no plan names.
+/// Returns a warning for each of these names that begins with `own/` and is in no plan.
 pub(crate) fn unused_secrets<'a>(
     declared: &DeclaredState,
     names: impl IntoIterator<Item = &'a String>,
