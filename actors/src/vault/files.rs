@@ -223,9 +223,11 @@ mod tests {
         let get = |now| watched.get(now, |text, _| Ok(text.to_owned())).unwrap();
         let first = get(far_ahead());
         assert!(Arc::ptr_eq(&first, &get(far_ahead())), "answered from memory");
-        std::fs::write(file.path(), "another").unwrap();
+        std::fs::write(file.path(), "other").unwrap();
+        // The length is the same, and both writes may fall into one tick of the file system's clock.
+        file.as_file().set_modified(std::time::UNIX_EPOCH).unwrap();
         let changed = get(far_ahead());
-        assert_eq!(*changed, "another");
+        assert_eq!(*changed, "other");
         assert!(Arc::ptr_eq(&changed, &get(far_ahead())));
     }
 
