@@ -8,7 +8,7 @@ use actix_web::{HttpRequest, HttpResponse, web};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use maud::{Markup, html};
-use quartermaster_runtime::page::{ICON, STYLE, Text, clock, count, document};
+use quartermaster_runtime::page::{ICON, STYLE, Text, clock, count, document, remedy};
 use zeroize::Zeroizing;
 
 use super::RunningService;
@@ -102,7 +102,7 @@ fn details(status: &MeshStatus) -> Markup {
                                 td.why {
                                     span.badge.small.(if group.state <= Condition::Offline { "bad" } else { "warn" }) { (group.state.name()) }
                                     " " (Text(&group.reason))
-                                    p { "What to do: " (Text(&group.remedy)) }
+                                    p { "What to do: " (remedy(&group.remedy)) }
                                     p.said.host {
                                         (Text(group.machines.get(..MAX_NAMED).unwrap_or(&group.machines).join(" ")))
                                         @if group.machines.len() > MAX_NAMED { " …" }

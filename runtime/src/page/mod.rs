@@ -1,10 +1,14 @@
 //! What all web pages share: their frame, escaping, and the formats of numbers and times.
 
+mod messages;
+
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use maud::{DOCTYPE, Markup, Render, html};
 use quartermaster_kit::time::rounded;
+
+pub use self::messages::{remedy, with_code};
 
 /// What a page expects at `/app.css` and `/icon.svg`.
 pub const STYLE: &str = include_str!("app.css");

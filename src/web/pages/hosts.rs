@@ -7,11 +7,11 @@ use maud::html;
 use quartermaster_actors::fleet::{FailureView, HostQuery, HostView, Problem};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
-use quartermaster_runtime::page::{Text, clock, count, in_url, short_span, span};
+use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span};
 
 use super::chart::share_of_bar;
 use super::overview::{Part, facts, host_link, state_label};
-use super::verdict::{remedy, runbook};
+use super::verdict::runbook;
 use super::{buttons, csrf, part, retry_all, table_head};
 use crate::operate::{ButtonPlace, HostReport, HostsReport};
 use crate::web::access::Visitor;
@@ -190,7 +190,6 @@ fn current_state(host: &HostView, newest: Option<&AttemptRecord>, details: Optio
             "credentials issued",
             host.credential.as_ref().map_or_else(|| "–".to_owned(), |credential| clock(credential.issued)),
         ),
-        ("attempt", host.attempt.to_string()),
         ("failures in a row", host.failures.to_string()),
         ("next try", if is_planned { next_try(host) } else { "–".to_owned() }),
         ("time in the queue", span(host.waited_ms / 1000)),

@@ -188,6 +188,7 @@ pub(super) fn login(wrong: Option<&str>, who: &str) -> Markup {
                 input id="token" name="token" type="password" required maxlength="1024" autocomplete="current-password";
                 button.primary { "Log in" }
             }
+            p.calm { "The token is in the file that " code { "web.admin_token_file" } " or " code { "web.read_token_file" } " names." }
         }
     }
 }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
 use quartermaster_actors::model::FailureReason;
-use quartermaster_runtime::page::{Text, count, in_url, span};
+use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};
 
 use super::overview::{PageData, host_link, upper_first};
 use crate::operate::{FleetVerdict, TroubleKind};
@@ -43,7 +43,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
                 p.frequent { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
                 p.frequent { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
             }
-            @for warning in shown { p { (Text(&upper_first(warning))) } }
+            @for warning in shown { p { (with_code(&upper_first(warning))) } }
             @if !data.overview_is_fresh {
                 p { strong { "Older figures:" } " the current ones are not available, so what needs attention may have changed" }
             }
@@ -52,17 +52,10 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
             details.more data-key="more" {
                 summary { (count(more)) @if more == 1 { " more message" } @else { " more messages" } }
                 @for trouble in troubles.iter().skip(1) { p { (Text(&trouble.text)) ". What to do: " (remedy(trouble.remedy)) } }
-                @for warning in warnings { p { strong { "Warning:" } " " (Text(warning)) } }
+                @for warning in warnings { p { strong { "Warning:" } " " (with_code(warning)) } }
             }
         }
     }
-}
-
-/// A remedy, with the command at its end as code.
-pub(super) fn remedy(text: &str) -> Markup {
-    let start = text.find("systemctl ").or_else(|| text.find("quartermaster "));
-    let (words, command) = start.and_then(|at| text.split_at_checked(at)).unwrap_or((text, ""));
-    html! { (Text(words)) @if !command.is_empty() { code { (Text(command)) } } }
 }
 
 /// A link to the section about a reason, which this program serves.
@@ -120,7 +113,7 @@ pub(in crate::web) fn runbooks() -> Markup {
             section id=(reason.name()) {
                 h2 { (reason.name()) }
                 @for paragraph in section(reason).unwrap_or_default().trim().split("\n\n") {
-                    p { @for (at, piece) in paragraph.split('`').enumerate() { @if at % 2 == 1 { code { (piece) } } @else { (piece) } } }
+                    p { (with_code(&paragraph.replace('\n', " "))) }
                 }
             }
         }

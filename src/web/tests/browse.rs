@@ -89,7 +89,7 @@ async fn the_fleet_is_told_at_a_glance() {
         "<span class=\"cause\">helper</span></th><td class=\"many\">2</td><td class=\"time\">42 min ago</td>",
         "web-3.example.net",
         "✗ 2 of 16 servers need attention",
-        "<code>quartermaster helper test --identity web-3.example.net</code>",
+        "<code>quartermaster helper test <span class=\"whole\">--identity</span> web-3.example.net</code>",
         "<a href=\"/runbook#helper\">",
         "<a href=\"/hosts?cause=helper\">See all<",
         "<a href=\"/?range=6h#rate-title\" aria-current=\"false\">6 h</a>",

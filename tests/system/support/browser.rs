@@ -240,6 +240,8 @@ impl Browser {
         for (width, height) in [(360, 740), (1180, 900)] {
             for scheme in ["dark", "light"] {
                 self.looks(width, height, scheme).await;
+                let whole = self.value("document.documentElement.scrollHeight").await.as_u64().unwrap();
+                self.looks(width, whole.min(4000).try_into().unwrap(), scheme).await;
                 std::fs::write(folder.join(format!("{name}-{width}-{scheme}.png")), self.picture().await)
                     .unwrap();
             }
