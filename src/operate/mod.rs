@@ -6,6 +6,7 @@ mod change;
 pub mod compat;
 mod peers;
 mod report;
+mod running;
 mod schema;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -141,7 +142,7 @@ pub enum OperateError {
         what: String,
     },
     /// This instance doesn't know the host.
-    #[error("unknown host `{name}`")]
+    #[error("unknown server `{name}`")]
     UnknownHost { name: String },
     /// The host may be configured already and will restart soon, so it can't be dropped now.
     #[error("`{name}` is between configure and restart: try again in a moment")]

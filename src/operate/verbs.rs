@@ -1,4 +1,4 @@
-//! What operators can ask and change, besides the verbs about admission. Each verb has a row in [`VERBS`] and a function below.
+//! What operators can ask and change, besides the verbs about admission. Each verb has a row in [`VERBS`] and a function.
 //! To add one, write both; the endpoint, command, HTTP routes, their documentation and the button on the web page are generated from the row.
 
 use std::collections::BTreeSet;
@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
 use super::report::run_state_view;
+use super::running::{reject, reprovision};
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{OperateError, Operator, StatusReport};
 use crate::operate::compat::states::HostsRequest;
@@ -37,7 +38,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             is_endpoint: false,
             ..Verb::query(
                 "overview",
-                "Show the longest waiting host, the slowest step, and failures by cause",
+                "Show the longest waiting server, the slowest step, and failures by cause",
                 &["/overview"],
                 overview,
             )
@@ -178,23 +179,6 @@ struct RetryRequest {
     cause: Option<String>,
 }
 
-/// One of `names`, `expires_within`, `expiry_unknown` and `cancel`.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-struct ReprovisionRequest {
-    /// Names of the servers.
-    names: Vec<String>,
-    /// All servers whose token or certificate expires within this time, such as `7d`.
-    #[schema(max_length = 40)]
-    expires_within: Option<String>,
-    /// All running servers whose expiry date is unknown, such as those of another provisioner.
-    expiry_unknown: bool,
-    /// Only show how many servers would be called back, how long it takes, and which are left out.
-    dry_run: bool,
-    /// Cancel earlier requests for all servers that have not been called yet.
-    cancel: bool,
-}
-
 /// Name and version of an instance.
 #[derive(Debug, Serialize, ToSchema)]
 struct PingReply {
@@ -317,7 +301,7 @@ async fn hosts(
     Ok(HostsReport { instance: operator.instance.clone(), page })
 }
 
-fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
+pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
     let within = quartermaster_runtime::duration::parse_duration(time)
         .or_else(|error| bad("/expires_within", error.to_string()))?;
     Ok(operator.rollout.expiring(within))
@@ -420,47 +404,10 @@ async fn retry(
         }
         (None, Some(_)) => bad("/cause", "it is empty"),
         (None, None) => {
-            bad("/name", "it is missing: name a host, or give a `cause` for all that fail with it")
+            bad("/name", "it is missing: name a server, or give a `cause` for all that fail with it")
         }
         (Some(_), Some(_)) => bad("/cause", "give either `name` or `cause`"),
     }
-}
-
-async fn reprovision(
-    operator: Arc<Operator>,
-    request: ReprovisionRequest,
-    _: Reason,
-) -> Result<ChangeEffect, OperateError> {
-    let ReprovisionRequest { names, expires_within, expiry_unknown, dry_run, cancel } = request;
-    let rollout = &operator.rollout;
-    let hosts = match (names.is_empty(), expires_within, expiry_unknown, cancel) {
-        (false, None, false, false) => {
-            let hosts: Result<_, _> = names.iter().map(|name| Identity::parse(name)).collect();
-            hosts.or_else(|error| bad("/names", error.to_string()))?
-        }
-        (true, None, true, false) => rollout.with_unknown_expiry(),
-        (true, Some(time), false, false) => expiring(&operator, &time)?,
-        (true, None, false, true) => return Ok((!dry_run && rollout.cancel_requests()).into()),
-        _ => {
-            return bad(
-                "/names",
-                "give exactly one of `names`, `expires_within`, `expiry_unknown` and `cancel`",
-            );
-        }
-    };
-    let reprovision =
-        rollout.reprovision(hosts, dry_run).await.map_err(|state| OperateError::NotNow { state })?;
-    let changed = reprovision.as_ref().is_some_and(|plan| plan.hosts > 0 && !dry_run);
-    Ok(ChangeEffect { reprovision, ..changed.into() })
-}
-
-async fn reject(
-    operator: Arc<Operator>,
-    HostName { name }: HostName,
-    _: Reason,
-) -> Result<bool, OperateError> {
-    let rejected = operator.rollout.reject(&identity(&name)?).await;
-    rejected.map_err(|error| OperateError::NotNow { state: error.to_string() })
 }
 
 async fn forget(
@@ -470,7 +417,7 @@ async fn forget(
 ) -> Result<ChangeEffect, OperateError> {
     match request {
         ForgetRequest { name: None, state: None, cause: None } => {
-            bad("/name", "it is missing: name a host, or give a `state` or a `cause`")
+            bad("/name", "it is missing: name a server, or give a `state` or a `cause`")
         }
         ForgetRequest { name: Some(name), state: None, cause: None } if !name.contains('*') => {
             match operator.fleet.forget(identity(&name)?).await? {

@@ -95,7 +95,7 @@ const ABOUT: &str = "State and control of one Quartermaster instance. Changes re
 const ERRORS: [(&str, &str); 5] = [
     ("400", "Invalid request"),
     ("401", "The token is missing or wrong"),
-    ("404", "Unknown host"),
+    ("404", "Unknown server"),
     ("429", "Too many requests"),
     ("503", "The responsible part of the instance does not respond"),
 ];

@@ -95,7 +95,10 @@ impl HostQuery {
 
     /// `causes`: the cause and the reason for which the server is failing.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
-        let of_state = FailureReason::of_state(state).map(FailureReason::name);
+        let of_state = match state {
+            HostState::Deferred => Some(state.name()),
+            _ => FailureReason::of_state(state).map(FailureReason::name),
+        };
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)

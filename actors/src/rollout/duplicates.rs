@@ -143,23 +143,28 @@ impl Rollout {
         }
     }
 
+    /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer than a shutdown does.
+    pub async fn wait_for_shutdown(&self, host: &Identity) -> bool {
+        let Some(servers) = &self.settings.servers else { return false };
+        for _ in 0..STOP_TRIES {
+            if matches!(servers.ping_waiting(host).await, PingResult::Silent) {
+                return true;
+            }
+            sleep(STOP_CHECK_EVERY).await;
+        }
+        false
+    }
+
     /// Makes way for a renewal: both machines would answer every request. Returns why the duplicate is still there.
-    pub(super) async fn remove_duplicate(
-        &self,
-        servers: &dyn RunningServers,
-        host: &Identity,
-    ) -> Result<(), String> {
+    pub(super) async fn remove_duplicate(&self, host: &Identity) -> Result<(), String> {
         if self.settings.duplicates == DuplicatePolicy::Allow {
             return Err(format!(
                 "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"
             ));
         }
         self.reject(host).await.map_err(|error| format!("this instance is {error}"))?;
-        for _ in 0..STOP_TRIES {
-            if matches!(servers.ping_waiting(host).await, PingResult::Silent) {
-                return Ok(());
-            }
-            sleep(STOP_CHECK_EVERY).await;
+        if self.wait_for_shutdown(host).await {
+            return Ok(());
         }
         Err("another machine with its name is in provisioning mode, and has not shut down".to_owned())
     }

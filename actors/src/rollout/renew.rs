@@ -175,9 +175,9 @@ impl Rollout {
         match tokio::join!(servers.ping(&running), servers.ping_waiting(&host)) {
             (PingResult::Answered { .. }, PingResult::Silent) => return Some(host),
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
-                let (rollout, servers) = (Arc::clone(self), Arc::clone(servers));
+                let rollout = Arc::clone(self);
                 tokio::spawn(async move {
-                    let removed = rollout.remove_duplicate(servers.as_ref(), &host).await;
+                    let removed = rollout.remove_duplicate(&host).await;
                     let state = &mut *rollout.lock();
                     match removed {
                         Ok(()) => state.records.plan_again(&host),

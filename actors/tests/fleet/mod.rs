@@ -355,6 +355,11 @@ async fn a_deferred_host_has_not_failed_and_tells_what_the_helper_said() {
         assert_eq!(site.fleet.overview().await.unwrap().failures, []);
         let history = site.settings.cycles.journal.history(&web);
         assert!(history[0].steps.iter().all(|step| step.error.is_none()), "{history:?}");
+        for (cause, expected) in [("helper", 0), ("internal", 0), ("deferred", 1)] {
+            let query = HostQuery { cause: Some(cause.to_owned()), ..HostQuery::default() };
+            assert_eq!(site.fleet.hosts(query).await.unwrap().total, expected, "{cause}");
+            assert_eq!(site.fleet.retry_cause(cause).await.unwrap().hosts, expected, "{cause}");
+        }
     })
     .await;
 }

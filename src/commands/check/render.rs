@@ -42,14 +42,15 @@ const fn word(severity: Severity) -> &'static str {
     }
 }
 
+/// `file:line:column: `, as far as these are known.
+fn location(fault: &Fault) -> String {
+    let Some(file) = &fault.file else { return String::new() };
+    let place = fault.place.map(|place| format!("{}:{}:", place.line, place.column)).unwrap_or_default();
+    format!("{}:{place} ", plain_text(&file.to_string_lossy(), false))
+}
+
 fn line(text: &mut String, fault: &Fault) {
-    if let Some(file) = &fault.file {
-        let _ = write!(text, "{}:", plain_text(&file.to_string_lossy(), false));
-        if let Some(place) = fault.place {
-            let _ = write!(text, "{}:{}:", place.line, place.column);
-        }
-        text.push(' ');
-    }
+    text.push_str(&location(fault));
     let _ = write!(text, "{}: {}", word(fault.severity), message(fault));
     if let Some(help) = &fault.help {
         let _ = write!(text, "; {}", plain_text(help, false));
@@ -71,11 +72,9 @@ fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
         (place.offset <= content.len()).then(|| (file, place, content.to_owned()))
     });
     let mut message = message(fault);
-    // With a source line, the file name is shown above it.
-    if source.is_none()
-        && let Some(file) = &fault.file
-    {
-        message = format!("{}: {message}", plain_text(&file.to_string_lossy(), false));
+    // With a source line, the location is shown above it.
+    if source.is_none() {
+        message.insert_str(0, &location(fault));
     }
     let mut diagnostic = MietteDiagnostic::new(message).with_severity(match fault.severity {
         Severity::Error => miette::Severity::Error,
@@ -102,5 +101,28 @@ fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
         text.push('\n');
     } else {
         line(text, fault);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_runtime::config::{FaultKind, TextPosition};
+
+    use super::*;
+
+    #[test]
+    fn fault_without_an_excerpt_names_its_line() {
+        let mut faults = Faults::default();
+        faults.push(Fault {
+            severity: Severity::Error,
+            kind: FaultKind::Config,
+            file: Some("rules.yaml".into()),
+            place: Some(TextPosition { line: 9, column: 34, offset: 200, length: 1 }),
+            key: None,
+            what: "wrong".to_owned(),
+            help: None,
+        });
+        let shown = render(&faults, Style::Excerpts { color: false });
+        assert!(shown.contains("rules.yaml:9:34: wrong"), "{shown}");
     }
 }

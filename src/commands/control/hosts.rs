@@ -25,7 +25,7 @@ fn expiry(credential: &CredentialView) -> String {
 pub(super) fn list(replies: &InstanceReplies) -> String {
     let pages: Vec<HostsReport> = readable(replies).collect();
     let mut table =
-        table(&["host", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
+        table(&["server", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
     // Instances that share their records all list a server. The one that has worked on it knows most.
     let mut rows: Vec<_> = pages
         .iter()

@@ -111,31 +111,31 @@ fn escaped(value: &Value) -> Value {
 fn left_out(body: &Value) -> Option<String> {
     let HostsReport { page, .. } = read(body).ok()?;
     match (page.hosts.len(), page.next) {
-        (0, _) => Some("no host matches".to_owned()),
+        (0, _) => Some("no server matches".to_owned()),
         (_, None) => None,
         (shown, Some(next)) => {
-            Some(format!("{shown} of {} hosts; more with --after {next} or --most 0", page.total))
+            Some(format!("{shown} of {} servers; more with --after {next} or --most 0", page.total))
         }
     }
 }
 
 fn change(report: &ChangeReport) -> String {
     let (instance, says) = (&report.instance, &report.run_state.says);
+    let warning = report
+        .warning
+        .as_ref()
+        .map(|warning| format!("{instance}: warning: {warning}\n"))
+        .unwrap_or_default();
     if let Some(summary) = report.retried.map(retry_summary).or_else(|| report.reprovision.as_ref().map(plan))
     {
         let waits = if says == "working" { String::new() } else { format!("; now {says}") };
-        return format!("{instance}: {summary}{waits}\n");
+        return format!("{instance}: {summary}{waits}\n{warning}");
     }
     let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
     let done = match report.forgotten {
         Some(count) => format!("{} forgotten", servers(count)),
         None => if report.changed { "done" } else { "nothing to do" }.to_owned(),
     };
-    let warning = report
-        .warning
-        .as_ref()
-        .map(|warning| format!("{instance}: warning: {warning}\n"))
-        .unwrap_or_default();
     let in_flight = match report.in_flight {
         0 => String::new(),
         1 => "; 1 server in progress".to_owned(),
@@ -154,7 +154,7 @@ fn plan(plan: &ReprovisionPlan) -> String {
     if plan.unknown > 0 {
         let _ = write!(
             text,
-            "\n  the provisioning.jwt of {} is unknown: one goes first, the others follow if it returns",
+            "\n  the provisioning.jwt of {} is unknown. Quartermaster tries one such server first, and continues when it has returned",
             servers(plan.unknown)
         );
     }

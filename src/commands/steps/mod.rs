@@ -126,7 +126,7 @@ pub struct UndoArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct OutputArgs {
-    /// Print the lines of the record, with secrets masked
+    /// Print one JSON object per line for what happens, with secrets masked
     #[arg(long)]
     pub json: bool,
     /// Write all messages to and from providers to this file, with secrets masked

@@ -146,7 +146,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     assert_eq!(verb(&["forget", BAD, "--why", "gone", "--server", &url]).await.code, Some(0));
     let ran = verb(&["host", BAD, "--server", &url]).await;
     assert_eq!(ran.code, Some(1), "{ran:?}");
-    assert!(ran.err.contains("unknown host"), "{ran:?}");
+    assert!(ran.err.contains("unknown server"), "{ran:?}");
     fleet.stop().await;
 }
 

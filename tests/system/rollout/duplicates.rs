@@ -65,3 +65,13 @@ async fn allowed_duplicate_is_reported() {
     running.restart(false).await;
     running.warns("several running machines answer to one name, such as web1.example.net").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn reject_ends_the_failure_before_the_next_retry() {
+    let (mut running, clone) = with_clone("duplicates: wait\nretry: {first: 1h, cap: 1h}").await;
+    waits(&mut running).await;
+    eventually("it is counted", || running.member.process().fleet("serving") == 0).await;
+    running.order(&["reject", WEB1]).await;
+    eventually("the original is shown", || running.member.process().fleet("serving") == 1).await;
+    assert_eq!((clone.stats().configures, running.fleet.stats().configures), (0, 1));
+}

@@ -27,7 +27,8 @@ impl Running {
 
     async fn start_with(servers: usize, yaml: &str, change: impl FnOnce(&mut EmulatorSettings)) -> Self {
         let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
-        let yaml = format!("{FLEET_LOGIN}\nstate_dir: OWN.state\nretry: {{first: 1s, cap: 2s}}\n{yaml}");
+        let retry = if yaml.contains("retry:") { "" } else { "retry: {first: 1s, cap: 2s}" };
+        let yaml = format!("{FLEET_LOGIN}\nstate_dir: OWN.state\n{retry}\n{yaml}");
         let mut member = members(&site, &dir, 1, &yaml).remove(0);
         member.start_after("trap '' XFSZ");
         member.process().ready().await;
@@ -132,4 +133,15 @@ async fn server_is_confirmed_while_its_cycle_waits() {
     let mut running = Running::start_with(1, "", |settings| settings.faults = silent).await;
     let status = running.member.process().status();
     assert_eq!((&status["fleet"]["provisioning"], &status["rollout"]["unconfirmed"]), (&1.into(), &0.into()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn misspelled_names_get_a_warning() {
+    let running = Running::start(1, "").await;
+    for command in ["reject", "reprovision"] {
+        let said = running.order(&[command, "web1"]).await;
+        assert!(said.contains("warning: no server is known as `web1`."), "{said}");
+        let said = running.order(&[command, WEB1]).await;
+        assert!(!said.contains("warning"), "{said}");
+    }
 }

@@ -40,6 +40,11 @@ impl Roster {
     /// that need an operator's decision one by one.
     pub(crate) fn failing_for(&self, cause: &str, before: Instant, most: usize) -> (Vec<Identity>, usize) {
         let fails = |entry: &&RosterEntry| {
+            if let ServerState::Retrying { deferred: true, .. } = entry.state {
+                return cause == AttemptFailure::DEFERRED
+                    && !entry.is_hidden
+                    && entry.state.since() <= before;
+            }
             let failure = entry.problem().filter(|failure| {
                 !matches!(entry.state, ServerState::Waiting { .. } | ServerState::Provisioning { .. })
                     && failure.at <= before
