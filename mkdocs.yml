@@ -59,7 +59,6 @@ nav:
       - reference/configuration.md
       - reference/metrics.md
       - reference/log.md
-      - reference/control.md
       - differences.md
       - limits.md
       - reference/mesh.md

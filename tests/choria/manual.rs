@@ -69,7 +69,7 @@ fn a_network_is_checked_and_controlled() {
     folder.follow(&first[3].replace("web1", "bad1"));
     let retry = block("control", "xargs");
     until(&folder, &format!("{retry}cat provisioner/state/audit.log"), "the helper is fixed");
-    folder.run(&format!("cd provisioner && {}", block("reference/control", "curl")));
+    folder.run(&format!("cd provisioner && {}", block("development/interfaces", "curl")));
     until(&folder, "quartermaster status || true", "broker upgrade");
 }
 
