@@ -368,7 +368,9 @@ impl Judge {
             return;
         }
         let advises = |command| self.accounts.values().any(|account| account.reasons().contains(command));
-        let is_lost = |machine: &&Machine| machine.record.configures > 0 && !is_running(machine.record.phase);
+        let is_lost = |machine: &&Machine| {
+            machine.was_harmed || (machine.record.configures > 0 && !is_running(machine.record.phase))
+        };
         if advises("quartermaster resume") && world.machines.all.values().filter(is_lost).count() > 1 {
             world.tell(&self.summary());
             world.order(&["resume"]).await;

@@ -46,6 +46,8 @@ pub struct Machine {
     pub since: Instant,
     pub is_broken: bool,
     pub has_served: bool,
+    /// It was harmed and has not served since, although it may have been repaired.
+    pub was_harmed: bool,
     /// It was switched off for good; true if it had been serving for a while then.
     pub retired: Option<bool>,
 }
@@ -169,6 +171,7 @@ impl Machines {
                     since: Instant::now(),
                     is_broken: server.faults.iter().any(|fault| fault == "NoReturn"),
                     has_served: false,
+                    was_harmed: false,
                     retired: None,
                 });
                 if (machine.record.phase, machine.record.configures) != (record.phase, record.configures) {
@@ -176,6 +179,7 @@ impl Machines {
                 }
                 machine.record = record;
                 machine.has_served |= machine.serves();
+                machine.was_harmed = machine.is_harmed() || (machine.was_harmed && !machine.serves());
             }
         }
     }
