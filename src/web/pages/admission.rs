@@ -31,14 +31,14 @@ pub(in crate::web) fn invitations(
 ) -> Markup {
     let list = html! {
         table.hosts {
-            (table_head(&["ID", "Names", "Used", "Labels", "Expires"]))
+            (table_head(&["ID", "Names", "Machines", "Labels", "Valid"]))
             tbody { @for invitation in &report.invitations { tr {
                 th scope="row" { code { (Text(&invitation.id)) } }
                 td { (Text(&invitation.name)) }
-                td.time { (invitation.used) " of " (invitation.uses) }
+                td.whole { (invitation.used) " of " (invitation.uses) " used" }
                 td.why { (Text(&labels(&invitation.labels))) }
                 td {
-                    (clock(invitation.expires))
+                    "until " (clock(invitation.expires))
                     @if visitor.admin().is_some() {
                         " " button.small name="field.id" value=(Text(&invitation.id)) { "Cancel" span.unseen { " " (Text(&invitation.id)) } }
                     }

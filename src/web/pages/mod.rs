@@ -93,7 +93,7 @@ impl Shell<'_> {
             @if self.place != PageKind::Hosts {
                 form.search role="search" action="/hosts" method="get" {
                     label.unseen for="find" { "Part of a server's name" }
-                    input id="find" type="search" name="q" maxlength="255" placeholder="Find a server" autocomplete="off"
+                    input id="find" type="search" name="q" maxlength="255" placeholder="Server" autocomplete="off"
                         spellcheck="false" autocapitalize="none";
                     " " button { "Find" }
                 }
