@@ -7,7 +7,7 @@ use base64::Engine as _;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use quartermaster_mesh::archive::FetchError;
-use quartermaster_mesh::bus::{StreamEvent, StreamFilter, watch};
+use quartermaster_mesh::bus::{Bus, StreamEvent, StreamFilter, watch};
 use quartermaster_mesh::client::vault::{VaultClient, VaultReply};
 use quartermaster_mesh::fetch::Fetcher;
 use quartermaster_mesh::sealed::seal;
@@ -125,6 +125,23 @@ async fn a_client_watches_its_own_keys_of_any_bucket_and_hears_what_changes() {
     let mut second =
         Watcher::start(&broker, &node("web1"), StreamFilter::bucket(key::CONFIG, "web1.>")).await;
     second.expect(&["begun 2", "web1.forge.port deleted", "web1.forge.name=\"x\""]).await;
+}
+
+#[tokio::test]
+async fn first_connection_is_not_taken_for_a_reconnect() {
+    let broker = MeshBroker::start(&[node("web1"), Account::Controller]);
+    bucket(broker.connect(&Account::Controller).await.client(), key::CONFIG).await;
+    let (sender, receiver) = mpsc::channel(16);
+    let mut watcher = Watcher(receiver);
+    // On this single thread, the watch begins before the task runs that announces the connection.
+    let bus = Bus::connect_once(broker.settings(&node("web1"))).await.unwrap();
+    assert_eq!((bus.is_connected(), *bus.connects().borrow()), (true, 0));
+    tokio::select! {
+        () = watch(bus.clone(), StreamFilter::bucket(key::CONFIG, "web1.>"), sender) => panic!("the watch ended"),
+        () = watcher.expect(&["begun 0"]) => {}
+    }
+    let requests = bus.client().statistics().out_messages.load(std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(requests, 1, "the first consumer is kept");
 }
 
 #[tokio::test]

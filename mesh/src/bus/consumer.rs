@@ -186,11 +186,10 @@ async fn begin_named(
         create().await
     };
     // No reply comes over a new connection. A request that is made without one is sent over the next.
-    let mut connects = bus.connects();
-    connects.mark_unchanged();
+    let (was_connected, reconnected) = (bus.is_connected(), bus.reconnected());
     let pending = tokio::select! {
         pending = replace => pending?,
-        _ = connects.changed(), if is_machine && bus.is_connected() => return Err(ConsumerError::Unreadable),
+        () = reconnected, if is_machine && was_connected => return Err(ConsumerError::Unreadable),
     };
     Ok(Begun { name, inbox, pending })
 }
@@ -213,14 +212,13 @@ async fn listen(
     pending: u64,
     out: &mpsc::Sender<StreamEvent>,
 ) -> SendResult {
-    let mut connects = bus.connects();
-    connects.mark_unchanged();
+    let mut reconnected = std::pin::pin!(bus.reconnected());
     out.send(StreamEvent::Begun(pending)).await?;
     let mut last = 0;
     loop {
         let next = tokio::select! {
             next = timeout(2 * heartbeat(bus, target) + LATE + bus.patience.extra(), inbox.next()) => next,
-            _ = connects.changed() => return out.send(StreamEvent::Lost).await,
+            () = &mut reconnected => return out.send(StreamEvent::Lost).await,
             () = out.closed() => return Ok(()),
         };
         let Ok(Some(message)) = next else { return out.send(StreamEvent::Lost).await };

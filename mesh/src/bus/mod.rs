@@ -276,6 +276,16 @@ impl Bus {
     pub fn connects(&self) -> watch::Receiver<u64> {
         self.connects.clone()
     }
+
+    /// Ends when a later connection than the one at the time of this call is established. [`Self::connects`] can't tell that,
+    /// because it changes a moment after a connection has become usable.
+    fn reconnected(&self) -> impl Future<Output = ()> + use<> {
+        let (mut events, statistics) = (self.connects(), self.client.statistics());
+        let current = statistics.connects.load(Ordering::Relaxed);
+        async move {
+            let _ = events.wait_for(|_| statistics.connects.load(Ordering::Relaxed) != current).await;
+        }
+    }
 }
 
 /// Splits the comma-separated addresses. The library would treat them as a single one.
