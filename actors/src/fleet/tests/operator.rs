@@ -123,7 +123,7 @@ fn those_that_fail_for_a_cause_are_found_up_to_a_number_and_a_moment() {
     assert_eq!(found("helper", 5, 9), (vec!["a".to_owned(), "b".to_owned()], 0));
     assert_eq!(found("helper", 0, 9), (vec!["a".to_owned()], 0), "the other failed later");
     assert_eq!(found("helper", 5, 1).0.len(), 1);
-    assert_eq!(found("deferred", 5, 9), (vec![], 0));
+    assert_eq!(found("deferred", 5, 9), (vec!["d".to_owned()], 0));
 }
 
 #[test]
