@@ -31,6 +31,8 @@ serve(decide=slow)";
     instance.answers(&client).await;
     let fleet = provided.site.servers("web", 40, |_| ()).await;
     eventually("it is asked", || provided.noted("asked").len() >= 4).await;
+    // A process that is slow to start would otherwise seem to have been started during the pause.
+    eventually("each worker has a process", || provided.noted("started").len() == 2).await;
     good(&client, "quartermaster.pause", by("ann", "a test")).await;
     let in_flight =
         async || good(&client, "quartermaster.status", json!({})).await["fleet"]["provisioning"].clone();
