@@ -145,6 +145,25 @@ async fn first_connection_is_not_taken_for_a_reconnect() {
 }
 
 #[tokio::test]
+async fn snapshot_begins_again_if_its_rest_is_purged() {
+    let broker = MeshBroker::start(&[Account::Config, Account::Controller]);
+    let (config, controller) =
+        (broker.connect(&Account::Config).await, broker.connect(&Account::Controller).await);
+    bucket(controller.client(), key::CONFIG).await;
+    // More than flow control lets the broker send to a watcher that is not read.
+    let value = "x".repeat(50_000);
+    for number in 0..200 {
+        put(config.client(), key::CONFIG, &format!("web{number}.forge.name"), &value).await;
+    }
+    let mut all = Watcher::start(&broker, &Account::Controller, StreamFilter::bucket(key::CONFIG, ">")).await;
+    all.expect(&["begun 200"]).await;
+    let stream = controller.jetstream().get_stream(format!("KV_{}", key::CONFIG)).await.unwrap();
+    assert_eq!(stream.purge().await.unwrap().purged, 200);
+    while all.next().await != "lost" {}
+    all.expect(&["begun 0"]).await;
+}
+
+#[tokio::test]
 async fn t16_an_archive_in_the_object_store_is_read_within_the_rights_of_a_client() {
     let broker = MeshBroker::start(&[node("web1"), Account::Controller]);
     let controller = broker.connect(&Account::Controller).await;

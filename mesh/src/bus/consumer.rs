@@ -231,7 +231,8 @@ async fn listen(
                     out.send(StreamEvent::Entry(entry)).await?;
                 }
             }
-            Delivered::Alive(delivered) if delivered == last => {}
+            // If the broker is idle before the end of the snapshot, the rest was purged or has expired.
+            Delivered::Alive(delivered) if delivered == last && last >= pending => {}
             Delivered::Other => {}
             Delivered::Entry { .. } | Delivered::Alive(_) | Delivered::Stuck => {
                 return out.send(StreamEvent::Lost).await;
