@@ -272,18 +272,21 @@ impl Bus {
         self.too_old().or_else(|| self.refused.borrow().clone())
     }
 
-    /// Counts the established connections. A change means that messages may have been missed.
+    /// Changes a moment after each new connection has become usable. Messages may have been missed before that.
     pub fn connects(&self) -> watch::Receiver<u64> {
         self.connects.clone()
     }
 
-    /// Ends when a later connection than the one at the time of this call is established. [`Self::connects`] can't tell that,
-    /// because it changes a moment after a connection has become usable.
-    fn reconnected(&self) -> impl Future<Output = ()> + use<> {
-        let (mut events, statistics) = (self.connects(), self.client.statistics());
-        let current = statistics.connects.load(Ordering::Relaxed);
+    /// The number of the latest connection. Unlike [`Self::connects`], it changes before the connection can be used.
+    pub(crate) fn connection(&self) -> u64 {
+        self.client.statistics().connects.load(Ordering::Relaxed)
+    }
+
+    /// Ends when a later connection than the one at the time of this call is established.
+    fn reconnected(&self) -> impl Future<Output = ()> {
+        let (mut events, current) = (self.connects(), self.connection());
         async move {
-            let _ = events.wait_for(|_| statistics.connects.load(Ordering::Relaxed) != current).await;
+            let _ = events.wait_for(|_| self.connection() != current).await;
         }
     }
 }

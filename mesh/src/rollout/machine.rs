@@ -62,12 +62,13 @@ impl RolloutPhase {
     ) -> Result<MachineProgress, MeshError> {
         let expected = self.switch(node, Side::Target).await?;
         let (began, mut observer) = (Instant::now(), HealthObserver::default());
-        let connects = || *self.connections.mesh.connects().borrow();
-        let connection = connects();
+        let connection = self.connections.mesh.connection();
         loop {
             let health = self.ask(node, &expected, false).await?;
             // Neither a new connection nor a change with `--now` is the machine's fault. The time starts again.
-            if connection != connects() || !expected.starts_with(&self.expected_entries(node, Side::Target)) {
+            if connection != self.connections.mesh.connection()
+                || !expected.starts_with(&self.expected_entries(node, Side::Target))
+            {
                 return Err(MeshError::Changed(format!("the rollout on {node}")));
             }
             match observer.update(&machine, health, began.elapsed(), self.rollout.policy.min_healthy_time.0) {

@@ -134,7 +134,7 @@ pub(crate) async fn run(
 impl Service {
     /// Changes with each new connection to a broker.
     fn connection(&self) -> u64 {
-        *self.connections.mesh.connects().borrow() + *self.connections.state.connects().borrow()
+        self.connections.mesh.connection() + self.connections.state.connection()
     }
 
     fn roll(&self) -> std::sync::MutexGuard<'_, MemberRoll> {
