@@ -13,9 +13,9 @@ use crate::error::MeshError;
 use crate::operator::{Declared, Operator};
 use crate::rollout::{has_staged_secrets, start_staged_secrets};
 use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot};
-use crate::wire::rollout::MaxParallel;
+use crate::wire::rollout::{MaxParallel, ServiceRequest};
 
-/// How long a command that waits tolerates a broker that doesn't respond.
+/// How long a command that waits tolerates a broker or vault that doesn't respond.
 const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -67,6 +67,7 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
     let mut has_service = warn_without_service(&operator).await;
     if let Status { module: Some(module), id: None, watch: true, .. } = command {
         // The rollout to follow may not have begun yet.
+        wait_for_vault(&operator, module).await?;
         while !has_service && has_staged_secrets(&operator.connections, module).await {
             tokio::time::sleep(Duration::from_millis(500)).await;
             has_service = operator.connections.has_service().await;
@@ -133,6 +134,30 @@ fn check_declared(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
     }
     let similar = near(module, snapshot.modules.keys().map(String::as_str));
     Err(MeshError::refused(format!("there is no module {module}{}", hint(similar))))
+}
+
+/// Waits while only the vault can tell whether the module's last rollout is about to be followed by that of a new secret.
+async fn wait_for_vault(operator: &Operator, name: &str) -> Result<(), MeshError> {
+    let snapshot = patiently(true, async || operator.store.load().await).await?;
+    let rolls_out_secrets = snapshot.modules.get(name).is_some_and(|module| {
+        module.policy_for(module.target.machines.keys()).is_some()
+            && module.plans().values().any(|plan| !plan.contents.secrets.is_empty())
+    });
+    let responds = async || operator.connections.ask_vault(ServiceRequest::ListStaged).await.is_ok();
+    if !rolls_out_secrets || snapshot.rollouts(name).active().is_some() || responds().await {
+        return Ok(());
+    }
+    say(
+        "waiting for the vault, which may have a new secret to roll out; with --id, this command doesn't need it\n",
+    );
+    let began = Instant::now();
+    while !responds().await {
+        if began.elapsed() >= OUTAGE_LIMIT {
+            return Err(MeshError::NoVault);
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    Ok(())
 }
 
 /// Returns whether the service responds.

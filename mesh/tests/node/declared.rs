@@ -210,6 +210,29 @@ async fn rollout_status_does_not_change_an_older_copy() {
     Fleet::all_have(&machine, "first good").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn rollout_status_waits_for_a_vault_that_may_have_a_new_secret() {
+    let mut team = Team::running("").await;
+    let policy = serde_json::json!({"max_parallel": 1, "min_healthy_time": "0s"});
+    team.write_app("site", "${config:title} ${secret:key}", policy);
+    team.write_site("web1", "first");
+    team.ok("vault set own/app/key < good").await;
+    team.ok("apply site").await;
+    let _machine = team.machines("web1", "first good").await;
+    team.ok("config set @web app title second --wait").await;
+    team.kill("serve");
+    team.ok("vault set own/app/key < bad").await;
+    team.kill("vault");
+    team.start("serve", "serve --state-dir serve");
+
+    let watched = team.run("rollout status app --watch");
+    team.start("watch", "rollout status app --watch");
+    team.logged("watch", "waiting for the vault").await;
+    team.start("vault", "vault");
+    let watched = watched.await;
+    assert!(watched.code == Some(1) && watched.out.contains("secret key"), "{watched:?}");
+}
+
 /// `web1` and the engine of `web2` have seen a plan that everybody else has lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_change() {
