@@ -36,6 +36,12 @@ pub struct ReportArgs {
     json: bool,
 }
 
+impl ReportArgs {
+    fn fails_on(&self, state: &str) -> bool {
+        self.fail_on.iter().any(|named| named == state)
+    }
+}
+
 #[derive(Debug, Clone, clap::Args)]
 pub struct NeedsArgs {
     #[command(flatten)]
@@ -72,23 +78,18 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         out.text(&overview(&found, &present));
     }
     let is_reported = |report: &Report| {
-        is_one_of(report, &args.fail_on)
+        args.fails_on(report.outcome.as_str())
             && (current(report).is_none() || !matches!(report.outcome, Outcome::Applied { .. }))
     };
     let is_present = |found: &Finding| {
-        args.fail_on.iter().any(|state| state == found.state.name())
-            && !(found.is_expected && found.state == Condition::Offline)
+        args.fails_on(found.state.name()) && !(found.is_expected && found.state == Condition::Offline)
     };
-    let fails_as_unknown = is_unknown && args.fail_on.iter().any(|state| state == Condition::Unknown.name());
+    let fails_as_unknown = is_unknown && args.fails_on(Condition::Unknown.name());
     Ok(if fails_as_unknown || found.iter().any(is_reported) || present.values().any(is_present) {
         Exit::Failure
     } else {
         Exit::Success
     })
-}
-
-fn is_one_of(report: &Report, states: &[String]) -> bool {
-    states.iter().any(|state| state == report.outcome.as_str())
 }
 
 /// The state and its explanation. What the machine says now goes before its last report, which has more details if they agree.
@@ -163,6 +164,14 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
     connects.mark_unchanged();
     let mut shown: BTreeMap<(String, String), Report> = BTreeMap::new();
     let mut received = reports(bus, &args.selection).await?;
+    if received.is_empty()
+        && let Some(mismatch) = args.selection.mismatch(bus).await?
+    {
+        warn([mismatch]);
+        if args.fails_on(Condition::Unknown.name()) {
+            return Ok(Exit::Failure);
+        }
+    }
     loop {
         for report in received.drain(..) {
             let key = (report.node.clone(), report.module.clone());
@@ -174,7 +183,7 @@ async fn watch(bus: &Bus, args: &ReportArgs, out: &mut Out) -> CommandResult {
             } else {
                 out.text(&line(&report));
             }
-            if is_one_of(&report, &args.fail_on) {
+            if args.fails_on(report.outcome.as_str()) {
                 return Ok(Exit::Failure);
             }
             shown.insert(key, report);

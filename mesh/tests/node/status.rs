@@ -121,6 +121,7 @@ async fn names_that_are_unknown_do_not_pass_as_good() {
     for (line, says) in [
         ("report web1 --fail-on offline", "not seen yet"),
         ("report wbe1 --fail-on unknown", "nothing is assigned to wbe1; did you mean `web1`?"),
+        ("report wbe1 --watch --fail-on unknown", "nothing is assigned to wbe1; did you mean `web1`?"),
         ("report web1 ap --fail-on unknown", "ap is not assigned to web1; did you mean `app`?"),
         ("rollout status ap --watch", "there is no module ap; did you mean `app`?"),
         ("rollout pause ap", "there is no module ap; did you mean `app`?"),
