@@ -75,6 +75,8 @@ pub enum ButtonPlace {
         /// The message after the change.
         done: &'static str,
     },
+    /// The same, unless the server is serving.
+    NotServing { done: &'static str },
     /// The same, while the host is pending.
     Pending { done: &'static str },
     /// The same, if its name is bound.

@@ -95,7 +95,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 "Retry one server now, whatever it waits for, or all that fail with one cause",
                 &["/hosts/{name}/retry", "/failures/{cause}/retry"],
                 Some(Button {
-                    place: ButtonPlace::Host { done: "The server is being retried." },
+                    place: ButtonPlace::NotServing { done: "The server is being retried." },
                     label: "Retry now",
                     class: "primary",
                     needs_reason: false,
@@ -394,8 +394,20 @@ async fn retry(
     let fleet = &operator.fleet;
     match (request.name, request.cause) {
         (Some(name), None) => {
-            let known = fleet.retry(identity(&name)?).await?;
-            if known { Ok(true.into()) } else { Err(OperateError::UnknownHost { name }) }
+            let host = identity(&name)?;
+            let serves = fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
+            // It is tried all the same, because it may have returned to provisioning mode unnoticed.
+            let is_retried = fleet.retry(host).await?;
+            if !is_retried && !serves {
+                return Err(OperateError::UnknownHost { name });
+            }
+            let warning = serves.then(|| {
+                format!(
+                    "{name} was last seen serving, and a retry only reaches servers in provisioning mode. \
+                     To provision it again, run `quartermaster reprovision {name} --why REASON`"
+                )
+            });
+            Ok(ChangeEffect { warning, ..is_retried.into() })
         }
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause))?;

@@ -113,9 +113,10 @@ pub(super) async fn host(
 /// The message after a change to a host.
 fn done(verb: &Verb) -> Option<&'static str> {
     match verb.button?.place {
-        ButtonPlace::Host { done } | ButtonPlace::Pending { done } | ButtonPlace::Bound { done } => {
-            Some(done)
-        }
+        ButtonPlace::Host { done }
+        | ButtonPlace::NotServing { done }
+        | ButtonPlace::Pending { done }
+        | ButtonPlace::Bound { done } => Some(done),
         ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => None,
     }
 }

@@ -131,6 +131,9 @@ pub(in crate::web) fn host(
     let is_pending = report.now.as_ref().is_some_and(|host| host.accept_command().is_some());
     let is_here = |place| match place {
         ButtonPlace::Host { .. } => true,
+        ButtonPlace::NotServing { .. } => {
+            report.now.as_ref().is_some_and(|host| host.state != HostState::Serving)
+        }
         ButtonPlace::Pending { .. } => is_pending,
         ButtonPlace::Bound { .. } => machine.is_some_and(|machine| machine.key.is_some()),
         ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => false,

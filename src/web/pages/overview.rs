@@ -150,7 +150,7 @@ pub(super) const fn state_label(state: HostState) -> (&'static str, &'static str
         HostState::Serving => ("Serving", "seen as a server"),
         HostState::Unconfirmed => ("Unconfirmed", "not seen in time"),
         HostState::Retrying => ("Retrying", "failed, will be retried"),
-        HostState::Deferred => ("Deferred", "deferred by the helper"),
+        HostState::Deferred => ("Deferred", "by the helper or the rules"),
         HostState::Absent => ("Absent", "silent for long"),
         HostState::Pending => ("Pending", "not admitted under its name"),
         HostState::Failed => ("Failed", "failed for too long"),

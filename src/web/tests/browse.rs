@@ -195,6 +195,8 @@ async fn a_host_is_forgotten_by_a_button_that_wants_a_reason() {
     let page = site.send("GET", "/hosts/web-3.example.net", &cookie, "").await;
     let button = "name=\"forget\" value=\"web-3.example.net\">Forget</button>";
     assert!(page.body.contains(button) && page.body.contains(">Retry now</button>"), "{}", page.body);
+    let serving = site.send("GET", "/hosts/done-1.example.net", &cookie, "").await.body;
+    assert!(serving.contains(">Forget</button>") && !serving.contains("Retry now"), "{serving}");
     let forget = format!("csrf={}&forget=web-3.example.net", page.csrf());
     assert_eq!(site.form("/change", &cookie, &forget).await.status, 400, "without a reason");
     let forgotten = site.form("/change", &cookie, &format!("{forget}&why=gone")).await;

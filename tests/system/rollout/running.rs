@@ -145,3 +145,15 @@ async fn misspelled_names_get_a_warning() {
         assert!(!said.contains("warning"), "{said}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn retry_of_a_serving_server_recommends_reprovision() {
+    let mut running = Running::start(1, "").await;
+    for _ in 0..2 {
+        let said = running.order(&["retry", WEB1]).await;
+        assert!(said.contains(&format!("`quartermaster reprovision {WEB1} --why ")), "{said}");
+        running.restart(false).await;
+        eventually("it is still serving", || running.member.process().fleet("serving") == 1).await;
+    }
+    assert_eq!(running.fleet.stats().configures, 1);
+}
