@@ -145,13 +145,9 @@ fn cargo_installs_it_as_the_readme_says() {
     let line = line.replace("URL", &format!("file://{}", env!("CARGO_MANIFEST_DIR")));
     let mut cargo = std::process::Command::new("cargo");
     cargo.args(line.split_whitespace().skip(1)).args(["--debug", "--root"]).arg(root.path());
-    assert!(
-        cargo
-            .env("CARGO_TARGET_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/install"))
-            .status()
-            .unwrap()
-            .success()
-    );
+    // In a folder that it has used before, cargo installs what it built from an earlier commit.
+    let target = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    assert!(cargo.env("CARGO_TARGET_DIR", target.path()).status().unwrap().success());
     let version =
         std::process::Command::new(root.path().join("bin/quartermaster")).arg("--version").output().unwrap();
     assert!(String::from_utf8(version.stdout).unwrap().contains(env!("CARGO_PKG_VERSION")));
