@@ -79,7 +79,7 @@ pub(super) async fn reject(
 async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
     let failure = operator.fleet.host(host.clone()).await.ok().flatten().and_then(|view| view.failure);
     if failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name())
-        && operator.rollout.wait_for_shutdown(&host).await
+        && operator.rollout.wait_until_duplicate_is_gone(&host).await
     {
         // If the keeper doesn't respond, the scheduled attempt still ends the failure.
         let _ = operator.fleet.retry(host).await;

@@ -396,7 +396,7 @@ async fn retry(
         (Some(name), None) => {
             let host = identity(&name)?;
             let serves = fleet.host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
-            // It is tried all the same, because it may have returned to provisioning mode unnoticed.
+            // A server that is still in the roster is tried all the same, because it may have returned to provisioning mode unnoticed.
             let is_retried = fleet.retry(host).await?;
             if !is_retried && !serves {
                 return Err(OperateError::UnknownHost { name });

@@ -144,7 +144,7 @@ impl Rollout {
     }
 
     /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer than a shutdown does.
-    pub async fn wait_for_shutdown(&self, host: &Identity) -> bool {
+    pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
         for _ in 0..STOP_TRIES {
             if matches!(servers.ping_waiting(host).await, PingResult::Silent) {
@@ -163,7 +163,7 @@ impl Rollout {
             ));
         }
         self.reject(host).await.map_err(|error| format!("this instance is {error}"))?;
-        if self.wait_for_shutdown(host).await {
+        if self.wait_until_duplicate_is_gone(host).await {
             return Ok(());
         }
         Err("another machine with its name is in provisioning mode, and has not shut down".to_owned())

@@ -278,15 +278,15 @@ impl Bus {
     }
 
     /// The number of the latest connection. Unlike [`Self::connects`], it changes before the connection can be used.
-    pub(crate) fn connection(&self) -> u64 {
+    pub(crate) fn connection_number(&self) -> u64 {
         self.client.statistics().connects.load(Ordering::Relaxed)
     }
 
     /// Ends when a later connection than the one at the time of this call is established.
     fn reconnected(&self) -> impl Future<Output = ()> {
-        let (mut events, current) = (self.connects(), self.connection());
+        let (mut events, current) = (self.connects(), self.connection_number());
         async move {
-            let _ = events.wait_for(|_| self.connection() != current).await;
+            let _ = events.wait_for(|_| self.connection_number() != current).await;
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::wire::rollout::{MaxParallel, ServiceRequest};
 
 /// How long a command that waits tolerates a broker or vault that doesn't respond.
 const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum RolloutCommand {
@@ -64,17 +65,10 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
     if is_change {
         operator.catch_up().await?;
     }
-    let mut has_service = warn_without_service(&operator).await;
+    let has_service = warn_without_service(&operator).await;
     if let Status { module: Some(module), id: None, watch: true, .. } = command {
-        // The rollout to follow may not have begun yet.
-        wait_for_vault(&operator, module).await?;
-        while !has_service && has_staged_secrets(&operator.connections, module).await {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-            has_service = operator.connections.has_service().await;
-        }
-    }
-    // Without the service, the state may be an older copy, and any change would make that copy the newest.
-    if has_service || is_change {
+        wait_for_secret_rollout(&operator, module).await?;
+    } else if has_service || is_change {
         // The service may not have noticed a secret that was just set. It retries if this fails.
         let _ = start_staged_secrets(&operator.connections, store).await;
     }
@@ -136,28 +130,39 @@ fn check_declared(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
     Err(MeshError::refused(format!("there is no module {module}{}", hint(similar))))
 }
 
-/// Waits while only the vault can tell whether the module's last rollout is about to be followed by that of a new secret.
-async fn wait_for_vault(operator: &Operator, name: &str) -> Result<(), MeshError> {
-    let snapshot = patiently(true, async || operator.store.load().await).await?;
+/// If the vault has a new secret for the module, waits until its rollout has begun, so that an earlier one isn't taken for it.
+async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), MeshError> {
+    let (connections, store) = (&operator.connections, &operator.store);
+    let start = async || {
+        // Without the service, the state may be an older copy, and any change would make that copy the newest.
+        while !connections.has_service().await {
+            if !has_staged_secrets(connections, name).await? {
+                return Ok(());
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        start_staged_secrets(connections, store).await
+    };
+    let is_outage = |error: &MeshError| matches!(error, MeshError::NoVault) || error.is_transient();
+    if !start().await.is_err_and(|error| is_outage(&error)) {
+        return Ok(());
+    }
+    let snapshot = patiently(true, async || store.load().await).await?;
     let rolls_out_secrets = snapshot.modules.get(name).is_some_and(|module| {
         module.policy_for(module.target.machines.keys()).is_some()
             && module.plans().values().any(|plan| !plan.contents.secrets.is_empty())
     });
-    let responds = async || operator.connections.ask_vault(ServiceRequest::ListStaged).await.is_ok();
-    if !rolls_out_secrets || snapshot.rollouts(name).active().is_some() || responds().await {
+    if !rolls_out_secrets {
+        return Ok(());
+    }
+    if snapshot.rollouts(name).active().is_some() {
+        say("warning: the vault may have a new secret that this rollout doesn't include\n");
         return Ok(());
     }
     say(
         "waiting for the vault, which may have a new secret to roll out; with --id, this command doesn't need it\n",
     );
-    let began = Instant::now();
-    while !responds().await {
-        if began.elapsed() >= OUTAGE_LIMIT {
-            return Err(MeshError::NoVault);
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
-    Ok(())
+    retry_during(is_outage, start).await
 }
 
 /// Returns whether the service responds.
@@ -209,11 +214,18 @@ pub(super) async fn patiently<T>(
     is_patient: bool,
     attempt: impl AsyncFn() -> Result<T, MeshError>,
 ) -> Result<T, MeshError> {
+    retry_during(|error| is_patient && error.is_transient(), attempt).await
+}
+
+async fn retry_during<T>(
+    is_outage: impl Fn(&MeshError) -> bool,
+    attempt: impl AsyncFn() -> Result<T, MeshError>,
+) -> Result<T, MeshError> {
     let began = Instant::now();
     loop {
         match attempt().await {
-            Err(error) if is_patient && error.is_transient() && began.elapsed() < OUTAGE_LIMIT => {
-                tokio::time::sleep(Duration::from_millis(500)).await;
+            Err(error) if is_outage(&error) && began.elapsed() < OUTAGE_LIMIT => {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             result => return result,
         }

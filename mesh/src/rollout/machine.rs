@@ -62,11 +62,11 @@ impl RolloutPhase {
     ) -> Result<MachineProgress, MeshError> {
         let expected = self.switch(node, Side::Target).await?;
         let (began, mut observer) = (Instant::now(), HealthObserver::default());
-        let connection = self.connections.mesh.connection();
+        let connection = self.connections.mesh.connection_number();
         loop {
             let health = self.ask(node, &expected, false).await?;
             // Neither a new connection nor a change with `--now` is the machine's fault. The time starts again.
-            if connection != self.connections.mesh.connection()
+            if connection != self.connections.mesh.connection_number()
                 || !expected.starts_with(&self.expected_entries(node, Side::Target))
             {
                 return Err(MeshError::Changed(format!("the rollout on {node}")));

@@ -8,10 +8,11 @@ use crate::state::ModuleRolloutState::{Done, Running};
 use crate::state::{ModuleRevisions, ModuleRollouts, Side, StateStore};
 use crate::wire::rollout::{ServiceReply, ServiceRequest, StagedSecret, StagingAction};
 
-/// Returns false if the vault doesn't respond.
-pub(crate) async fn has_staged_secrets(connections: &Connections, module: &str) -> bool {
-    let reply = connections.ask_vault(ServiceRequest::ListStaged).await;
-    matches!(reply, Ok(ServiceReply::Staged(staged, _)) if staged.iter().any(|secret| secret.parts().0 == module))
+pub(crate) async fn has_staged_secrets(connections: &Connections, module: &str) -> Result<bool, MeshError> {
+    let reply = connections.ask_vault(ServiceRequest::ListStaged).await?;
+    Ok(
+        matches!(reply, ServiceReply::Staged(staged, _) if staged.iter().any(|secret| secret.parts().0 == module)),
+    )
 }
 
 /// Adds the staged secrets of each module to a rollout, which replaces the running one.

@@ -39,7 +39,7 @@ impl Service {
     }
 
     async fn keep_once(&self, round: &mut Round) -> Result<(), MeshError> {
-        let (connections, connection) = (&self.connections, self.connection());
+        let (connections, connection) = (&self.connections, self.connection_number());
         let is_new = |restored| {
             round.began.is_none_or(|(known, at)| known != (connection, restored) || at.elapsed() > FULL_ROUND)
         };

@@ -133,8 +133,8 @@ pub(crate) async fn run(
 
 impl Service {
     /// Changes with each new connection to a broker.
-    fn connection(&self) -> u64 {
-        self.connections.mesh.connection() + self.connections.state.connection()
+    fn connection_number(&self) -> u64 {
+        self.connections.mesh.connection_number() + self.connections.state.connection_number()
     }
 
     fn roll(&self) -> std::sync::MutexGuard<'_, MemberRoll> {

@@ -56,7 +56,7 @@ impl Service {
                 .map(Arc::new);
             *lock(&self.status) = looked.as_ref().map(Arc::clone).map_err(|error| causes(error));
             let is_unbroken =
-                std::mem::replace(&mut memory.connection, self.connection()) == memory.connection;
+                std::mem::replace(&mut memory.connection, self.connection_number()) == memory.connection;
             lock(&self.away).retain(|node, _| {
                 is_unbroken && looked.as_ref().is_ok_and(|status| status.away.contains_key(node))
             });

@@ -25,7 +25,7 @@ async fn ask_all<'a>(
     nodes: impl IntoIterator<Item = &'a String>,
     survey: bool,
 ) -> Result<BTreeMap<String, Vec<Bytes>>, MeshError> {
-    let (nonce, connection) = (format!("{:x}", rand::random::<u128>()), mesh.connection());
+    let (nonce, connection) = (format!("{:x}", rand::random::<u128>()), mesh.connection_number());
     let (lost, client) = (|| MeshError::NoAnswer(HEALTH.to_owned()), mesh.client());
     if !mesh.is_connected() {
         return Err(lost());
@@ -56,7 +56,7 @@ async fn ask_all<'a>(
     if survey {
         let _ = timeout(GRACE, next(&mut open)).await;
     }
-    if mesh.is_connected() && connection == mesh.connection() { Ok(replies) } else { Err(lost()) }
+    if mesh.is_connected() && connection == mesh.connection_number() { Ok(replies) } else { Err(lost()) }
 }
 
 /// The machines whose client responds.

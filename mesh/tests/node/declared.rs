@@ -1,6 +1,7 @@
 //! A mesh that is declared in a folder: `diff`, `apply` and `export`.
 
 use futures::future::join_all;
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Team};
@@ -174,9 +175,8 @@ async fn an_older_copy_does_not_undo_a_rollback() {
     assert_eq!(team.ok("config get @web app title --raw --site other").await, "first");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn rollout_status_does_not_change_an_older_copy() {
-    let mut team = Team::running("").await;
+async fn after_a_rollout_of_a_module_with_a_secret() -> (Team, EmulatedMachines) {
+    let team = Team::running("").await;
     let policy = serde_json::json!({"max_parallel": 1, "min_healthy_time": "0s"});
     team.write_app("site", "${config:title} ${secret:key}", policy);
     team.write_site("web1", "first");
@@ -184,6 +184,12 @@ async fn rollout_status_does_not_change_an_older_copy() {
     team.ok("apply site").await;
     let machine = team.machines("web1", "first good").await;
     team.ok("config set @web app title second --wait").await;
+    (team, machine)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn rollout_status_does_not_change_an_older_copy() {
+    let (mut team, machine) = after_a_rollout_of_a_module_with_a_secret().await;
     team.copy_keys("other");
     team.ok("config list --site other").await;
     team.ok("rollout undo app").await;
@@ -212,14 +218,7 @@ async fn rollout_status_does_not_change_an_older_copy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn rollout_status_waits_for_a_vault_that_may_have_a_new_secret() {
-    let mut team = Team::running("").await;
-    let policy = serde_json::json!({"max_parallel": 1, "min_healthy_time": "0s"});
-    team.write_app("site", "${config:title} ${secret:key}", policy);
-    team.write_site("web1", "first");
-    team.ok("vault set own/app/key < good").await;
-    team.ok("apply site").await;
-    let _machine = team.machines("web1", "first good").await;
-    team.ok("config set @web app title second --wait").await;
+    let (mut team, _machine) = after_a_rollout_of_a_module_with_a_secret().await;
     team.kill("serve");
     team.ok("vault set own/app/key < bad").await;
     team.kill("vault");
@@ -231,6 +230,35 @@ async fn rollout_status_waits_for_a_vault_that_may_have_a_new_secret() {
     team.start("vault", "vault");
     let watched = watched.await;
     assert!(watched.code == Some(1) && watched.out.contains("secret key"), "{watched:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn rollout_status_keeps_waiting_if_the_vault_stops_with_a_new_secret() {
+    let (mut team, _machine) = after_a_rollout_of_a_module_with_a_secret().await;
+    team.kill("serve");
+    team.ok("vault set own/app/key < bad").await;
+    team.start("watch", "rollout status app --watch");
+    team.logged("watch", "does not respond").await;
+    // The command has had its first reply from the vault by the time that another one has.
+    team.ok("vault list").await;
+
+    team.kill("vault");
+    team.logged("watch", "waiting for the vault").await;
+    team.start("vault", "vault");
+    team.start("serve", "serve --state-dir serve");
+    team.logged("watch", "secret key").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn rollout_status_follows_a_running_rollout_without_the_vault_and_warns() {
+    let (mut team, machine) = after_a_rollout_of_a_module_with_a_secret().await;
+    drop(machine);
+    team.ok("config set @web app title third").await;
+    team.kill("vault");
+
+    team.start("watch", "rollout status app --watch");
+    team.logged("watch", "warning: the vault may have a new secret").await;
+    team.logged("watch", "title").await;
 }
 
 /// `web1` and the engine of `web2` have seen a plan that everybody else has lost.
