@@ -13,7 +13,7 @@ use crate::error::MeshError;
 use crate::operator::{Declared, Operator};
 use crate::rollout::{has_staged_secrets, start_staged_secrets};
 use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot};
-use crate::wire::rollout::{MaxParallel, ServiceRequest};
+use crate::wire::rollout::MaxParallel;
 
 /// How long a command that waits tolerates a broker or vault that doesn't respond.
 const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
@@ -70,6 +70,7 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
         wait_for_secret_rollout(&operator, module).await?;
     } else if has_service || is_change {
         // The service may not have noticed a secret that was just set. It retries if this fails.
+        // Without the service, a query changes nothing, because its state may be an older copy.
         let _ = start_staged_secrets(&operator.connections, store).await;
     }
     match command {
@@ -143,9 +144,11 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
         }
         start_staged_secrets(connections, store).await
     };
-    let is_outage = |error: &MeshError| matches!(error, MeshError::NoVault) || error.is_transient();
-    if !start().await.is_err_and(|error| is_outage(&error)) {
-        return Ok(());
+    match patiently(true, &start).await {
+        Err(MeshError::NoVault) => {}
+        Err(error) if error.is_transient() => return Err(error),
+        // The service tries again if this has failed.
+        _ => return Ok(()),
     }
     let snapshot = patiently(true, async || store.load().await).await?;
     let rolls_out_secrets = snapshot.modules.get(name).is_some_and(|module| {
@@ -162,7 +165,7 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
     say(
         "waiting for the vault, which may have a new secret to roll out; with --id, this command doesn't need it\n",
     );
-    retry_during(is_outage, start).await
+    retry_during(|error| matches!(error, MeshError::NoVault) || error.is_transient(), start).await
 }
 
 /// Returns whether the service responds.
