@@ -4,6 +4,10 @@ export CARGO_TERM_COLOR ?= auto
 # Faster from nothing. While you change code, `export CARGO_INCREMENTAL=1` or use cargo directly.
 export CARGO_INCREMENTAL ?= 0
 
+# The demos and the tests select the same packages and features, so that cargo builds each crate once for all of them.
+WORKSPACE = --workspace --features quartermaster/otel
+BUILD_PROGRAMS = $(CARGO) build $(WORKSPACE) --bins --examples
+
 SLOW_TESTS = $(if $(filter 1,$(QM_REQUIRE_ALL)),$(if $(QM_LONG),,--ignore-default-filter))
 
 .PHONY: demo demo-node bench figures test test-long check build package deb docs pictures fuzz
@@ -12,17 +16,16 @@ build:
 	$(CARGO) build --release --workspace --bins
 
 # A real broker, 200 emulated servers and the provisioner, live; exit code 0 only if all were provisioned.
-# Only what it needs is built, and without optimisation.
 demo:
-	$(CARGO) build --profile demo --package quartermaster --package quartermaster-lab --bins --no-default-features
+	$(BUILD_PROGRAMS)
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  target/demo/quartermaster-lab demo $(DEMO_ARGS)
+	  target/debug/quartermaster-lab demo $(DEMO_ARGS)
 
 # Two machines of a mesh on this one: broker, vault, engines and clients, live; exit code 0 only if all of it was seen.
 demo-node:
-	$(CARGO) build --profile demo --package quartermaster-mesh --package quartermaster-lab --bins
+	$(BUILD_PROGRAMS)
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  target/demo/quartermaster-lab demo-node $(DEMO_ARGS)
+	  target/debug/quartermaster-lab demo-node $(DEMO_ARGS)
 
 # Measures on this machine: the parts alone (criterion, a minute or two), then 1,000 servers with everything real, three times.
 bench: build
@@ -64,9 +67,9 @@ test:
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || QM_NATS_SERVER=; export QM_NATS_SERVER; \
 	  export QM_PYTHON_WITH_PIP="$$(command -v python3)"; \
 	  python3 -m venv --clear --without-pip .cache/test-python 2>/dev/null && PATH="$$PWD/.cache/test-python/bin:$$PATH"; \
-	  $(CARGO) build --workspace --features quartermaster/otel --bins --examples && \
-	  $(CARGO) test --quiet --workspace --features quartermaster/otel --doc && \
-	  RUST_BACKTRACE=0 tools/run-tests --workspace --features quartermaster/otel $(SLOW_TESTS) $(TEST_ARGS)
+	  $(BUILD_PROGRAMS) && \
+	  $(CARGO) test --quiet $(WORKSPACE) --doc && \
+	  RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
 
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long:
@@ -77,8 +80,7 @@ test-long:
 check:
 	$(CARGO) fmt --all --check
 	@if command -v gofmt >/dev/null; then unformatted="$$(gofmt -l tests/choria/lab)" && test -z "$$unformatted" || { echo "gofmt: $$unformatted"; exit 1; }; fi
-	$(CARGO) clippy --workspace --features quartermaster/otel --all-targets -- -D warnings
-	$(CARGO) clippy --package quartermaster --package quartermaster-lab --no-default-features --bins -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --features quartermaster/otel --no-deps --document-private-items
+	$(CARGO) clippy $(WORKSPACE) --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(WORKSPACE) --no-deps --document-private-items
 	@tools/lint
 	@tools/deny

@@ -6,7 +6,6 @@ use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::cli::{CommandLine, LogArgs, Program, log_to_stderr, parse};
 use quartermaster_runtime::exit::Exit;
 
-#[cfg(feature = "mesh")]
 use crate::mesh;
 use crate::{bench, compat, demo, emulate};
 
@@ -22,13 +21,10 @@ pub enum Command {
     /// Measure all figures of the manual, which takes about ten minutes
     Figures(bench::table::FiguresArgs),
     /// Show two machines of a mesh on this one, live
-    #[cfg(feature = "mesh")]
     DemoNode(mesh::demo::NodeDemoArgs),
     /// Measure a machine with many modules: broker, vault, engine and client
-    #[cfg(feature = "mesh")]
     BenchNode(mesh::bench::NodeBenchArgs),
     /// Measure a mesh with many emulated machines
-    #[cfg(feature = "mesh")]
     BenchMesh(mesh::bench::MeshBenchArgs),
 }
 
@@ -45,11 +41,8 @@ impl Program for Command {
             Self::Emulate(args) => emulate::run(args),
             Self::Bench(args) => bench::run(args),
             Self::Figures(args) => bench::table::run(args),
-            #[cfg(feature = "mesh")]
             Self::DemoNode(args) => mesh::demo::demo(args),
-            #[cfg(feature = "mesh")]
             Self::BenchNode(args) => mesh::bench::bench(args),
-            #[cfg(feature = "mesh")]
             Self::BenchMesh(args) => mesh::bench::bench_mesh(args),
         }
     }

@@ -7,7 +7,6 @@ pub mod command;
 mod compat;
 mod demo;
 pub mod emulate;
-#[cfg(feature = "mesh")]
 pub mod mesh;
 mod stage;
 mod terminal;

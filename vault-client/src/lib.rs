@@ -1,7 +1,6 @@
 //! The client for HashiCorp Vault and OpenBao, which the provisioner and the mesh share. [`VaultClient`] logs in and sends
 //! requests; their content is up to the caller. [`HttpClient`] also serves other requests that carry a secret.
 
-#[cfg_attr(not(feature = "http"), path = "no_http.rs")]
 mod http;
 mod session;
 

@@ -19,9 +19,7 @@ use tokio::time::Instant;
 use crate::emulate::PrepareError;
 use crate::terminal::{complain, interrupted};
 
-#[cfg(feature = "mesh")]
 use quartermaster_mesh::client::service::NodeError;
-#[cfg(feature = "mesh")]
 use quartermaster_mesh::error::MeshError;
 
 /// Why a demo or measurement failed.
@@ -36,10 +34,8 @@ pub enum StageError {
     Setup { what: &'static str, source: io::Error },
     #[error("could not prepare the network")]
     Prepare(#[from] PrepareError),
-    #[cfg(feature = "mesh")]
     #[error("could not prepare the mesh")]
     Mesh(#[from] MeshError),
-    #[cfg(feature = "mesh")]
     #[error("could not prepare the machine")]
     Node(#[from] NodeError),
     #[error("could not start {name}")]
