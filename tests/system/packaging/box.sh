@@ -2,7 +2,7 @@
 # Boots systemd as PID 1 on a temporary copy of FILES, in its own namespaces and control group. FILES is a directory with Debian
 # in it, or / for this machine's files. It shares this machine's network, so that the test's brokers and servers can be reached.
 #
-#   box.sh enter NAME DIR REPOSITORY FILES     needs root; ends when this process is killed
+#   box.sh enter NAME DIR FILES                needs root; ends when this process is killed
 #   box.sh clean NAME                          removes the control group afterwards
 #
 # This machine is not changed: all mounts are in a namespace that ends with the box, file changes go to memory, and units that
@@ -16,7 +16,7 @@ enter)
     group=$(groups)/$2
     mkdir "$group"
     echo $$ > "$group/cgroup.procs"
-    exec unshare --mount --pid --fork --kill-child --uts --ipc --cgroup sh "$0" inside "$3" "$4" "$5"
+    exec unshare --mount --pid --fork --kill-child --uts --ipc --cgroup sh "$0" inside "$3" "$4"
     ;;
 clean)
     find "$(groups)/$2" -depth -type d -exec rmdir {} + 2>/dev/null || true
@@ -24,11 +24,11 @@ clean)
     ;;
 esac
 
-box=$2 repository=$3 root=$2/root
+box=$2 root=$2/root
 mount --make-rprivate /
 mount -t tmpfs -o mode=755 tmpfs "$box"
 mkdir "$box/upper" "$box/work" "$root"
-mount -t overlay overlay -o "lowerdir=$4,upperdir=$box/upper,workdir=$box/work" "$root"
+mount -t overlay overlay -o "lowerdir=$3,upperdir=$box/upper,workdir=$box/work" "$root"
 mount -t proc proc "$root/proc"
 mount -t sysfs -o ro sysfs "$root/sys"
 mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
@@ -44,10 +44,6 @@ mount -t devpts -o newinstance,ptmxmode=0666 devpts "$root/dev/pts"
 ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 mount -t tmpfs -o mode=1777 tmpfs "$root/dev/shm"
-mkdir -p "$root$repository"
-# Recursive, because `target` may be a separate mount.
-mount --rbind "$repository" "$root$repository"
-mount -o remount,bind,ro "$root$repository"
 
 for folder in "$root/etc/systemd/system" "$root/lib/systemd/system" "$root/usr/lib/systemd/system"; do
     [ -d "$folder" ] || continue

@@ -1,13 +1,12 @@
-# Runs on a machine with systemd. `package`, `nats` and `port` are set.
+# Runs on a machine with systemd and the package. `nats`, `jq` and `port` are set.
 set -e
-dpkg --install --force-depends "$package"
 mkdir -p /etc/choria/ssl /tmp/app/templates
 cd /etc/choria/ssl
 new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
 $new -subj /CN=ca -keyout ca.key -out ca.pem
 $new -subj /CN=web1 -keyout private.pem -out certificate.pem -CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE
 
-pin=$(quartermaster-mesh init --broker "127.0.0.1:$port" --ca ca.pem --json | jq -r .pin)
+pin=$(quartermaster-mesh init --broker "127.0.0.1:$port" --ca ca.pem --json | "$jq" -r .pin)
 systemd-run "$nats" -c /etc/quartermaster/mesh/nats.conf
 cp /etc/quartermaster/mesh/accounts/mesh-vault /etc/quartermaster/
 install -m 0600 /etc/quartermaster/mesh/vault/key /etc/quartermaster/vault.key
@@ -28,7 +27,7 @@ quartermaster-mesh assign web1 app --module module.json --templates templates
 echo plugin.choria.server.provision=true > /etc/choria/server.conf
 systemctl enable --now quartermaster-join.path quartermaster-join
 test ! -e /etc/quartermaster/machine.nk
-quartermaster-mesh invite --choria | jq -r 'to_entries[] | "\(.key)=\(.value)"' > /etc/choria/new
+quartermaster-mesh invite --choria | "$jq" -r 'to_entries[] | "\(.key)=\(.value)"' > /etc/choria/new
 mv /etc/choria/new /etc/choria/server.conf
 until systemctl is-active --quiet app; do sleep 0.5; done
 systemctl is-enabled quartermaster-node quartermaster-engine

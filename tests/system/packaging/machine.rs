@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use quartermaster_testkit::require;
 use tempfile::TempDir;
 
-use super::shipped::{REPOSITORY, run, text_of};
+use super::shipped::{REPOSITORY, package, run, text_of};
 
 /// A machine booted by `box.sh`. It ends on drop.
 pub struct Machine {
@@ -37,7 +37,7 @@ impl Machine {
         let said = std::fs::File::create(dir.path().with_extension("said")).unwrap();
         let outside = Command::new("sh")
             .arg(script)
-            .args(["enter", &name, dir.path().to_str().unwrap(), REPOSITORY, files])
+            .args(["enter", &name, dir.path().to_str().unwrap(), files])
             .stdin(Stdio::null())
             .stdout(said.try_clone().unwrap())
             .stderr(said)
@@ -69,6 +69,8 @@ impl Machine {
         let mut command = Command::new("timeout");
         command.args(["--kill-after=5", "120", "nsenter", "-m", "-p", "-u", "-i", "-C", "-r", "-w", "-t"]);
         command.arg(self.inside.to_string()).args(["sh", "-c", script]);
+        // Variables such as TMPDIR name folders that the machine doesn't have.
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("USER", "root");
         command
     }
 
@@ -88,6 +90,36 @@ impl Machine {
         let mut child = self.command(&format!("cat > {path}")).stdin(Stdio::piped()).spawn().unwrap();
         child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
         assert!(child.wait().unwrap().success(), "{path}");
+    }
+
+    /// Copies a file or folder onto the machine, and returns its path there. The machine sees neither our
+    /// temporary folder nor other mounts, so everything outside of the system's own folders must be brought.
+    pub fn bring(&self, path: impl AsRef<Path>) -> String {
+        let path = path.as_ref();
+        let there = format!("/opt/brought/{}", path.file_name().unwrap().display());
+        self.must("mkdir -p /opt/brought");
+
+        let mut copy = Command::new("cp");
+        copy.args(["-RHT", "--"]).arg(path).arg(format!("/proc/{}/root{there}", self.inside));
+        text_of(&copy.output().unwrap());
+        there
+    }
+
+    /// Brings the program of the Debian package with the same name, and returns its path on the machine.
+    pub fn bring_debian_tool(&self, name: &str, libraries: &[&str]) -> String {
+        let program = require::debian_tool(name, name, libraries);
+
+        // A package that was fetched is a folder with a script that finds its libraries.
+        let script = format!("/run-{name}");
+        match program.strip_suffix(&script) {
+            Some(folder) => format!("{}{script}", self.bring(folder)),
+            None => self.bring(program),
+        }
+    }
+
+    /// Installs the package. Its dependencies are on this machine, but maybe not as Debian packages.
+    pub fn install(&self) {
+        self.must(&format!("dpkg --install --force-depends --force-confold {}", self.bring(package())));
     }
 
     /// The journal of the service.

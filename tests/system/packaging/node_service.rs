@@ -8,7 +8,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::machine::Machine;
-use super::shipped::{mesh_program, package, text_of};
+use super::shipped::{mesh_program, text_of};
 use crate::support::{Broker, BrokerOptions};
 
 const UNITS: [&str; 3] = ["quartermaster-vault", "quartermaster-engine", "quartermaster-node"];
@@ -23,7 +23,6 @@ struct Installed {
 impl Installed {
     /// Does everything that docs/mesh-fixed.md asks for before the first start.
     fn new() -> Self {
-        let package = package().to_str().unwrap().to_owned();
         let machine = Machine::boot();
         let dir = tempfile::tempdir().unwrap();
         let mesh = |arguments: &[&str]| {
@@ -36,8 +35,7 @@ impl Installed {
         mesh(&["machine", "add", "web1"]);
         let accounts = std::fs::read_to_string(dir.path().join("mesh/broker.conf")).unwrap();
         let broker = BrokerOptions::new().jetstream().extra(&accounts).start();
-        // The dependencies are available on this machine, but maybe not as Debian packages.
-        machine.must(&format!("dpkg --install --force-depends '{package}'"));
+        machine.install();
         for (account, file) in [
             ("engine.web1", "engine.creds"),
             ("provisioner.web1", "provisioner-broker"),
@@ -204,9 +202,8 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
 #[test]
 #[ignore = "long: installs the package"]
 fn units_that_nobody_has_configured_say_so_once() {
-    let package = package();
     let machine = Machine::boot();
-    machine.must(&format!("dpkg --install --force-depends '{}'", package.display()));
+    machine.install();
     // The engine first, because the journal begins with its lines.
     for (unit, says, state) in [
         ("engine", "'--pin <NKEY>': not a NATS public key", "0 failed"),
@@ -223,14 +220,14 @@ fn units_that_nobody_has_configured_say_so_once() {
 /// Follows docs/mesh.md. The test writes the files that a Choria server gets from its provisioner.
 #[test]
 fn a_machine_joins_by_itself_and_a_unit_that_dies_stops_a_rollout() {
-    let (package, nats) = (package(), require::nats_server());
+    require::programs(&["/usr/bin/openssl"]);
     let machine = Machine::boot();
-    let (script, port) = (include_str!("joining.sh"), crate::support::free_port());
-    let done = machine.run(&format!(
-        "package='{}' nats='{}' port={port}\n{script}",
-        package.display(),
-        nats.display()
-    ));
+    machine.install();
+    let nats = machine.bring(require::nats_server());
+    let jq = machine.bring_debian_tool("jq", &["libjq1", "libonig5"]);
+    let port = crate::support::free_port();
+
+    let done = machine.run(&format!("nats='{nats}' jq='{jq}' port={port}\n{}", include_str!("joining.sh")));
     let output = String::from_utf8_lossy(&done.stdout);
     assert!(done.status.success(), "{done:?}\n{}", machine.must("journalctl --no-pager --lines=50"));
     assert!(output.contains("rolled-back; 1 restored\n  web1: app.service has stopped"), "{output}");

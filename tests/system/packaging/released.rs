@@ -59,8 +59,9 @@ async fn the_rpm_works_on_a_clean_machine() {
 async fn works_on_a_clean_machine(extension: &str, install: &str, remove: &str) {
     let (package, debian) = (package(extension), debian());
     let machine = Machine::boot_from(&debian);
-    let install = format!("{install} '{package}'");
-    let installed = Installed::on(machine, &install);
+    let install = format!("{install} {}", machine.bring(package));
+    machine.must(&install);
+    let installed = Installed::on(machine);
     let machine = &installed.machine;
     machine.must("systemctl enable --now quartermaster");
     let fleet = installed.servers().await;
@@ -165,9 +166,12 @@ fn helm_accepts_the_chart() {
     helm(&["lint", "--strict", chart]);
     let rendered = helm(&["template", "site", chart, "--set", "storage.class=fast,secret=files"]);
     let image = concat!("image: \"quartermaster:", env!("CARGO_PKG_VERSION"), "\"");
-    for expected in [image, "storageClassName: fast", "secretName: files"] {
+    for expected in [image, "storageClassName: fast", "secretName: files", "podManagementPolicy: Parallel"] {
         assert!(rendered.contains(expected), "{expected}: {rendered}");
     }
+
+    let ordered = helm(&["template", "site", chart, "--set", "podManagementPolicy=OrderedReady"]);
+    assert!(ordered.contains("\n  podManagementPolicy: OrderedReady\n"), "{ordered}");
 }
 
 #[test]

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::Fleet;
-use quartermaster_testkit::require;
 
 use super::machine::Machine;
-use super::shipped::{REPOSITORY, package};
+use super::shipped::REPOSITORY;
 use crate::support::site::{PATIENCE, Site};
 
 /// Number of concurrent helpers.
@@ -24,15 +23,14 @@ pub struct Installed {
 impl Installed {
     /// Installs the package with the site's files, without starting the service.
     fn new() -> Self {
-        let package = package().display();
-        // The dependencies are available on this machine, but maybe not as Debian packages.
-        Self::on(Machine::boot(), &format!("dpkg --install --force-depends '{package}'"))
+        let machine = Machine::boot();
+        machine.install();
+        Self::on(machine)
     }
 
-    /// Like [`Self::new`], with this command on this machine.
-    pub fn on(machine: Machine, install: &str) -> Self {
+    /// Like [`Self::new`], on a machine that has the package.
+    pub fn on(machine: Machine) -> Self {
         let site = Site::new();
-        machine.must(install);
         let installed = Self { machine, site };
         installed.configure("");
         installed
@@ -107,7 +105,7 @@ async fn the_package_as_shipped_runs_as_its_own_account_and_its_log_can_be_rotat
     fleet.wait_until(PATIENCE, |stats| stats.provisioned == SERVERS as u64).await.unwrap();
 
     // Rotate the log with the shipped rules: it is renamed, created again, and the service is notified.
-    let logrotate = require::debian_tool("logrotate", "logrotate", &["libpopt0"]);
+    let logrotate = machine.bring_debian_tool("logrotate", &["libpopt0"]);
     machine.must(&format!("'{logrotate}' --force --state /run/rotate.state /etc/logrotate.d/quartermaster"));
     machine.until(
         "it goes on in the new file",
@@ -347,7 +345,7 @@ fn the_package_goes_and_takes_what_a_purge_may_take() {
     machine.must("systemctl enable --now quartermaster && systemctl is-enabled quartermaster");
     // An upgrade restarts running services.
     let before = machine.property("MainPID");
-    machine.must(&format!("dpkg --install --force-depends --force-confold '{}'", package().display()));
+    machine.install();
     assert_ne!(machine.property("MainPID"), before);
     assert_eq!(machine.property("ActiveState"), "active");
     machine.must("dpkg --remove quartermaster");
