@@ -8,6 +8,7 @@ export CARGO_INCREMENTAL ?= 0
 WORKSPACE = --workspace --features quartermaster/otel
 BUILD_PROGRAMS = $(CARGO) build $(WORKSPACE) --bins --examples
 
+TARGET = $(or $(CARGO_TARGET_DIR),target)
 SLOW_TESTS = $(if $(filter 1,$(QM_REQUIRE_ALL)),$(if $(QM_LONG),,--ignore-default-filter))
 
 .PHONY: demo demo-node bench figures test test-long check build package deb docs pictures fuzz
@@ -17,26 +18,28 @@ build:
 
 # A real broker, 200 emulated servers and the provisioner, live; exit code 0 only if all were provisioned.
 demo:
+	@tools/prepare demo
 	$(BUILD_PROGRAMS)
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  target/debug/quartermaster-lab demo $(DEMO_ARGS)
+	  "$(TARGET)/debug/quartermaster-lab" demo $(DEMO_ARGS)
 
 # Two machines of a mesh on this one: broker, vault, engines and clients, live; exit code 0 only if all of it was seen.
 demo-node:
+	@tools/prepare demo
 	$(BUILD_PROGRAMS)
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  target/debug/quartermaster-lab demo-node $(DEMO_ARGS)
+	  "$(TARGET)/debug/quartermaster-lab" demo-node $(DEMO_ARGS)
 
 # Measures on this machine: the parts alone (criterion, a minute or two), then 1,000 servers with everything real, three times.
 bench: build
 	@$(CARGO) bench --bench codec --bench work -- --warm-up-time 0.3 --measurement-time 1
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  target/release/quartermaster-lab bench $(BENCH_ARGS)
+	  "$(TARGET)/release/quartermaster-lab" bench $(BENCH_ARGS)
 
 # The tables of docs/performance.md. With the Choria Provisioner beside them: make figures AGAINST=/opt/choria-provisioner
 figures: build
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
-	  target/release/quartermaster-lab figures $(if $(AGAINST),--against '$(AGAINST) --config {config} --choria-config {choria_config}')
+	  "$(TARGET)/release/quartermaster-lab" figures $(if $(AGAINST),--against '$(AGAINST) --config {config} --choria-config {choria_config}')
 
 # What people install, into target/packages: a .deb, an .rpm, a tarball with static programs, and the Helm chart.
 package:
@@ -64,7 +67,8 @@ fuzz:
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
 # They start Python a thousand times, which is much faster in an empty environment.
 test:
-	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || QM_NATS_SERVER=; export QM_NATS_SERVER; \
+	@tools/prepare test
+	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || exit; export QM_NATS_SERVER; \
 	  export QM_PYTHON_WITH_PIP="$$(command -v python3)"; \
 	  python3 -m venv --clear --without-pip .cache/test-python 2>/dev/null && PATH="$$PWD/.cache/test-python/bin:$$PATH"; \
 	  $(BUILD_PROGRAMS) && \

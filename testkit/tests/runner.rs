@@ -1,4 +1,4 @@
-//! Tests `tools/run-tests` with the project's settings, on a small package with one test of each kind.
+//! Tests the scripts behind `make test`. `tools/run-tests` gets a small package with one test of each kind.
 #![cfg(test)]
 
 use std::fs;
@@ -12,10 +12,12 @@ const MANIFEST: &str =
 const TESTS: &str = r#"
 pub fn repository() -> &'static std::path::Path { ".".as_ref() }
 #[test] fn good() {}
+#[test] fn threads() { std::fs::write("threads", std::env::var("NEXTEST_TEST_THREADS").unwrap()).unwrap() }
 #[test] fn lacking() { require::programs(&["no-such-program"]) }
 #[test] fn flaky() { assert!(std::fs::File::create_new("tried").is_err()) }
 #[test] fn broken() { panic!("cannot run on this machine: it only says so") }
 "#;
+const ON_ONE_CORE: &str = "import os, sys; os.sched_setaffinity(0, [min(os.sched_getaffinity(0))]); os.execv(sys.argv[1], sys.argv[1:])";
 
 fn package() -> TempDir {
     let folder = TempDir::new().unwrap();
@@ -34,7 +36,8 @@ fn package() -> TempDir {
 
 /// Whether the run of these tests succeeded, and what it printed.
 fn run(package: &TempDir, tests: &[&str], require_all: &str) -> (bool, String) {
-    let mut command = Command::new(repository().join("tools/run-tests"));
+    let mut command = Command::new("python3");
+    command.args(["-c", ON_ONE_CORE]).arg(repository().join("tools/run-tests"));
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().contains("NEXTEST")) {
         command.env_remove(name);
     }
@@ -56,5 +59,37 @@ fn last_lines_name_what_did_not_pass() {
     ] {
         let (succeeded, printed) = run(&package, &["good", other], require_all);
         assert!(succeeded == succeeds && printed.ends_with(end), "{other}: {printed}");
+    }
+}
+
+#[test]
+fn tests_at_once_follow_the_cores() {
+    require::programs(&["python3"]);
+    require::fetched("nextest");
+    let package = package();
+
+    for (arguments, expected) in [(&["threads"][..], "9"), (&["threads", "--ignore-default-filter"], "5")] {
+        let (succeeded, printed) = run(&package, arguments, "");
+        assert!(succeeded, "{printed}");
+        assert_eq!(fs::read_to_string(package.path().join("threads")).unwrap(), expected);
+    }
+}
+
+#[test]
+fn missing_programs_are_named_before_the_build() {
+    let make = require::success("make", Command::new("sh").args(["-c", "command -v make"]));
+    let empty = TempDir::new().unwrap();
+
+    for goal in ["demo", "demo-node", "test"] {
+        let mut command = Command::new(&make);
+        command.arg(goal).current_dir(repository());
+        command.env_clear().env("PATH", empty.path()).env("QM_CACHE_DIR", empty.path());
+        let output = command.output().unwrap();
+
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
+        for remedy in ["rustup.rs", "install gcc", "install python3-pip"] {
+            assert!(errors.contains(remedy), "{goal}: {errors}");
+        }
     }
 }

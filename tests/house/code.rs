@@ -26,14 +26,22 @@ pub fn without_comments_and_strings(text: &str) -> String {
 /// The positions of comments, strings and character literals.
 fn skipped(text: &str) -> Vec<Range<usize>> {
     let mut ranges = Vec::new();
-    let (mut at, mut before) = (0, None);
-    while let Some(c) = text[at..].chars().next() {
-        let length = skipped_at(&text[at..], before);
+    let bytes = text.as_bytes();
+    let mut at = 0;
+
+    while at < bytes.len() {
+        let may_begin_here =
+            matches!(bytes[at..], [b'/' | b'"' | b'\'', ..] | [b'r', b'#' | b'"', ..] | [b'b', b'r', ..]);
+        if !may_begin_here {
+            at += 1;
+            continue;
+        }
+
+        let length = skipped_at(&text[at..], text[..at].chars().next_back());
         if length > 0 {
             ranges.push(at..at + length);
         }
-        before = (length == 0).then_some(c);
-        at += length.max(c.len_utf8());
+        at += length.max(1);
     }
     ranges
 }

@@ -50,6 +50,9 @@ print(hashlib.sha256(open("made_up-1.0-py3-none-any.whl", "rb").read()).hexdiges
 
 #[test]
 fn a_wheel_without_the_pinned_hash_is_refused() {
+    let python = std::env::var("QM_PYTHON_WITH_PIP").unwrap_or_else(|_| "python3".to_owned());
+    quartermaster_testkit::require::success("pip", Command::new(python).args(["-c", "import pip"]));
+
     let dir = tempfile::tempdir().unwrap();
     let made = Command::new("python3").args(["-c", WHEEL]).current_dir(dir.path()).output().unwrap();
     assert!(made.status.success(), "{made:?}");
