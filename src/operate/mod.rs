@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
 pub use self::change::Audit;
 pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+use self::peers::PeerGap;
 pub use self::peers::Peers;
 pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
@@ -104,7 +105,16 @@ impl Operator {
     /// The complete status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
         let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
-        let (cluster, advice) = (cluster(), [(self.advice)(), rollout.advice()].concat());
+        let cluster = cluster();
+
+        let mut faults = [warnings(), rollout.warnings()].concat();
+        let mut advice = [(self.advice)(), rollout.advice()].concat();
+        match self.peers.as_ref().and_then(|peers| peers.gap()) {
+            Some(gap @ PeerGap::MayNotAsk { .. }) => advice.push(gap.to_string()),
+            Some(gap @ PeerGap::Silent(_)) => faults.push(gap.to_string()),
+            None => {}
+        }
+
         StatusReport {
             instance: self.instance.clone(),
             site: self.site.clone(),
@@ -112,13 +122,7 @@ impl Operator {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: started.elapsed().as_secs(),
             ready: self.ready(),
-            warnings: [
-                warnings(),
-                rollout.warnings(),
-                self.peers.iter().filter_map(|peers| peers.warning()).collect(),
-                advice.clone(),
-            ]
-            .concat(),
+            warnings: [faults, advice.clone()].concat(),
             advice,
             rollout: rollout.view(),
             run_state: run_state_view(&self.control.state()),

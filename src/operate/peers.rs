@@ -1,6 +1,7 @@
 //! The other instances of a cluster, asked through their control service.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,6 +44,27 @@ fn is_recent(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time.elapsed() < OUTDATED)
 }
 
+/// Why the servers of other instances are missing from an answer.
+pub(super) enum PeerGap {
+    /// A site need not grant this permission, so it is no fault.
+    MayNotAsk {
+        prefix: String,
+    },
+    Silent(Vec<String>),
+}
+
+impl fmt::Display for PeerGap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("servers in provisioning mode may be missing here, because ")?;
+        match self {
+            Self::MayNotAsk { prefix } => {
+                write!(f, "this instance cannot ask the others: let its login publish on `{prefix}.>`")
+            }
+            Self::Silent(names) => write!(f, "{} did not answer", names.join(", ")),
+        }
+    }
+}
+
 pub struct Peers {
     link: LinkHandle,
     prefix: String,
@@ -64,18 +86,21 @@ impl Peers {
 
     /// Why the latest answers were incomplete.
     pub fn warning(&self) -> Option<String> {
+        self.gap().map(|gap| gap.to_string())
+    }
+
+    pub(super) fn gap(&self) -> Option<PeerGap> {
         let known = self.known.borrow();
+        if !is_recent(known.pinged) || !self.link.is_connected() {
+            return None;
+        }
+        if !is_recent(known.heard_self) {
+            return Some(PeerGap::MayNotAsk { prefix: self.prefix.clone() });
+        }
+
         let silent: Vec<_> =
-            known.names.iter().filter(|(_, since)| since.is_some()).map(|(name, _)| name.as_str()).collect();
-        let why = match silent.as_slice() {
-            _ if !is_recent(known.pinged) || !self.link.is_connected() => return None,
-            _ if !is_recent(known.heard_self) => {
-                format!("this instance cannot ask the others: let its login publish on `{}.>`", self.prefix)
-            }
-            [] => return None,
-            silent => format!("{} did not answer", silent.join(", ")),
-        };
-        Some(format!("servers in provisioning mode may be missing here, because {why}"))
+            known.names.iter().filter(|(_, since)| since.is_some()).map(|(name, _)| name.clone()).collect();
+        (!silent.is_empty()).then_some(PeerGap::Silent(silent))
     }
 
     /// The instances that answer.

@@ -18,7 +18,7 @@ use super::lease::{
 };
 use super::{ClaimSettings, ClaimShared, ClaimSnapshot};
 use crate::discovery::{SeenHost, SeenPort as _};
-use crate::link::{BucketFault, BucketFound, KvSeen, watch_rebuilding};
+use crate::link::{BucketFault, BucketFound, watch_values};
 
 /// Maximum number of waiting messages about ended claims. If one doesn't fit, its claim expires.
 const MAILBOX: usize = 16_384;
@@ -114,12 +114,12 @@ impl ClaimWorker {
     /// Keeps the assignments up to date with the keys of all instances.
     async fn watch_bucket(&self) {
         let ClaimSettings { link, bucket, identity, fleet, .. } = &self.shared.settings;
-        let mut changes = watch_rebuilding(link.watch_client(), &bucket.name, ">");
+        let mut changes = watch_values(link.watch_client(), &bucket.name);
         let mut has_warned = false;
         while let Some(change) = changes.next().await {
             let entry = match change {
-                KvSeen::Entry(entry) => entry,
-                KvSeen::Rebuilt { why } => {
+                Ok(entry) => entry,
+                Err(why) => {
                     tracing::debug!(component = "claim", "the watch on the bucket was restarted: {why}");
                     continue;
                 }

@@ -17,6 +17,7 @@ mod resolver;
 mod servers;
 mod settings;
 mod subscriptions;
+mod values;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -41,6 +42,7 @@ pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, Srv
 pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
+pub(crate) use values::watch_values;
 
 pub use crate::vault::Login;
 

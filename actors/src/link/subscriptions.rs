@@ -109,11 +109,11 @@ pub fn watch_rebuilding(
     entries.map(seen).boxed()
 }
 
-type Items<T> = BoxStream<'static, Result<T, String>>;
+pub(super) type Items<T> = BoxStream<'static, Result<T, String>>;
 
 /// Calls `subscribe` on every new connection, and again whenever its stream has ended or failed. The stream contains those errors
 /// and never ends.
-fn on_every_connection<T, S, F>(clients: ClientWatch, subscribe: S) -> Items<T>
+pub(super) fn on_every_connection<T, S, F>(clients: ClientWatch, subscribe: S) -> Items<T>
 where
     T: Send + 'static,
     S: Fn(async_nats::Client) -> F + Send + Sync + 'static,
