@@ -14,6 +14,7 @@ use quartermaster_actors::rules::{Rules, RulesSite};
 use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
+use quartermaster_proto::helper::OwnBrokers;
 use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSettings, StartMode};
 
 use quartermaster_runtime::config::Faults;
@@ -47,7 +48,41 @@ pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
     let collectives = fleet.map(|fleet| fleet.collectives.clone()).unwrap_or_default();
     let lists_brokers = matches!(config.broker.servers, Servers::List(_));
     let token = fleet.and_then(|fleet| fleet.token_file.as_ref());
-    Arc::new(KnownNetwork::new(&vault(config)).with(lists_brokers, collectives, token))
+    let network = KnownNetwork::new(&vault(config)).with(lists_brokers, collectives, token);
+
+    let brokers = own_brokers(config, &network);
+    Arc::new(network.with_brokers(brokers))
+}
+
+/// The brokers that trust the CA or the issuer of choria.cfg.
+fn own_brokers(config: &Config, network: &KnownNetwork) -> OwnBrokers {
+    let host_and_port = |address: &ServerAddress| (address.host().to_owned(), address.port());
+
+    let mut brokers = OwnBrokers::default();
+    match &config.broker.servers {
+        Servers::List(addresses) => brokers.addresses.extend(addresses.iter().map(host_and_port)),
+        Servers::Srv { domain, .. } => brokers.srv_domain = Some(domain.clone()),
+    }
+
+    if let Some(fleet @ FleetConfig { server: Some(Brokers(addresses)), .. }) = &config.fleet
+        && has_own_trust(fleet, network)
+    {
+        brokers.addresses.extend(addresses.iter().map(host_and_port));
+    }
+    brokers
+}
+
+/// Whether running servers are under the CA or the issuer of choria.cfg.
+fn has_own_trust(fleet: &FleetConfig, network: &KnownNetwork) -> bool {
+    fleet.server.is_none() || fleet.token_file.as_ref().is_none_or(|token| network.shares_issuer_with(token))
+}
+
+/// Whether the configuration shows that servers join the network of choria.cfg. A helper may send them anywhere.
+pub(crate) fn servers_join_own_network(config: &Config) -> bool {
+    match &config.fleet {
+        Some(fleet) => has_own_trust(fleet, &network(config)),
+        None => config.rules.is_some(),
+    }
 }
 
 /// Reads the rules, if there are some and they have no errors.

@@ -15,6 +15,9 @@ use super::support::{PATIENCE, eventually_blocking_within};
 /// The first label of the server's name, whether it comes into service, and a jq filter that changes a good reply.
 type Row = (&'static str, bool, &'static str);
 
+/// This server tries the broker `puppet`, which a site may have. So its reply gets a warning instead of an error.
+const UNCERTAIN: &str = "no-brokers.example.net";
+
 #[rustfmt::skip]
 const TOKENS: [Row; 26] = [
     ("plain", true, "."),
@@ -127,23 +130,22 @@ fn prepare(kind: Kind, rows: &[Row]) -> (Network, Vec<&'static str>) {
     (network, names)
 }
 
-/// The errors that `helper test` finds for the first input of this server.
-fn errors(network: &Network, name: &str) -> Vec<Value> {
+/// Why `helper test` expects this server to fail, for its first input.
+fn objections(network: &Network, config: &str, name: &str) -> Vec<Value> {
     let mut test = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
-    test.args([
-        "helper",
-        "test",
-        "--json",
-        "--config",
-        "all.yaml",
-        "--choria-config",
-        "choria.cfg",
-        "--server",
-    ]);
+    test.args(["helper", "test", "--json", "--config", config, "--choria-config", "choria.cfg", "--server"]);
     let run = test.arg(format!("received/{name}/0")).current_dir(network.path()).output().unwrap();
     let report: Value = serde_json::from_slice(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
     assert_eq!(report["ended"]["status"], 0, "{name}: {report}");
-    report["errors"].as_array().unwrap().clone()
+
+    let errors = report["errors"].as_array().unwrap().clone();
+    if name != UNCERTAIN {
+        return errors;
+    }
+
+    assert!(errors.is_empty(), "{errors:?}");
+    let warnings = report["warnings"].as_array().unwrap();
+    warnings.iter().filter(|warning| warning.to_string().contains("the broker `puppet`")).cloned().collect()
 }
 
 fn compare(kind: Kind, rows: &[Row], collective: &str) {
@@ -153,7 +155,7 @@ fn compare(kind: Kind, rows: &[Row], collective: &str) {
     for name in &names {
         network.tap().answer(name, "configure", 1);
     }
-    let verdicts: Vec<_> = names.iter().map(|name| (*name, errors(&network, name))).collect();
+    let verdicts: Vec<_> = names.iter().map(|name| (*name, objections(&network, "all.yaml", name))).collect();
     let expected: BTreeSet<_> =
         names.iter().zip(rows).filter(|(_, row)| row.1).map(|(name, _)| (*name).to_owned()).collect();
     let judged: BTreeSet<_> =
@@ -179,7 +181,8 @@ fn compare(kind: Kind, rows: &[Row], collective: &str) {
     seen.extend(answering("3s"));
     assert_eq!(seen, expected);
     let warnings = answered(&network, &["status"])["warnings"].to_string();
-    let count = format!("({} servers in all)", rows.len() - expected.len());
+    let uncertain = usize::from(names.contains(&UNCERTAIN));
+    let count = format!("({} servers in all)", rows.len() - expected.len() - uncertain);
     assert!(
         warnings.contains("will probably not come into service") && warnings.contains(&count),
         "{warnings}"
@@ -207,4 +210,47 @@ fn strict_keeps_the_server_in_provisioning_mode() {
         network.tap().requests(names[1], "configure").is_empty()
             && !network.server(names[1]).has("server.cfg")
     );
+}
+
+/// Provisions a server with `strict` in one network, for another that has its own broker and its own CA or issuer.
+fn send_to_other_network(kind: Kind) {
+    const NAME: &str = "web1.example.net";
+    let production = Network::prepare(lab(), kind, &[NAME]);
+    let mut first = Network::prepare(lab(), kind, &[NAME]);
+    let site = Site::open(first.path());
+    let server = first.server(NAME);
+
+    if kind == Kind::X509 {
+        let reply =
+            json!({"configuration": x509_settings(&production, &server), "ssldir": server.path("ssl")});
+        let folder = production.path().display();
+        let script = format!(
+            "cd '{folder}'\necho extendedKeyUsage=clientAuth > client.ext\n\
+             jq -r .csr.csr \"$1\" | openssl x509 -req -CA ca.pem -CAkey ca.key -days 1 -set_serial 7 -extfile client.ext |\n\
+             jq -Rs --rawfile ca ca.pem '{reply} + {{certificate: ., ca: $ca}}'\n"
+        );
+        site.answer_by_script(NAME, &script);
+    } else {
+        site.answer(NAME, &json!({"configuration": issuer_settings(&production, &server)}));
+    }
+
+    let signer_of = |network: &Network| network.file("signer.").display().to_string();
+    Provisioner::configure(&first, "strict.yaml", |yaml| {
+        yaml.replace(&signer_of(&first), &signer_of(&production)) + "strict: true\nhelper_timeout: 1m\n"
+    });
+    first.start_server(NAME);
+    let _provisioner = Provisioner::start_with(&first, "strict.yaml");
+
+    production.tap().startup(NAME, "server", 1);
+    assert_eq!(objections(&first, "strict.yaml", NAME), Vec::<Value>::new());
+}
+
+#[test]
+fn strict_allows_brokers_with_another_ca() {
+    send_to_other_network(Kind::X509);
+}
+
+#[test]
+fn strict_allows_brokers_with_another_issuer() {
+    send_to_other_network(Kind::Issuer);
 }

@@ -295,7 +295,9 @@ impl Cycle {
             organisation: claims.as_ref().map(|claims| claims.ou.as_str()),
             will_be_certified: settings.certifies(&self.identity, decision)?,
         };
-        settings.replies.check(decision, &server, (self.context.wall_ms)() / 1000)
+        let provisions_by_default = claims.as_ref().is_some_and(|claims| claims.chpd);
+
+        settings.replies.check(decision, &server, provisions_by_default, (self.context.wall_ms)() / 1000)
     }
 
     /// Adds a certificate if the reply has none and the site lets Quartermaster sign.

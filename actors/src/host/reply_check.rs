@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::{HelperReply, NetworkTrust, ReplyTarget, judge_reply};
+use quartermaster_proto::helper::{
+    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given,
+};
 
 use crate::model::CycleError;
 use crate::vault::KnownNetwork;
@@ -31,13 +33,18 @@ impl ReplyCheck {
         &self,
         reply: &HelperReply,
         server: &ReplyTarget<'_>,
+        provisions_by_default: bool,
         now: i64,
     ) -> Result<(), CycleError> {
         let network = self.network.current();
         if network.trust == NetworkTrust::Unknown {
             return Ok(());
         }
-        let problem = judge_reply(reply, server, &network, now).errors.into_iter().next();
+
+        let joins_network = self.network.is_destination_of(reply);
+        let certain = ServerCertainties { joins_network, provisions_by_default };
+        let problem = judge_reply_given(reply, server, &network, certain, now).errors.into_iter().next();
+
         let mut unfit = self.unfit.lock().unwrap_or_else(PoisonError::into_inner);
         match problem {
             None => drop(unfit.remove(server.identity)),

@@ -39,6 +39,16 @@ pub struct VaultFault {
 /// Checks every key, token and certificate in the settings. Doesn't need the actor. `now` is used to find expired tokens and
 /// certificates. The problems are in the order of the settings.
 pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
+    examine_with(settings, VaultSeverity::Refuse, now)
+}
+
+/// Like [`examine`]. `foreign_signer` is the severity of a signer whose tokens the brokers of choria.cfg refuse,
+/// which does no harm if servers are sent to another network.
+pub fn examine_with(
+    settings: &VaultSettings,
+    foreign_signer: VaultSeverity,
+    now: WallClock,
+) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
     match &settings.security {
         Security::Insecure => {}
@@ -59,7 +69,7 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
         faults.verify_key(given);
     }
     faults.issuer(settings);
-    faults.trusted_signer(settings);
+    faults.trusted_signer(settings, foreign_signer);
     faults.certificates(settings);
     faults.found
 }
@@ -288,31 +298,39 @@ impl VaultFaults {
     }
 
     /// Checks that the broker will accept the tokens that are signed for servers.
-    fn trusted_signer(&mut self, settings: &VaultSettings) {
+    fn trusted_signer(&mut self, settings: &VaultSettings, severity: VaultSeverity) {
         let NetworkTrust::Issuer { public_key: Some(issuer) } = KnownNetwork::new(settings).current().trust
         else {
             return;
         };
         let Some(key_file) = settings.jwt_signing_key.as_deref() else { return };
-        let effect = "so the broker would refuse every server";
+        let effect = "so the brokers of choria.cfg would refuse every server";
         if let Some(path) = &settings.jwt_signing_token {
             let of_token = files::read("", path).ok().and_then(|(_, text)| issuer_of_client(&text, None));
             if of_token.is_some_and(|of_token| of_token != issuer) {
-                self.refuse(
+                self.add(
+                    severity,
                     "jwt_signing_token",
-                    path,
+                    Some(path),
                     format!("it is from another issuer than the token of choria.cfg, {effect}"),
                 );
             }
             return;
         }
-        let key = files::read("", key_file).and_then(|(_, text)| parse_key("")(&text, key_file));
-        if key.is_ok_and(|key| key.ed25519_public() != Some(issuer)) {
-            let message = format!(
-                "it is not the issuer's key, {effect}: set `jwt_signing_token` to the token of this key"
-            );
-            self.refuse("jwt_signing_key", key_file, message);
-        }
+
+        let public_key_in = |file: &Path| {
+            let (_, text) = files::read("", file).ok()?;
+            parse_key("")(&text, file).ok().map(|key| key.ed25519_public())
+        };
+        let Some(key) = public_key_in(key_file).filter(|key| *key != Some(issuer)) else { return };
+
+        // Another key may be the issuer of another network, but that of our own login belongs to this one.
+        let is_own_login = matches!(&settings.security, Security::Choria { seed_file, .. } if public_key_in(seed_file) == Some(key));
+        let severity = if is_own_login { VaultSeverity::Refuse } else { severity };
+
+        let message =
+            format!("it is not the issuer's key, {effect}: set `jwt_signing_token` to the token of this key");
+        self.add(severity, "jwt_signing_key", Some(key_file), message);
     }
 
     fn certificates(&mut self, settings: &VaultSettings) {

@@ -29,7 +29,7 @@ pub use self::network::KnownNetwork;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;
-pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, own_certificate};
+pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, examine_with, own_certificate};
 pub use settings::{
     ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
 };

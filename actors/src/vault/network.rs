@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
-use quartermaster_proto::helper::{NetworkTrust, ServerNetwork};
+use quartermaster_proto::helper::{HelperReply, NetworkTrust, OwnBrokers, ServerNetwork};
 use quartermaster_runtime::clock;
 
 use super::files::{self, Token, WatchedFile};
@@ -21,6 +21,7 @@ pub struct KnownNetwork {
     certname: String,
     fleet_token: Option<WatchedFile<String>>,
     lists_brokers: bool,
+    brokers: Option<OwnBrokers>,
     collectives: Vec<String>,
 }
 
@@ -55,6 +56,25 @@ impl KnownNetwork {
     pub fn with(self, lists_brokers: bool, collectives: Vec<String>, fleet_token: Option<&PathBuf>) -> Self {
         let fleet_token = fleet_token.map(|path| WatchedFile::new("fleet.token_file", path));
         Self { fleet_token, lists_brokers, collectives, ..self }
+    }
+
+    /// Adds the brokers that accept our login. Only replies that name these are judged by its CA or issuer.
+    #[must_use]
+    pub fn with_brokers(self, brokers: OwnBrokers) -> Self {
+        Self { brokers: Some(brokers), ..self }
+    }
+
+    /// Whether this reply sends its server into this network. Without [`Self::with_brokers`], every reply does.
+    pub fn is_destination_of(&self, reply: &HelperReply) -> bool {
+        self.brokers.as_ref().is_none_or(|brokers| brokers.are_destination_of(reply))
+    }
+
+    /// Whether the client token in this file is from the same issuer as our own.
+    pub fn shares_issuer_with(&self, token_file: &Path) -> bool {
+        let NetworkTrust::Issuer { public_key: Some(ours) } = self.current().trust else { return false };
+        let Ok((_, token)) = files::read("", token_file) else { return false };
+
+        issuer_of_client(&token, self.verify_key().as_ref()) == Some(ours)
     }
 
     /// A file that can't be read leaves its part unknown; the login that needs it reports that.

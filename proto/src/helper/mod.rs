@@ -5,5 +5,8 @@ mod needs;
 mod reply;
 
 pub use input::{ATTRS, FactsError, Features, HelperInput, PROVISION, VerifiedMachine, schema_problems};
-pub use needs::{NetworkTrust, ReplyProblems, ReplyTarget, ServerNetwork, judge_certificate, judge_reply};
+pub use needs::{
+    NetworkTrust, OwnBrokers, ReplyProblems, ReplyTarget, ServerCertainties, ServerNetwork,
+    judge_certificate, judge_reply, judge_reply_given,
+};
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};

@@ -79,7 +79,13 @@ pub fn examine(
 /// Checks keys, tokens and certificates by loading them as the vault does.
 fn secrets(config: &Config, faults: &mut Faults) {
     const PROVIDER: &str = "plugin.security.provider";
-    let mut found = vault::examine(&settings::vault(config), clock::now());
+    let foreign_signer = if settings::servers_join_own_network(config) {
+        vault::VaultSeverity::Refuse
+    } else {
+        vault::VaultSeverity::Warn
+    };
+
+    let mut found = vault::examine_with(&settings::vault(config), foreign_signer, clock::now());
     if config.control.has_login() {
         let own = settings::plain_vault(&config.control, &config.identity);
         found.extend(vault::examine(&own, clock::now()));

@@ -157,6 +157,7 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
     };
     match reply {
         Ok(reply) => {
+            let network = settings::network(config);
             let site = ReplyContext {
                 features: *config.cycle.features,
                 upgrades_repository: &config.cycle.upgrades_repository,
@@ -164,7 +165,8 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
                 token: config.cycle.token.expose_secret(),
                 // After the helper has run: a certificate is valid from the moment when it was signed.
                 now: quartermaster_runtime::clock::now().seconds(),
-                network: settings::network(config).current(),
+                network: network.current(),
+                joins_network: network.is_destination_of(&reply),
                 certifies: config
                     .cycle
                     .certifies(&server.identity, &reply)
@@ -179,7 +181,7 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
                 outcome.decision = HelperDecision::Fail;
             }
             let is_known = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
-            let caller = is_known.then(|| settings::network(config).caller());
+            let caller = is_known.then(|| network.caller());
             outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
             if outcome.decision != HelperDecision::Defer
                 && (config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown)

@@ -7,7 +7,9 @@ use quartermaster_proto::choria::agents::{ConfigureInput, CsrReply, ShutdownInpu
 use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::pem::encrypt_private_key;
-use quartermaster_proto::helper::{HelperReply, ReplyTarget, ServerNetwork, judge_reply};
+use quartermaster_proto::helper::{
+    HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, judge_reply_given,
+};
 use quartermaster_runtime::suggest::{hint, near};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
@@ -102,6 +104,8 @@ struct PublicKey {
 struct ProvisioningFields {
     #[serde(default)]
     ou: Option<String>,
+    /// Whether the server enters provisioning mode by default.
+    chpd: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -123,6 +127,8 @@ pub struct ReplyContext<'a> {
     pub token: &'a str,
     pub now: i64,
     pub network: ServerNetwork,
+    /// Whether the reply sends the server to the brokers of `network`.
+    pub joins_network: bool,
     /// Whether Quartermaster would add a certificate, or why it refuses to.
     pub certifies: Result<bool, String>,
 }
@@ -230,7 +236,12 @@ impl HelperOutcome {
             organisation: server.jwt.as_ref().and_then(|claims| claims.ou.as_deref()),
             will_be_certified: site.certifies != Ok(false),
         };
-        let problems = judge_reply(reply, &target, &site.network, site.now);
+        let certain = ServerCertainties {
+            joins_network: site.joins_network,
+            provisions_by_default: server.jwt.as_ref().is_some_and(|claims| claims.chpd == Some(true)),
+        };
+
+        let problems = judge_reply_given(reply, &target, &site.network, certain, site.now);
         self.errors.extend(problems.errors);
         self.warnings.extend(problems.warnings);
     }

@@ -40,6 +40,7 @@ fn decide_at(
         token: "t0ken",
         now: NOW,
         network: ServerNetwork::default(),
+        joins_network: true,
         certifies: Ok(false),
     };
     outcome(&reply, &server, &site)

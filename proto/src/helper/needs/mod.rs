@@ -1,18 +1,27 @@
 //! What a Choria server needs in order to start, log in and accept requests. `tests/choria/replies.rs` compares this with real
 //! servers.
 
+mod certificates;
+mod destination;
+#[cfg(test)]
+mod tests;
+
 use std::path::Path;
 
 use quartermaster_kit::text::escape_bounded;
 
+pub use self::certificates::judge_certificate;
+pub use self::destination::OwnBrokers;
+use self::destination::host_and_port;
 use super::HelperReply;
 use crate::choria::agents::CsrReply;
-use crate::choria::certificate::{self, CERTIFICATE, CertificateFacts, blocks};
 use crate::choria::chain::ServerTokenOrder;
 use crate::choria::identity::Identity;
 
 const PROVISION: &str = "plugin.choria.server.provision";
 const BROKERS: &str = "plugin.choria.middleware_hosts";
+const USE_SRV: &str = "plugin.choria.use_srv";
+const SRV_DOMAIN: &str = "plugin.choria.srv_domain";
 const PROVIDER: &str = "plugin.security.provider";
 const SERVER_ANONYMOUS: &str = "plugin.security.server_anon_tls";
 const CLIENT_ANONYMOUS: &str = "plugin.security.client_anon_tls";
@@ -74,14 +83,38 @@ pub struct ReplyProblems {
     pub warnings: Vec<String>,
 }
 
-/// Judges a reply that configures a server. `now` is in Unix seconds.
+/// What is known for certain about a server. A problem that depends on something else is only a warning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ServerCertainties {
+    /// The reply sends it to the brokers of the [`ServerNetwork`]. Others may have another CA or issuer.
+    pub joins_network: bool,
+    /// Its provisioning.jwt puts it into provisioning mode unless its configuration forbids that.
+    pub provisions_by_default: bool,
+}
+
+impl ServerCertainties {
+    pub const ALL: Self = Self { joins_network: true, provisions_by_default: true };
+}
+
+/// Like [`judge_reply_given`], with [`ServerCertainties::ALL`].
 pub fn judge_reply(
     reply: &HelperReply,
     server: &ReplyTarget<'_>,
     network: &ServerNetwork,
     now: i64,
 ) -> ReplyProblems {
-    let mut judge = Judge { reply, server, network, found: ReplyProblems::default() };
+    judge_reply_given(reply, server, network, ServerCertainties::ALL, now)
+}
+
+/// Judges a reply that configures a server. `now` is in Unix seconds.
+pub fn judge_reply_given(
+    reply: &HelperReply,
+    server: &ReplyTarget<'_>,
+    network: &ServerNetwork,
+    certain: ServerCertainties,
+    now: i64,
+) -> ReplyProblems {
+    let mut judge = Judge { reply, server, network, certain, found: ReplyProblems::default() };
     judge.leaves_provisioning();
     judge.finds_brokers();
     judge.keeps_its_name();
@@ -97,6 +130,7 @@ struct Judge<'a> {
     reply: &'a HelperReply,
     server: &'a ReplyTarget<'a>,
     network: &'a ServerNetwork,
+    certain: ServerCertainties,
     found: ReplyProblems,
 }
 
@@ -113,21 +147,45 @@ fn is_file_in(path: &str, folder: &str, name: &str) -> bool {
     Path::new(&path.replace('\\', "/")) == Path::new(&folder.replace('\\', "/")).join(name)
 }
 
+/// Choria ignores a setting without a value.
+fn setting<'a>(reply: &'a HelperReply, key: &str) -> Option<&'a str> {
+    reply.configuration.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+}
+
+fn is_true(value: &str) -> bool {
+    ["1", "yes", "true", "y", "t"].iter().any(|word| word.eq_ignore_ascii_case(value))
+}
+
+fn uses_srv(reply: &HelperReply) -> bool {
+    setting(reply, USE_SRV).is_none_or(is_true)
+}
+
 impl<'a> Judge<'a> {
-    /// Choria ignores a setting without a value.
     fn setting(&self, key: &str) -> Option<&'a str> {
-        self.reply.configuration.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+        setting(self.reply, key)
     }
 
     fn is_on(&self, key: &str) -> bool {
-        let value = self.setting(key).unwrap_or_default();
-        ["1", "yes", "true", "y", "t"].iter().any(|word| word.eq_ignore_ascii_case(value))
+        self.setting(key).is_some_and(is_true)
+    }
+
+    fn gets_certificate(&self) -> bool {
+        self.server.will_be_certified || !self.reply.certificate.is_empty()
     }
 
     /// A problem that is only certain if the network is known.
     fn unfit(&mut self, problem: String) {
         let is_known = self.network.trust != NetworkTrust::Unknown;
         if is_known { &mut self.found.errors } else { &mut self.found.warnings }.push(problem);
+    }
+
+    /// A problem that is only certain on our own brokers.
+    fn unfit_here(&mut self, problem: String) {
+        if self.certain.joins_network || self.network.trust == NetworkTrust::Unknown {
+            self.unfit(problem);
+        } else {
+            self.doubt(format!("{problem} (ignore this if the server is meant for another network)"));
+        }
     }
 
     fn doubt(&mut self, problem: String) {
@@ -140,33 +198,32 @@ impl<'a> Judge<'a> {
                 "`configuration[\"{PROVISION}\"]` is not false: the server will return in provisioning mode again and again"
             ));
         } else if self.setting(PROVISION).is_none() {
-            self.unfit(format!(
+            let problem = format!(
                 "`configuration` has no `{PROVISION}`: set it to \"false\", or the server may return in provisioning mode again and again"
-            ));
+            );
+            if self.certain.provisions_by_default {
+                self.unfit(problem);
+            } else {
+                self.doubt(problem);
+            }
         }
     }
 
     fn finds_brokers(&mut self) {
         let Some(brokers) = self.setting(BROKERS) else {
-            let uses_srv =
-                self.setting("plugin.choria.use_srv").is_none() || self.is_on("plugin.choria.use_srv");
-            if !self.network.lists_brokers || (uses_srv && self.setting("plugin.choria.srv_domain").is_some())
-            {
+            let uses_srv = uses_srv(self.reply);
+            if !self.network.lists_brokers || (uses_srv && self.setting(SRV_DOMAIN).is_some()) {
                 return;
             }
             let problem = format!("`configuration` has no `{BROKERS}`, so the server only");
             return if uses_srv {
                 self.doubt(format!("{problem} finds a broker if its domain has SRV records"));
             } else {
-                self.unfit(format!("{problem} tries the broker `puppet`"));
+                self.unfit_here(format!("{problem} tries the broker `puppet`"));
             };
         };
-        let has_port = |broker: &str| {
-            let address =
-                broker.split_once("://").map_or(broker, |(_, rest)| rest.split('/').next().unwrap_or(rest));
-            address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
-        };
-        if !list(brokers).all(has_port) {
+
+        if list(brokers).any(|broker| host_and_port(broker).is_none()) {
             self.unfit(format!(
                 "each broker in `{BROKERS}` needs a port, as in `nats://broker.example.net:4222`"
             ));
@@ -201,28 +258,43 @@ impl<'a> Judge<'a> {
         }
     }
 
+    /// Compares the security provider with the kind of our network. Returns false if it certainly can't log in.
+    fn provider_may_fit(&mut self, provider: Option<&str>) -> bool {
+        let uses_tokens = provider == Some("choria");
+        let wanted = match self.network.trust {
+            NetworkTrust::Issuer { .. } if !uses_tokens => "`choria` in this network, which uses tokens",
+            NetworkTrust::Certificates { .. } if uses_tokens => {
+                "`file` in this network, which uses certificates"
+            }
+            _ => return true,
+        };
+
+        if uses_tokens && self.server.token_folder.is_some() {
+            self.doubt(
+                "the server gets a token, but choria.cfg has a certificate: its brokers must accept tokens"
+                    .to_owned(),
+            );
+            return true;
+        }
+
+        let found =
+            provider.map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", shown(provider)));
+        self.unfit_here(format!("`{PROVIDER}` is {found}, but must be {wanted}"));
+        !self.certain.joins_network
+    }
+
     fn logs_in(&mut self) {
         let provider = self.setting(PROVIDER);
-        let wanted = match self.network.trust {
-            NetworkTrust::Issuer { .. } if provider != Some("choria") => {
-                Some("`choria` in this network, which uses tokens")
-            }
-            NetworkTrust::Certificates { .. } if provider == Some("choria") => {
-                Some("`file` in this network, which uses certificates")
-            }
-            _ => None,
-        };
-        if let Some(wanted) = wanted {
-            let found =
-                provider.map_or_else(|| "not set".to_owned(), |provider| format!("`{}`", shown(provider)));
-            return self.unfit(format!("`{PROVIDER}` is {found}, but must be {wanted}"));
+        if !self.provider_may_fit(provider) {
+            return;
         }
+
         let has_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
             || self.is_on("plugin.choria.security.request_signer.service");
         if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_signer) {
             self.unfit(format!("`{CLIENT_ANONYMOUS}` is for clients; the server exits with it"));
         }
-        let has_own_files = self.server.csr.is_none() && self.reply.certificate.is_empty();
+        let has_own_files = !self.gets_certificate();
         match provider {
             Some("choria") => self.token(),
             Some("file" | "puppet") | None if self.is_on(SERVER_ANONYMOUS) => {
@@ -289,7 +361,7 @@ impl<'a> Judge<'a> {
                     self.unfit(format!("the server exits unless `{key}` is a key in hexadecimal digits"));
                 }
                 (Some(Ok(found)), Some(expected)) if Some(name) == organisation && found != expected => self
-                    .unfit(format!(
+                    .unfit_here(format!(
                         "`{key}` must be this network's issuer, {}, or the server refuses all requests",
                         hex::encode(expected)
                     )),
@@ -297,14 +369,25 @@ impl<'a> Judge<'a> {
             }
         }
         let Some(organisation) = organisation else { return };
+
+        let of_token = self.order().ou;
+        let joins_other_organisation = of_token != organisation && list(names).any(|name| name == of_token);
+        if joins_other_organisation {
+            return self.doubt(format!(
+                "the token is for the organisation `{}`, which its brokers must know; provisioning.jwt is for `{}`",
+                shown(&of_token),
+                shown(organisation)
+            ));
+        }
+
         if !list(names).any(|name| name == organisation) {
-            self.unfit(format!(
+            self.unfit_here(format!(
                 "`{ISSUERS}` must include `{}`, or the server refuses all requests",
                 shown(organisation)
             ));
         }
-        if self.order().ou != organisation {
-            self.unfit(format!(
+        if of_token != organisation {
+            self.unfit_here(format!(
                 "`server_claims.ou` must be `{}`, or the broker refuses the token",
                 shown(organisation)
             ));
@@ -348,125 +431,4 @@ impl<'a> Judge<'a> {
             ));
         }
     }
-
-    fn certificate_files(&mut self) {
-        let (reply, csr) = (self.reply, self.server.csr);
-        let folder = csr.map_or(reply.ssldir.as_str(), |csr| &csr.ssldir);
-        let is_certified = self.server.will_be_certified || !reply.certificate.is_empty();
-        if is_certified && folder.is_empty() {
-            return self.unfit("without `ssldir`, the server does not save its certificate".to_owned());
-        }
-        let has_key = is_certified && (csr.is_some() || reply.key.is_some());
-        let files = [
-            ("certificate", "certificate.pem", is_certified),
-            ("key", "private.pem", has_key),
-            ("ca", "ca.pem", is_certified),
-        ];
-        let key = |name: &str| format!("plugin.security.file.{name}");
-        let unset: Vec<_> =
-            files.iter().map(|(name, ..)| key(name)).filter(|key| self.setting(key).is_none()).collect();
-        if !unset.is_empty() {
-            return self.unfit(format!(
-                "without `{}`, the server exits unless it runs with --disable-tls",
-                unset.join("`, `")
-            ));
-        }
-        for (name, file, is_written) in files {
-            let path = self.setting(&key(name)).unwrap_or_default();
-            match (is_written, is_file_in(path, folder, file)) {
-                (true, true) => {}
-                (true, false) if name != "ca" => {
-                    self.unfit(format!(
-                        "`{}` must be `{}/{file}`, where the server saves it",
-                        key(name),
-                        shown(folder)
-                    ));
-                }
-                (false, true) if csr.is_some() => {
-                    return self.unfit(
-                        "the server has a new key, but gets no `certificate`: return one, or add the section `certificates`".to_owned(),
-                    );
-                }
-                _ => self.doubt(format!("the server exits unless `{}` is already on its disk", shown(path))),
-            }
-        }
-    }
-
-    fn certificate(&mut self, now: i64) {
-        let reply = self.reply;
-        // If the reply has a private key, the server's request isn't used.
-        let csr = self.server.csr.filter(|_| reply.key.is_none()).map(|csr| csr.csr.as_str());
-        let found = judge_certificate(&reply.certificate, &reply.ca, csr, self.server.identity.as_str(), now);
-        let is_usable = found.errors.is_empty();
-        self.found.errors.extend(found.errors);
-        self.found.warnings.extend(found.warnings);
-        let NetworkTrust::Certificates { ca } = &self.network.trust else { return };
-        let [chain, sent, ours] = [&reply.certificate, &reply.ca, ca].map(|pem| blocks(pem, CERTIFICATE));
-        if !is_usable || ours.is_empty() {
-            return;
-        }
-        let is_below = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
-            certificates.iter().any(|one| certificate::leads_to(std::slice::from_ref(one), roots, now))
-        };
-        if !is_below(&sent, &ours) && !is_below(&ours, &sent) {
-            self.unfit(
-                "`ca` does not contain the CA of choria.cfg, so the server cannot verify its broker"
-                    .to_owned(),
-            );
-        }
-        if certificate::leads_to(&chain, &ours, now) {
-            return;
-        }
-        if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
-            self.unfit("the intermediate certificate must follow the server's in `certificate`, or the broker refuses it".to_owned());
-        } else if certificate::leads_to(&chain, &sent, now) {
-            self.doubt(
-                "`certificate` is not from the CA of choria.cfg, so the broker must trust another one"
-                    .to_owned(),
-            );
-        } else {
-            self.unfit(
-                "the broker refuses `certificate`: it does not lead to the CA of choria.cfg".to_owned(),
-            );
-        }
-    }
-}
-
-/// Checks a certificate against the CA certificates that are sent with it, the request and the time. All are PEM.
-pub fn judge_certificate(
-    certificate: &str,
-    ca: &str,
-    csr: Option<&str>,
-    identity: &str,
-    now: i64,
-) -> ReplyProblems {
-    let ReplyProblems { mut errors, mut warnings } = ReplyProblems::default();
-    let (chain, authorities) = (blocks(certificate, CERTIFICATE), blocks(ca, CERTIFICATE));
-    let Some(leaf) = chain.first().and_then(|der| CertificateFacts::of(der)) else {
-        return ReplyProblems { errors: vec!["`certificate` is not a PEM certificate".to_owned()], warnings };
-    };
-    if csr.and_then(certificate::request_key).is_some_and(|key| key != leaf.public_key) {
-        errors.push("`certificate` does not match the key of the certificate request".to_owned());
-    }
-    if !leaf.validity.contains(&now) {
-        let [from, to] = [leaf.validity.start, leaf.validity.end].map(certificate::date);
-        let state = if now < leaf.validity.start { "not valid yet" } else { "expired" };
-        errors.push(format!("`certificate` is valid from {from} to {to}, so it is {state}"));
-    }
-    if !leaf.is_for_clients {
-        errors.push(
-            "the broker refuses `certificate`, because its extended key usage lacks `clientAuth`".to_owned(),
-        );
-    }
-    if leaf.common_name.as_deref() != Some(identity) {
-        warnings.push(format!("`certificate` is for {}, not for {identity}", shown(&leaf.subject)));
-    }
-    if authorities.is_empty() {
-        errors.push(
-            "`ca` does not contain a PEM certificate, so the server cannot verify its broker".to_owned(),
-        );
-    } else if errors.is_empty() && !certificate::leads_to(&chain, &authorities, now) {
-        warnings.push("`certificate` was not signed by any certificate in `ca`".to_owned());
-    }
-    ReplyProblems { errors, warnings }
 }

@@ -1,0 +1,134 @@
+//! What a server needs in order to log in with a certificate.
+
+use super::{Judge, NetworkTrust, ReplyProblems, is_file_in, shown};
+use crate::choria::certificate::{self, CERTIFICATE, CertificateFacts, blocks};
+
+/// How far the clock of a CA may be ahead, in seconds. The server keeps connecting until its certificate is valid.
+const MAX_CLOCK_LEAD: i64 = 300;
+
+impl Judge<'_> {
+    pub(super) fn certificate_files(&mut self) {
+        let (reply, csr) = (self.reply, self.server.csr);
+        let folder = csr.map_or(reply.ssldir.as_str(), |csr| &csr.ssldir);
+        let is_certified = self.gets_certificate();
+        if is_certified && folder.is_empty() {
+            return self.unfit("without `ssldir`, the server does not save its certificate".to_owned());
+        }
+        let has_key = is_certified && (csr.is_some() || reply.key.is_some());
+        let files = [
+            ("certificate", "certificate.pem", is_certified),
+            ("key", "private.pem", has_key),
+            ("ca", "ca.pem", is_certified),
+        ];
+        let key = |name: &str| format!("plugin.security.file.{name}");
+        let unset: Vec<_> =
+            files.iter().map(|(name, ..)| key(name)).filter(|key| self.setting(key).is_none()).collect();
+        if !unset.is_empty() {
+            let problem = format!(
+                "without `{}`, the server exits unless it runs with --disable-tls",
+                unset.join("`, `")
+            );
+            return if is_certified { self.unfit(problem) } else { self.unfit_here(problem) };
+        }
+        for (name, file, is_written) in files {
+            let path = self.setting(&key(name)).unwrap_or_default();
+            match (is_written, is_file_in(path, folder, file)) {
+                (true, true) => {}
+                (true, false) if name != "ca" => {
+                    self.unfit(format!(
+                        "`{}` must be `{}/{file}`, where the server saves it",
+                        key(name),
+                        shown(folder)
+                    ));
+                }
+                (false, true) if csr.is_some() => {
+                    return self.unfit(
+                        "the server has a new key, but gets no `certificate`: return one, or add the section `certificates`".to_owned(),
+                    );
+                }
+                _ => self.doubt(format!("the server exits unless `{}` is already on its disk", shown(path))),
+            }
+        }
+    }
+
+    pub(super) fn certificate(&mut self, now: i64) {
+        let reply = self.reply;
+        let valid_from = CertificateFacts::first(&reply.certificate).map_or(now, |leaf| leaf.validity.start);
+        let now = valid_from.clamp(now, now.saturating_add(MAX_CLOCK_LEAD));
+
+        // If the reply has a private key, the server's request isn't used.
+        let csr = self.server.csr.filter(|_| reply.key.is_none()).map(|csr| csr.csr.as_str());
+        let found = judge_certificate(&reply.certificate, &reply.ca, csr, self.server.identity.as_str(), now);
+        let is_usable = found.errors.is_empty();
+        self.found.errors.extend(found.errors);
+        self.found.warnings.extend(found.warnings);
+        let NetworkTrust::Certificates { ca } = &self.network.trust else { return };
+        let [chain, sent, ours] = [&reply.certificate, &reply.ca, ca].map(|pem| blocks(pem, CERTIFICATE));
+        if !is_usable || ours.is_empty() {
+            return;
+        }
+        let is_below = |certificates: &[Vec<u8>], roots: &[Vec<u8>]| {
+            certificates.iter().any(|one| certificate::leads_to(std::slice::from_ref(one), roots, now))
+        };
+        if !is_below(&sent, &ours) && !is_below(&ours, &sent) {
+            self.unfit_here(
+                "`ca` does not contain the CA of choria.cfg, so the server cannot verify its broker"
+                    .to_owned(),
+            );
+        }
+        if certificate::leads_to(&chain, &ours, now) {
+            return;
+        }
+        if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
+            self.unfit_here("the intermediate certificate must follow the server's in `certificate`, or the broker refuses it".to_owned());
+        } else if certificate::leads_to(&chain, &sent, now) {
+            self.doubt(
+                "`certificate` is not from the CA of choria.cfg, so the broker must trust another one"
+                    .to_owned(),
+            );
+        } else {
+            self.unfit_here(
+                "the broker refuses `certificate`: it does not lead to the CA of choria.cfg".to_owned(),
+            );
+        }
+    }
+}
+
+/// Checks a certificate against the CA certificates that are sent with it, the request and the time. All are PEM.
+pub fn judge_certificate(
+    certificate: &str,
+    ca: &str,
+    csr: Option<&str>,
+    identity: &str,
+    now: i64,
+) -> ReplyProblems {
+    let ReplyProblems { mut errors, mut warnings } = ReplyProblems::default();
+    let (chain, authorities) = (blocks(certificate, CERTIFICATE), blocks(ca, CERTIFICATE));
+    let Some(leaf) = chain.first().and_then(|der| CertificateFacts::of(der)) else {
+        return ReplyProblems { errors: vec!["`certificate` is not a PEM certificate".to_owned()], warnings };
+    };
+    if csr.and_then(certificate::request_key).is_some_and(|key| key != leaf.public_key) {
+        errors.push("`certificate` does not match the key of the certificate request".to_owned());
+    }
+    if !leaf.validity.contains(&now) {
+        let [from, to] = [leaf.validity.start, leaf.validity.end].map(certificate::date);
+        let state = if now < leaf.validity.start { "not valid yet" } else { "expired" };
+        errors.push(format!("`certificate` is valid from {from} to {to}, so it is {state}"));
+    }
+    if !leaf.is_for_clients {
+        errors.push(
+            "the broker refuses `certificate`, because its extended key usage lacks `clientAuth`".to_owned(),
+        );
+    }
+    if leaf.common_name.as_deref() != Some(identity) {
+        warnings.push(format!("`certificate` is for {}, not for {identity}", shown(&leaf.subject)));
+    }
+    if authorities.is_empty() {
+        errors.push(
+            "`ca` does not contain a PEM certificate, so the server cannot verify its broker".to_owned(),
+        );
+    } else if errors.is_empty() && !certificate::leads_to(&chain, &authorities, now) {
+        warnings.push("`certificate` was not signed by any certificate in `ca`".to_owned());
+    }
+    ReplyProblems { errors, warnings }
+}

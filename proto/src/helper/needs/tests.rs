@@ -1,0 +1,168 @@
+//! Tests which problems are certain. `tests/choria/replies.rs` has the replies that real servers were given.
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::helper::decode_reply;
+
+const NAME: &str = "web1.example.net";
+/// 2030-01-01, when the certificates begin.
+const NOW: i64 = 1_893_456_000;
+const ELSEWHERE: ServerCertainties = ServerCertainties { joins_network: false, ..ServerCertainties::ALL };
+const OWN_ISSUER: NetworkTrust = NetworkTrust::Issuer { public_key: Some([1; 32]) };
+
+fn decode(reply: &Value) -> HelperReply {
+    decode_reply(reply.to_string().as_bytes()).unwrap()
+}
+
+fn judge(reply: &Value, trust: &NetworkTrust, certain: ServerCertainties, now: i64) -> ReplyProblems {
+    let server = ReplyTarget {
+        identity: &Identity::parse(NAME).unwrap(),
+        token_folder: Some("/etc/choria"),
+        csr: None,
+        organisation: Some("choria"),
+        will_be_certified: false,
+    };
+    let network = ServerNetwork { trust: trust.clone(), lists_brokers: true, collectives: Vec::new() };
+
+    judge_reply_given(&decode(reply), &server, &network, certain, now)
+}
+
+fn with_token(organisation: &str, issuer: [u8; 32]) -> Value {
+    json!({
+        "server_claims": {"ou": organisation},
+        "configuration": {
+            PROVISION: "false",
+            BROKERS: "nats://broker.example.net:4222",
+            PROVIDER: "choria",
+            ISSUERS: organisation,
+            format!("plugin.security.issuer.{organisation}.public"): hex::encode(issuer),
+            "plugin.security.choria.token_file": "/etc/choria/server.jwt",
+            "plugin.security.choria.seed_file": "/etc/choria/server.seed",
+            "collectives": "choria",
+        },
+    })
+}
+
+/// A reply with a certificate from a new CA, and a network that trusts this CA.
+fn with_certificate() -> (Value, NetworkTrust) {
+    let mut root = CertificateParams::default();
+    root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = CertifiedIssuer::self_signed(root, KeyPair::generate().unwrap()).unwrap();
+
+    let key = KeyPair::generate().unwrap();
+    let mut leaf = CertificateParams::default();
+    leaf.distinguished_name.push(DnType::CommonName, NAME);
+    leaf.not_before = rcgen::date_time_ymd(2030, 1, 1);
+
+    let reply = json!({
+        "certificate": leaf.signed_by(&key, &ca).unwrap().pem(),
+        "key": key.serialize_pem(),
+        "ca": ca.pem(),
+        "ssldir": "/ssl",
+        "configuration": {
+            PROVISION: "false",
+            BROKERS: "nats://broker.example.net:4222",
+            PROVIDER: "file",
+            "plugin.security.file.certificate": "/ssl/certificate.pem",
+            "plugin.security.file.key": "/ssl/private.pem",
+            "plugin.security.file.ca": "/ssl/ca.pem",
+        },
+    });
+    (reply, NetworkTrust::Certificates { ca: ca.pem() })
+}
+
+#[test]
+fn destinations() {
+    let own = OwnBrokers {
+        addresses: vec![("a.example.net".into(), 4222), ("::1".into(), 4222)],
+        srv_domain: Some("example.net".into()),
+    };
+
+    for (configuration, expected) in [
+        (json!({BROKERS: "nats://a.example.net:4222"}), true),
+        (json!({BROKERS: "A.Example.NET.:4222, nats://u:p@[::1]:4222/"}), true),
+        (json!({BROKERS: "a.example.net:4333"}), false),
+        (json!({BROKERS: "a.example.net:4222,b.example.net:4222"}), false),
+        (json!({BROKERS: "b.example.net:4222", SRV_DOMAIN: "example.net"}), false),
+        (json!({SRV_DOMAIN: "example.net"}), true),
+        (json!({SRV_DOMAIN: "example.net", USE_SRV: "false"}), false),
+        (json!({SRV_DOMAIN: "production.example.net"}), false),
+        (json!({}), false),
+    ] {
+        let reply = decode(&json!({"configuration": configuration}));
+        assert_eq!(own.are_destination_of(&reply), expected, "{configuration}");
+    }
+}
+
+#[test]
+fn our_trust_only_binds_our_brokers() {
+    let (_, own_ca) = with_certificate();
+    let (other_ca, _) = with_certificate();
+    let other_issuer = with_token("choria", [2; 32]);
+    let without_tls = json!({"configuration": {PROVISION: "false", BROKERS: "b:4222", PROVIDER: "file"}});
+
+    for (reply, trust) in [
+        (&other_ca, &own_ca),
+        (&other_ca, &OWN_ISSUER),
+        (&other_issuer, &OWN_ISSUER),
+        (&without_tls, &own_ca),
+    ] {
+        let here = judge(reply, trust, ServerCertainties::ALL, NOW);
+        assert_eq!(here.errors.len(), 1, "{here:?}");
+
+        let elsewhere = judge(reply, trust, ELSEWHERE, NOW);
+        assert!(elsewhere.errors.is_empty(), "{elsewhere:?}");
+        assert!(elsewhere.warnings[0].contains(&here.errors[0]), "{elsewhere:?}");
+    }
+}
+
+#[test]
+fn missing_files_fail_on_any_broker() {
+    let (certified, own_ca) = with_certificate();
+
+    for (mut reply, key) in [
+        (certified, "plugin.security.file.key"),
+        (with_token("choria", [2; 32]), "plugin.security.choria.seed_file"),
+    ] {
+        reply["configuration"][key] = json!("");
+        for trust in [&own_ca, &OWN_ISSUER] {
+            let errors = judge(&reply, trust, ELSEWHERE, NOW).errors;
+            assert!(errors.len() == 1 && errors[0].contains(key), "{errors:?}");
+        }
+    }
+}
+
+#[test]
+fn our_brokers_may_have_further_issuers() {
+    let (_, own_ca) = with_certificate();
+
+    for trust in [&own_ca, &OWN_ISSUER] {
+        let found = judge(&with_token("acme", [2; 32]), trust, ServerCertainties::ALL, NOW);
+        assert!(found.errors.is_empty() && !found.warnings.is_empty(), "{found:?}");
+    }
+}
+
+#[test]
+fn provision_may_be_off_by_default() {
+    let mut reply = with_token("choria", [1; 32]);
+    reply["configuration"][PROVISION] = json!("");
+    let unknown = ServerCertainties { provisions_by_default: false, ..ServerCertainties::ALL };
+
+    let certain = judge(&reply, &OWN_ISSUER, ServerCertainties::ALL, NOW);
+    assert_eq!(certain.errors.len(), 1);
+    assert_eq!(
+        judge(&reply, &OWN_ISSUER, unknown, NOW),
+        ReplyProblems { errors: Vec::new(), warnings: certain.errors }
+    );
+}
+
+#[test]
+fn clock_of_the_ca_may_be_ahead() {
+    let (reply, trust) = with_certificate();
+    let problems_at = |now| judge(&reply, &trust, ServerCertainties::ALL, now);
+
+    assert_eq!(problems_at(NOW - 20), ReplyProblems::default());
+    assert!(problems_at(NOW - 3600).errors[0].contains("not valid yet"));
+}
