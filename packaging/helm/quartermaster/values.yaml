@@ -9,6 +9,11 @@ secret: quartermaster
 # For more than one, set cluster.mode in provisioner.yaml, and no identity in choria.cfg.
 replicas: 1
 
+# Parallel or OrderedReady. With OrderedReady, a pod that is not ready, such as one with a wrong password, is never replaced.
+# If empty: that of the existing StatefulSet, which can't change it, or else Parallel. `helm template` and Argo CD don't see
+# the existing one, so set it there.
+podManagementPolicy: ""
+
 # The volume of each instance for its state.
 storage:
   size: 1Gi

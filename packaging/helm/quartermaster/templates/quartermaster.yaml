@@ -19,8 +19,12 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
-  # Otherwise a pod that is not ready, such as one with a wrong password, is never replaced. An existing set can't change this.
-  podManagementPolicy: {{ dig "spec" "podManagementPolicy" "Parallel" (lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name) }}
+  {{- $existing := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+  {{- $policy := .Values.podManagementPolicy | default (dig "spec" "podManagementPolicy" "Parallel" $existing) }}
+  {{- if not (has $policy (list "Parallel" "OrderedReady")) }}
+  {{- fail (printf "podManagementPolicy is %v; set it to Parallel or OrderedReady" $policy) }}
+  {{- end }}
+  podManagementPolicy: {{ $policy }}
   selector:
     matchLabels: {{- toYaml $labels | nindent 6 }}
   template:
