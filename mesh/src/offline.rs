@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use crate::archive::{self, ArchiveError, MAX_ENTRIES, MAX_FETCHED, MAX_TEMPLATE, MAX_UNPACKED, Templates};
 use crate::check;
-use crate::check::plans::{plan_faults, plan_for, plan_warnings, provision_faults};
+use crate::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
 use crate::encoding::Encoding;
 use crate::template::{Template, near_misses};
 use crate::wire::plan::{
@@ -146,7 +146,7 @@ fn check_file(file: &Path, templates: Option<&Path>) -> Result<(Findings, Option
 /// given, their placeholders are checked too.
 pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Templates>) -> Findings {
     let mut findings = Findings::default();
-    let (node, module, plan) = match read_plan(text, name, &mut findings.unknown) {
+    let (node, module, plan) = match read_plan(text, name, &mut findings) {
         Ok(read) => read,
         Err(fault) => {
             findings.faults.push(fault.to_string());
@@ -155,7 +155,7 @@ pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Tem
     };
     let Some(templates) = templates else { return findings };
     findings.faults = plan_faults(&node, &module, &plan, templates);
-    findings.warnings = plan_warnings(&plan, templates);
+    findings.warnings.extend(plan_warnings(&plan, templates));
     if let Ok(sources) = check::read(&plan.contents, templates) {
         let registry: BTreeMap<Kind, RegistryEntry> =
             RegistryEntry::defaults(None).into_iter().map(|entry| (entry.kind, entry)).collect();
@@ -170,7 +170,7 @@ pub(crate) fn check_plan(text: &[u8], name: Option<&str>, templates: Option<&Tem
 fn read_plan(
     text: &[u8],
     name: Option<&str>,
-    unread: &mut Vec<String>,
+    findings: &mut Findings,
 ) -> Result<(String, String, Plan), FieldError> {
     let names = serde_json::from_slice::<serde_json::Value>(text).ok().and_then(|value| {
         let name = |member| value.get(member)?.as_str().map(str::to_owned);
@@ -178,7 +178,7 @@ fn read_plan(
     });
     if let Some((node, module)) = names {
         let (assignment, unknown) = read_assignment(&key::module_key(&node, &module)?, text)?;
-        *unread = unknown;
+        findings.unknown = unknown;
         return match assignment.planned {
             Planned::Plan(plan) => Ok((node, module, *plan)),
             Planned::Unreadable(fault) => Err(fault),
@@ -188,7 +188,8 @@ fn read_plan(
         };
     }
     let (file, unknown) = read_module_file(text)?;
-    *unread = unknown;
+    findings.unknown = unknown;
+    findings.warnings = merge_warnings(&file.contents);
     let reference = Reference::File("/templates".to_owned());
     let plan = plan_for(&file, &Placement::new(), reference, Digest::of(b""));
     Ok(("node".to_owned(), name.unwrap_or("module").to_owned(), plan))

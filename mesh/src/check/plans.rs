@@ -4,7 +4,8 @@ use crate::archive::Templates;
 use crate::template::near_misses;
 use crate::wire::is_bucket_name;
 use crate::wire::plan::{
-    Digest, Format, MergeMode, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan, WriteMode,
+    Contents, Digest, Format, MergeMode, ModuleFile, Placement, Plan, Reference, Templates as TemplatesPlan,
+    WriteMode,
 };
 
 /// Creates the plan for a node. The node's placement values take precedence over those of the module file.
@@ -28,6 +29,23 @@ pub(crate) fn plan_for(
         }
     }
     Plan { templates, placement: placed, contents }
+}
+
+/// A warning for each managed YAML file of a module that doesn't state `merge`, whose default differs between
+/// releases. It needs the contents from before [`plan_for`].
+pub(crate) fn merge_warnings(contents: &Contents) -> Vec<String> {
+    let unstated = contents.files.iter().filter(|file| match &file.write {
+        WriteMode::Managed(managed) => managed.format == Format::Yaml && managed.merge.is_none(),
+        _ => false,
+    });
+    let warning = |path: &str| {
+        format!(
+            "{path}: `merge` is not stated, so the file keeps its other keys below those of the template. Add \
+             \"merge\":\"path\" beside `format` to confirm that, or \"merge\":\"replace\" to replace each top-level \
+             key as a whole, as version 0.1.0 did"
+        )
+    };
+    unstated.map(|file| warning(&file.path)).collect()
 }
 
 /// Returns what is probably a mistake in the templates of a plan.

@@ -7,7 +7,7 @@ use quartermaster_runtime::suggest::{hint, near};
 use super::{ARCHIVE, FolderAssignment, MODULES, SiteFolder, TEMPLATES};
 use crate::archive::{self, Templates};
 use crate::bus::Bus;
-use crate::check::plans::{plan_faults, plan_for, plan_warnings, provision_faults};
+use crate::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings, provision_faults};
 use crate::error::MeshError;
 use crate::fetch::Fetcher;
 use crate::offline::{MODULE, read_document, read_file, read_templates};
@@ -106,6 +106,7 @@ impl SiteFolder {
                     });
                 faults.extend(plan_faults(target, module, &plan, &templates).into_iter().map(placed));
                 desired.warnings.extend(plan_warnings(&plan, &templates).into_iter().map(placed));
+                desired.warnings.extend(merge_warnings(&file.contents).into_iter().map(placed));
                 catalogue.insert(module.clone(), file.clone());
                 plan
             });

@@ -7,7 +7,7 @@ use super::state::{Selection, reports};
 use crate::archive;
 use crate::bus::Bus;
 use crate::bus::entries::{delete, put, read_entries, serial_after};
-use crate::check::plans::{plan_faults, plan_for, plan_warnings};
+use crate::check::plans::{merge_warnings, plan_faults, plan_for, plan_warnings};
 use crate::error::MeshError;
 use crate::fetch::Fetcher;
 use crate::signer::SigningNkey;
@@ -166,7 +166,7 @@ async fn checked_plan(
     let templates = archive::read(&bytes).map_err(|error| MeshError::refused(error.to_string()))?;
     let plan = plan_for(file, &order.placement, reference, digest);
     let faults = plan_faults(&order.node, &order.module, &plan, &templates);
-    let warnings = plan_warnings(&plan, &templates);
+    let warnings = [merge_warnings(&file.contents), plan_warnings(&plan, &templates)].concat();
     if faults.is_empty() { Ok((plan, warnings)) } else { Err(MeshError::Refused(faults)) }
 }
 
