@@ -15,7 +15,7 @@ mod filter;
 pub(crate) mod jinja;
 mod misses;
 
-pub(crate) use self::filter::{FilterError, ValueFilter, json_string};
+pub(crate) use self::filter::{FilterError, ValueFilter, chomped, json_string};
 pub(crate) use self::misses::near_misses;
 
 use std::fmt;
@@ -145,7 +145,8 @@ impl Inserted {
                 Value::bytes(filter.apply(inserted.written.as_bytes(), inserted.written.is_json())?);
             inserted = match filter {
                 ValueFilter::Line => Self { written, ..inserted },
-                ValueFilter::Base64 | ValueFilter::Urlencode => {
+                ValueFilter::Chomp if written.as_bytes() == inserted.written.as_bytes() => inserted,
+                ValueFilter::Chomp | ValueFilter::Base64 | ValueFilter::Urlencode => {
                     Self { meant: written.clone(), written, ..Self::default() }
                 }
                 _ => Self {

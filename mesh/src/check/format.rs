@@ -10,7 +10,7 @@ use super::{CheckError, Meaning, ParsedTemplate};
 use crate::encoding::lossless;
 use crate::managed::{self, FileClaims, ManagedError, Setting, settings};
 use crate::template::jinja::Rendered;
-use crate::template::{Inserted, Template, Value, ValueFilter};
+use crate::template::{Inserted, Template, Value, ValueFilter, chomped};
 use crate::wire::Kind;
 use crate::wire::plan::Format;
 
@@ -23,7 +23,11 @@ const STAND_IN_DIGITS: usize = 9;
 /// First number of a second set of stand-ins. Settings that differ between the two sets contain a placeholder.
 const OTHER_STAND_IN: usize = 800_000_000;
 
+/// The index of a value that cannot be written, and the reason.
+pub(super) type Refusal = (usize, &'static str);
+
 /// A template with a value for each placeholder.
+#[derive(Clone)]
 pub(super) struct Filling<'a> {
     pub format: Format,
     template: &'a Template,
@@ -45,6 +49,18 @@ impl Filling<'_> {
 
     pub fn with_stand_ins(&self, is_replaced: impl Fn(usize) -> bool) -> Zeroizing<Vec<u8>> {
         self.numbered(STAND_IN, is_replaced)
+    }
+
+    pub fn text(&self) -> Zeroizing<Vec<u8>> {
+        self.with_stand_ins(|_| false)
+    }
+
+    /// `path` is that of the file.
+    pub fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
+        if let Some(at) = self.first_spreading()? {
+            return Ok(Some((at, "its value would change other settings or make the text invalid")));
+        }
+        Ok(first_changed(self, path).map(|at| (at, "the program would not read the same text")))
     }
 
     /// The index of the first value that changes more than its own setting.
@@ -81,8 +97,7 @@ impl ParsedTemplate {
     pub fn fill(&self, meanings: &[Meaning], values: &[Value]) -> Result<Zeroizing<Vec<u8>>, CheckError> {
         let Some(jinja) = &self.jinja else {
             let values = self.inserted(meanings, values)?;
-            let content = self.template.join(values.iter().map(|(value, _)| value.written.as_bytes()));
-            return self.verify(&self.template, values, |line| line).map(|()| content);
+            return self.verified(&self.template, values, |line| line);
         };
         let failed = |error| CheckError::Jinja { template: self.name.clone(), error };
         let content = jinja.render(values).map_err(failed)?;
@@ -104,7 +119,7 @@ impl ParsedTemplate {
                     },
                 )
             });
-            self.verify(&template, outputs.collect(), |index| jinja.line_of(values, index))?;
+            return self.verified(&template, outputs.collect(), |index| jinja.line_of(values, index));
         }
         Ok(content)
     }
@@ -119,32 +134,44 @@ impl ParsedTemplate {
             .collect()
     }
 
-    fn verify(
+    /// Returns the filled text if it passes the checks of its format.
+    fn verified(
         &self,
         template: &Template,
         values: Vec<(Inserted, Kind)>,
         line: impl Fn(usize) -> usize,
-    ) -> Result<(), CheckError> {
-        let Some(format) = self.format else { return Ok(()) };
-        let filling = Filling { format, template, values };
-        let (at, what) = match filling.first_spreading().map_err(|error| self.unreadable(error))? {
-            Some(at) => (at, "its value would change other settings or make the text invalid"),
-            None => match first_changed(&filling, &self.path) {
-                Some(at) => (at, "the program would not read the same text"),
-                None => return Ok(()),
-            },
+    ) -> Result<Zeroizing<Vec<u8>>, CheckError> {
+        let Some(format) = self.format else {
+            return Ok(template.join(values.iter().map(|(value, _)| value.written.as_bytes())));
         };
-        let Some((found, (value, _))) = template.placeholders().zip(&filling.values).nth(at) else {
+        let filling = Filling { format, template, values };
+        let (at, what) = match filling.checked_text(&self.path).map_err(|error| self.unreadable(error))? {
+            Ok(text) => return Ok(text),
+            Err(refusal) => refusal,
+        };
+
+        let Some((found, (value, kind))) = template.placeholders().zip(&filling.values).nth(at) else {
             return Err(self.unreadable(ManagedError::Broken { format: format.as_text_str() }));
         };
-        let help = if value.filter == Some(ValueFilter::Quote(format)) {
+        let has_line_break = chomped(value.meant.as_bytes()).is_some();
+        let help = if value.filter == Some(ValueFilter::Quote(format)) && !has_line_break {
             "its filter cannot write this value at this place; remove any quotes around it, or use the filter `base64`".to_owned()
         } else {
-            remedy(format, self.jinja.is_some())
+            remedy(
+                format,
+                self.jinja.is_some(),
+                has_line_break || found.filters.contains(&ValueFilter::Chomp),
+            )
         };
+        let trim = if *kind == Kind::Secret && is_padded(value.meant.as_bytes()) {
+            ". If the white space around the secret is not meant, store it again with `vault set --trim`"
+        } else {
+            ""
+        };
+
         let mut found = found.clone();
         found.line = line(found.line);
-        Err(self.fault(&found, &format!("{what}: {help}"), None))
+        Err(self.fault(&found, &format!("{what}: {help}{trim}"), None))
     }
 
     /// Checks that the template has the declared format and can be merged into a file, before any value is known.
@@ -168,15 +195,19 @@ impl ParsedTemplate {
             None => self
                 .template
                 .placeholders()
-                .filter(|found| found.kind == Kind::Secret.name() && found.filters.is_empty())
+                .filter(|found| {
+                    found.kind == Kind::Secret.name()
+                        && matches!(found.filters[..], [] | [ValueFilter::Chomp])
+                })
                 .collect(),
         };
-        let help = remedy(format, self.jinja.is_some());
+        let help = remedy(format, self.jinja.is_some(), false);
         found
             .iter()
             .map(|found| {
                 format!(
-                    "line {}: secret {}: some values cannot be written without a filter: {help}",
+                    "line {}: secret {}: some values cannot be written without a filter: {help}. If the secret may \
+                     end with a newline, write `chomp|` before the filter, which would keep it",
                     found.line, found.name
                 )
             })
@@ -186,6 +217,12 @@ impl ParsedTemplate {
     fn unreadable(&self, error: ManagedError) -> CheckError {
         CheckError::Format { template: self.name.clone(), error }
     }
+}
+
+/// Whether a value is one line with white space around it.
+fn is_padded(value: &[u8]) -> bool {
+    let line = value.trim_ascii();
+    line.len() < value.len() && !line.contains(&b'\n')
 }
 
 /// Compares the settings of a filled text with those of its template, after replacing the stand-ins in the template's keys with

@@ -1,6 +1,7 @@
 //! Checks a plan with its templates before any value is available: what they need, and whether they can be filled at all.
 
 mod format;
+mod line_breaks;
 pub(crate) mod plans;
 mod resolve;
 mod secrets;
@@ -238,5 +239,7 @@ fn owner(kind: &str, name: &str, plan: &Plan, registry: &BTreeMap<Kind, Registry
 
 #[cfg(test)]
 mod jinja_tests;
+#[cfg(test)]
+mod line_break_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -9,26 +9,27 @@ use crate::template::{Inserted, ValueFilter};
 use crate::wire::Kind;
 use crate::wire::plan::Format;
 
-/// What to write so that any value arrives.
-pub(super) fn remedy(format: Format, is_jinja: bool) -> String {
+/// What to write so that any value arrives. Filters keep a final line break, so a value that has one needs
+/// `chomp` first.
+pub(super) fn remedy(format: Format, is_jinja: bool, has_line_break: bool) -> String {
     let enable = if is_jinja { "" } else { " and \"filters\":true" };
-    match format {
-        Format::Block => format!("use the filter `shell` or `line`{enable}"),
-        Format::Ini => format!(
-            "name the dialect as the format, and use its filter{enable}: `systemd`, `mysql`, `php`, `git`, `python`, `properties`, or \
-             `env` for a shell. In plain `ini`, `NAME=value` before any section counts as shell"
-        ),
-        Format::Yaml => {
-            format!("use the filter `json`{enable}, without quotes around it; inside of a URL, `urlencode`")
+    let chomp = if has_line_break { "chomp|" } else { "" };
+    let filter = match format {
+        Format::Block => return format!("use the filter `{chomp}shell` or `{chomp}line`{enable}"),
+        Format::Ini => {
+            let after = if has_line_break { " after `chomp`" } else { "" };
+            return format!(
+                "name the dialect as the format, and use its filter{after}{enable}: `systemd`, `mysql`, `php`, `git`, `python`, \
+                 `properties`, or `env` for a shell. In plain `ini`, `NAME=value` before any section counts as shell"
+            );
         }
-        Format::Env => {
-            format!("use the filter `shell`{enable}, without quotes around it; inside of a URL, `urlencode`")
-        }
-        _ => format!(
-            "use the filter `{}`{enable}, without quotes around it; inside of a URL, `urlencode`",
-            format.name()
-        ),
-    }
+        Format::Yaml => "json",
+        Format::Env => "shell",
+        _ => format.name(),
+    };
+    format!(
+        "use the filter `{chomp}{filter}`{enable}, without quotes around it; inside of a URL, `{chomp}urlencode`"
+    )
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -207,7 +207,7 @@ fn needs_are_recorded_once_with_owner_and_everything_that_names_them() {
 }
 
 /// Fills a file of this format and returns its text or the error. Values are JSON, as in a bucket.
-fn filled(format: &str, template: &str, values: &[(&str, &str)]) -> Result<String, String> {
+pub(super) fn filled(format: &str, template: &str, values: &[(&str, &str)]) -> Result<String, String> {
     let file = format!(
         r#""files":[{{"path":"/a","template":"a","owner-at-runtime":"owned","filters":true,"format":"{format}"}}]"#
     );
@@ -265,6 +265,9 @@ fn a_value_cannot_change_other_settings_of_its_file() {
         ("ini", "HOST=${config:a} # don't touch\nCHECK=on\n", r#""\"x""#),
         ("ini", "HOST = ${config:a}\nCHECK = on\n", r#""\"\"\"""#),
         ("ini", "[remote \"${config:a}\"]\nurl = x\n", r#""a\"] [core] sshCommand = evil #""#),
+        ("ini", "[${config:a}]\nurl = x\n", r#""a][core""#),
+        ("ini", "[remote \"${config:a}\"]\nurl = x\n", r#""a\"][core \"b""#),
+        ("ini", "nets = ${config:a}\n", r#""a\n  [::]/0""#),
         ("yaml", "port: &p 80\nname: ${config:a}\nlisten: *p\n", r#""&p 8080""#),
         ("toml", "password = \"${config:a}\"\n", r#""p\\x41""#),
     ] {

@@ -65,6 +65,11 @@ pub(super) trait Syntax {
         false
     }
 
+    /// True if a map may take the place of a plain value or a list of the file.
+    fn lets_maps_replace_values(&self) -> bool {
+        false
+    }
+
     fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
         old.node.means(new.node)
     }
@@ -331,8 +336,10 @@ impl<'a> Merging<'a> {
             if old.node.is_map() || old.node.is_vacant() {
                 return self.merge_map(old, new, path);
             }
-            // The engine's own value becomes a map. One that it took over could not be given back.
-            if !self.claims.keys.contains(path) || self.claims.taken.texts.contains_key(path) {
+            if self.syntax.lets_maps_replace_values() {
+                self.take(old, path);
+            } else if !self.claims.keys.contains(path) || self.claims.taken.texts.contains_key(path) {
+                // Only the engine's own value becomes a map. One that it took over could not be given back.
                 return Err(other_kind());
             }
             self.claim(new, path);

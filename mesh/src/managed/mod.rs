@@ -238,7 +238,9 @@ pub enum ManagedError {
         "a managed key is in another section (line {line}), but PHP reads php.ini without them: put it in that section of the template"
     )]
     OtherSection { line: usize },
-    #[error("a managed key is a table in only one of the file and the new content (line {line})")]
+    #[error(
+        "a managed key is a table in only one of the file and the new content (line {line}): change one of them; in YAML, \"merge\":\"replace\" replaces the table"
+    )]
     OtherKind { line: usize },
     #[error(
         "it is unclear where the value of a managed key ends (line {line}): name the file's dialect as its format, or quote the value"

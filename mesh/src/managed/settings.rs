@@ -1,7 +1,7 @@
 //! Lists the settings of a text in any format, to check that a value or an edit changes no others.
 
 use super::edit::Syntax as _;
-use super::ini::{DIALECTS, EXPANSION, IniSyntax};
+use super::ini::{DIALECTS, EXPANSION, IniSyntax, may_be_header};
 use super::json::JsonSyntax;
 use super::node::{NodeBody, TextNode};
 use super::toml::{TomlSyntax, has_new_escapes};
@@ -80,8 +80,9 @@ pub fn settings(format: Format, text: &[u8]) -> Result<Vec<Setting>, ManagedErro
     if format == Format::Ini {
         let mut has_section = false;
         for line in text.split(LINE_ENDS) {
-            has_section |= line.trim_start().starts_with('[');
-            effects.push(side_effects(line, !has_section));
+            has_section |=
+                may_be_header(line.trim()) || line.starts_with('[') && line.trim_end().ends_with(']');
+            effects.push(side_effects(line, !has_section) + &further_brackets(line));
         }
     } else if format == Format::Env {
         effects.push(
@@ -98,6 +99,17 @@ pub fn guessed_settings(text: &[u8]) -> Vec<(Format, Vec<Setting>)> {
     let read =
         |format| Some((format, flatten(&IniSyntax::guess(format).read(MergeInput::Fragment, &text).ok()?)));
     DIALECTS.iter().filter_map(|dialect| read(dialect.format)).collect()
+}
+
+/// The closing brackets of a header after its first one. Some programs read `[a][b]` as two headers.
+fn further_brackets(line: &str) -> String {
+    if !may_be_header(line.trim()) {
+        return String::new();
+    }
+
+    let unquoted: String = line.replace("\\\"", "").split('"').step_by(2).collect();
+    let rest = unquoted.split_once(']').map_or("", |(_, rest)| rest);
+    if rest.trim_start().starts_with(['#', ';']) { String::new() } else { rest.matches(']').collect() }
 }
 
 /// Returns the characters of a line that may affect more than its own setting.

@@ -439,3 +439,14 @@ fn nothing_but_blanks_is_left_over_of_a_file_that_held_our_part_alone() {
         assert!(is_blank(format.format, &left), "{format:?} {:?}", text(&left));
     }
 }
+
+#[test]
+fn yaml_map_replaces_a_value() {
+    let fragment = "tls:\n  cert: a\n";
+    for target in ["tls: false\nz: 1\n", "tls: []\nz: 1\n", "tls:\n- a\n- b\nz: 1\n"] {
+        check(by_path(), target, fragment, "tls:\n  cert: a\nz: 1\n");
+        check_steps(by_path(), target, &[fragment], "tls:\n  cert: a\nz: 1\n");
+        check_steps(by_path(), target, &["tls: 1\n", fragment, "tls: 2\n"], "tls: 2\nz: 1\n");
+    }
+    check_damaged(by_path(), fragment, "tls: false\n", "\"merge\":\"replace\"");
+}

@@ -16,6 +16,8 @@ pub enum ValueFilter {
     Base64,
     /// Percent-encodes all but letters, digits and `-._~`.
     Urlencode,
+    /// A value of one line without the line breaks at its end. Other values are unchanged.
+    Chomp,
     /// The unchanged value, which must be a single line.
     Line,
     /// The unchanged value, which is meant as syntax of the file: a secret needn't read back as the same text.
@@ -39,6 +41,7 @@ impl ValueFilter {
             ("shell", Self::Quote(Format::Env)),
             ("base64", Self::Base64),
             ("urlencode", Self::Urlencode),
+            ("chomp", Self::Chomp),
             ("line", Self::Line),
             ("raw", Self::Raw),
         ];
@@ -83,9 +86,22 @@ impl ValueFilter {
             Self::Line if value.iter().any(|byte| matches!(byte, b'\r' | b'\n' | 0)) => {
                 return Err(FilterError::Forbidden);
             }
+            Self::Chomp => chomped(value).unwrap_or(value).to_vec(),
             Self::Line | Self::Raw => value.to_vec(),
         }))
     }
+}
+
+/// Returns the text of a single line that ends with LF or CRLF, as `echo` and editors write it. In a value of
+/// several lines, such as PEM, the last line break is meant.
+pub fn chomped(value: &[u8]) -> Option<&[u8]> {
+    let mut line = value;
+    while let Some(rest) = line.strip_suffix(b"\n") {
+        line = rest.strip_suffix(b"\r").unwrap_or(rest);
+    }
+
+    let is_one_line = !line.contains(&b'\n') && !line.contains(&b'\r');
+    (is_one_line && line.len() < value.len()).then_some(line)
 }
 
 /// A string that is valid in JSON and YAML.

@@ -1,6 +1,6 @@
 """Makes cases, has the test on its standard streams answer them, and judges the answers with independent readers.
 
-Usage: judge.py edits FORMAT SEED COUNT | secrets FORMAT | debian. A request is a line of JSON; the last line is the verdict.
+Usage: judge.py edits FORMAT SEED COUNT | secrets FORMAT | newlines | plain | debian. A request is a line of JSON; the last line is the verdict.
 """
 
 import json
@@ -123,6 +123,88 @@ def secrets(folder, form):
     return len(cases), faults, refusals
 
 
+def newline_answers(form, named):
+    """Yields the answer for each secret with a final line break, and the text that the program must read."""
+    place = PLACES.get(form, "[s]\nk = @\nz = 1\n")
+    bare = place.replace("@", '"@"') if form in ("json", "toml") else place
+    for ending in ("\n", "\r\n", "\n\n"):
+        for way in ("${secret:v}", "{{ secret.v }}"):
+            yield ask(format=named, template=bare.replace("@", way), secret=f"Secret123{ending}"), "Secret123"
+            yield ask(format=named, template=bare.replace("@", f"u-{way}-x"), secret=f"Secret123{ending}"), "u-Secret123-x"
+        if named == "ini":
+            continue
+
+        # The filter that the refusal names must give the right password.
+        hard = "#a\"b\\q 'c"
+        answer = ask(format=named, template=bare.replace("@", "${secret:v}"), secret=hard + ending)
+        if "filled" in answer:
+            yield answer, hard
+            continue
+        advice = re.search(r"use the filter `(.*?)`", answer["error"])[1]
+        for way in (f"${{secret:v|{advice}}}", f"{{{{ secret.v|{advice} }}}}"):
+            yield ask(format=named, template=place.replace("@", way), secret=hard + ending), hard
+
+    if named not in ("ini", "python"):
+        pem = "-----BEGIN KEY-----\nYWJj\n-----END KEY-----\n"
+        for filters, secret in ((form, pem), (f"chomp|{form}", pem), (form, "kept\n")):
+            yield ask(format=named, template=place.replace("@", f"${{secret:v|{filters}}}"), secret=secret), secret
+
+
+def newlines(folder):
+    count, faults, refusals = 0, [], []
+    for form in ("json", "toml", "yaml", "systemd", "mysql", "php", "git", "python", "env", "properties"):
+        files = []
+        for named in [form] if form in ("json", "toml", "yaml") else [form, "ini"]:
+            target = PLACES.get(form, "[s]\nk = @\nz = 1\n").replace("@", "0")
+            for owned, wanted in newline_answers(form, named):
+                managed = ask(format=named, target=target, fragments=[owned["filled"]]) if "filled" in owned else owned
+                if "error" in managed:
+                    refusals.append(f"{form} as {named}, {wanted!r}: {managed['error']}")
+                else:
+                    files += [(owned["filled"], wanted), (managed["merged"], wanted)]
+
+        read = read_all(form, [text for text, _ in files], folder)
+        for text, wanted in files:
+            values = list((read[text] or {}).values())
+            if len(values) != 2 or not (wanted in values or f"k={wanted}" in values):
+                faults.append(f"{form}: {text!r} reads as {values!r}, not {wanted!r}")
+        count += len(files)
+    return count, faults, refusals
+
+
+def plain(folder):
+    """Edits that plain `ini` must make. Each is judged by all readers whose file it could be."""
+    comments = (" ; why", " # why", "\t; a = b", " ; one # two", " ;why ")
+    edited = [(f"[s]\na = {old}{comment}\nb = 2{comment}\n", "[s]\na = new\n") for comment in comments for old in ("old", "new", '"x y"', "")]
+    edited.append(("[s]\na = 1 ; one\nb = 2 # two\n", "[s]\na = 3\nb = 4\n"))
+    cases = {reader: list(edited) for reader in ("python", "php", "git", "mysql")}
+    cases["env"] = [("A=1 # why\nB=2\n", "A=3\n"), ('A="x y"\t# why\n', 'A="z"\n'), ("[ -f /none ] && B=1\nA=1\n", "A=2\n")]
+    cases["env"] += [("export A=1\n", "A=2\n"), ("A=1\n", "export A=2\n"), ("A= # why\n", "A=2\n"), ("A=1;\n", "A=2\n")]
+    cases["python"] += [("[s]\na =; why\n", "[s]\na = 1\n"), ("[s]\ndir = \\\\host\\share\\\nb = 1\n", "[s]\nb = 2\n")]
+    cases["python"] += [("[s]\ndir = C:\\data\\\nb = 1\n", fragment) for fragment in ("[s]\nb = 2\n", "[s]\ndir = D:\\new\\\n")]
+    cases["php"] += [("log=/var/log/a ; the main log\nb=1\n", "log=/srv/b\n")]
+    cases["git"] += [
+        ("[user]\nname = a\n\temail = b\n", "[user]\nemail = c\n"),
+        ("[user]\nname = a\n", "[user]\nname = b\n  email = c\n"),
+        ('[remote "up"]\nurl = a\n\tfetch = b\n', '[remote "up"]\nurl = c\n'),
+        ("[Main]\na = 1\n[Other]\nb = 1\n[Main]\nc = 1\n", "[Main]\na = 2\nd = 3\n"),
+    ]
+    cases["mysql"] += [
+        ("[mysqld]\nmax-connections = 1\n", "[mysqld]\nmax_connections = 2\n"),
+        ("[mysqld]\nx = 1\n  skip-networking\n  port = 1\n", "[mysqld]\nx = 2\n"),
+    ]
+
+    count, faults, refusals = 0, [], []
+    for reader, pairs in cases.items():
+        endings = ["\n", "\r\n"] if reader in ("python", "php") else ["\n"]
+        own = [("ini", target.replace("\n", ending).encode(), [fragment.encode()]) for target, fragment in pairs for ending in endings]
+        found = judge_edits(reader, own, folder)
+        count += len(own)
+        faults += [f"{reader}: {fault}" for fault in found[0]]
+        refusals += found[1]
+    return count, faults, refusals
+
+
 def fragment(form, path):
     """Sets one key to a new value."""
     if form in ("json", "yaml"):
@@ -154,5 +236,5 @@ def debian(folder):
 
 
 with tempfile.TemporaryDirectory() as scratch:
-    total, all_faults, all_refusals = {"edits": edits, "secrets": secrets, "debian": debian}[sys.argv[1]](scratch, *sys.argv[2:])
+    total, all_faults, all_refusals = {"edits": edits, "secrets": secrets, "newlines": newlines, "plain": plain, "debian": debian}[sys.argv[1]](scratch, *sys.argv[2:])
 print(json.dumps({"count": total, "faults": all_faults, "refusals": all_refusals}))

@@ -45,6 +45,8 @@ pub(in crate::managed) struct Dialect {
     pub(super) key_marks: Option<&'static str>,
     /// A key may stand without a value.
     pub(super) flags: bool,
+    /// Only for [`COMMON`]: a key that is indented below another may be a part of its value, so neither is replaced.
+    pub(super) doubts_indented_keys: bool,
     pub(super) repeats: Repeats,
     /// What is left of a name without the differences that don't count, such as case.
     pub(super) section_id: fn(&str) -> String,
@@ -62,6 +64,7 @@ pub(in crate::managed) const COMMON: Dialect = Dialect {
     separators: Separators::EqualsOrSpacedColon,
     key_marks: None,
     flags: true,
+    doubts_indented_keys: true,
     repeats: Repeats::Refused,
     section_id: |name| name.trim().to_owned(),
     key_id: str::to_owned,

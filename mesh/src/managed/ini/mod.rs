@@ -1,11 +1,13 @@
 //! Edits the dialects of INI, and files whose dialect isn't named.
 
 mod dialect;
+mod hints;
+mod plain;
 mod read;
 mod values;
 
 pub(super) use self::dialect::DIALECTS;
-pub(super) use self::values::EXPANSION;
+pub(super) use self::values::{EXPANSION, may_be_header};
 
 use std::ops::Range;
 
@@ -25,13 +27,20 @@ pub(super) struct IniSyntax {
     is_plain: bool,
     /// The fragment is new, or differs from that of the last merge.
     is_changed: bool,
+    /// A comment after a value is replaced with it, which is right whether the program knows comments or not.
+    drops_comments: bool,
 }
 
 impl IniSyntax {
     /// For plain `ini`, what the dialects have in common.
     pub fn of(format: Format) -> Self {
         let dialect = DIALECTS.into_iter().find(|dialect| dialect.format == format);
-        Self { dialect: dialect.unwrap_or(COMMON), is_plain: dialect.is_none(), is_changed: false }
+        Self {
+            dialect: dialect.unwrap_or(COMMON),
+            is_plain: dialect.is_none(),
+            is_changed: false,
+            drops_comments: false,
+        }
     }
 
     /// A dialect that a file of plain `ini` may have.
@@ -92,14 +101,15 @@ impl IniSyntax {
             && !lacks_export(old, new)
             && old.node.means(new.node)
             && (!self.is_plain
-                || wanted == words(old.value())
+                || !self.drops_comments && wanted == words(old.value())
                 || wanted == words(self.copied(old.text, old.node)))
     }
 
     fn replace_value(&self, old: Placed<'_>, new: Placed<'_>, taken: Option<&OldText>) -> SpanEdit {
         let comment = old.text.span(old.node.value.end..full_end(old.node));
         // In plain `ini`, only a mark after a blank and outside of quotes counts as a comment.
-        let is_theirs = comment.starts_with([' ', '\t', ';'])
+        let is_theirs = !self.drops_comments
+            && comment.starts_with([' ', '\t', ';'])
             && (comment.starts_with(BLANKS) || self.dialect.format == Format::Env)
             && old.value().matches('\'').count().is_multiple_of(2)
             && full_end(new.node) == new.node.value.end
@@ -132,6 +142,13 @@ impl IniSyntax {
         {
             let start = new.text.span(new.node.key.start..new.node.value.start);
             return SpanEdit::replace(old.node.key.start..end, [start, &value].concat());
+        }
+        // In `a= # why`, the dialects disagree on whether the blank is a part of the separator.
+        let is_only_comment =
+            old.text.after(old.node.value.start).trim_start_matches(BLANKS).starts_with(['#', ';']);
+        if self.drops_comments && is_only_comment {
+            let separator = new.text.span(new.node.key.end..new.node.value.start);
+            return SpanEdit::replace(old.node.key.end..end, [separator, &value].concat());
         }
         let needs_space = separator.starts_with(BLANKS)
             && !separator.ends_with(BLANKS)
@@ -207,7 +224,13 @@ fn check_repeated_sections(format: Format, target: &str, fragment: &str) -> Resu
         .filter(|_| !names.is_empty())
     {
         let root = read(whose, text);
-        if let Some(second) = names.iter().find_map(|name| root.member(name)?.pieces.get(1)) {
+        let is_clear = |section: &TextNode| {
+            let has_keys = whose == MergeInput::Target && hints::has_each_key_once(section, &wanted);
+            format == Format::Ini && (has_keys || hints::is_split(section))
+        };
+        let mut unclear =
+            names.iter().filter_map(|name| root.member(name)).filter(|section| !is_clear(section));
+        if let Some(second) = unclear.find_map(|section| section.pieces.get(1)) {
             return Err(ManagedError::DoubledSection { text: whose, line: text.line_number(second.start) });
         }
     }
@@ -378,55 +401,13 @@ pub(super) fn merge(
         check_repeated_sections(format, target, fragment)?;
     }
     let is_changed = before.is_changed || before.keys.is_empty();
-    let run = |syntax| edit::merge(&IniSyntax { is_changed, ..syntax }, target, fragment, before);
-    let can_read = |format: &Format| {
-        let syntax = IniSyntax::guess(*format);
-        syntax.check(fragment).is_ok() && syntax.read(MergeInput::Target, target).is_ok()
-    };
-    let mut formats: Vec<Format> = DIALECTS
-        .iter()
-        .filter(|_| format == Format::Ini)
-        .map(|dialect| dialect.format)
-        .filter(can_read)
-        .collect();
-    // What ruled a dialect out may have been in a key that goes now.
-    if before.taken.dialects == [Format::Ini]
-        || formats.iter().any(|format| before.taken.dialects.contains(format))
-    {
-        formats.retain(|format| before.taken.dialects.contains(format));
+    if format == Format::Ini {
+        return plain::PlainMerge { target, fragment, before, is_changed }.run();
     }
-    let mut results = formats.iter().map(|format| run(IniSyntax::guess(*format)));
-    // A removal must not be stuck, so it takes out as little as any dialect would.
-    if fragment.is_empty()
-        && let Some(least) = results.clone().flatten().max_by_key(|(text, _)| text.len())
-    {
-        return Ok(least);
-    }
-    let Some(first) = results.next() else {
-        let syntax = IniSyntax::of(format);
-        let (text, mut claims) = syntax.check(fragment).and_then(|()| run(syntax))?;
-        claims.taken.dialects = Some(format).filter(|format| *format == Format::Ini).into_iter().collect();
-        return Ok((text, claims));
-    };
-    for other in results {
-        match (&first, other) {
-            (Ok(a), Ok(b)) if *a == b => {}
-            (Err(_), Err(_)) => {}
-            (Ok((a, _)), Ok((b, _))) => {
-                let same = a.bytes().zip(b.bytes()).take_while(|(a, b)| a == b).count();
-                // With the same text, they disagree on which keys it has.
-                let line = a.line_number(if *a == b {
-                    a.find("\\\n").or_else(|| a.find("\n ")).unwrap_or_default()
-                } else {
-                    same
-                });
-                return Err(ManagedError::Dialects { line, dialects: formats });
-            }
-            (Err(error), _) => return Err(ManagedError::Dialects { line: error.line(), dialects: formats }),
-            (_, Err(error)) => return Err(ManagedError::Dialects { line: error.line(), dialects: formats }),
-        }
-    }
-    let (text, mut claims) = first?;
-    claims.taken.dialects = formats;
+
+    let syntax = IniSyntax { is_changed, ..IniSyntax::of(format) };
+    syntax.check(fragment)?;
+    let (text, mut claims) = edit::merge(&syntax, target, fragment, before)?;
+    claims.taken.dialects.clear();
     Ok((text, claims))
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::dialect::{Dialect, Repeats, Sections, Separators};
-use super::values::{ReadValue, ValueStart, shell};
+use super::hints::is_windows_folder;
+use super::values::{ReadValue, ValueStart, may_be_header, shell};
 use crate::managed::ManagedError;
 use crate::managed::node::{NodeBody, NodeForm, TextNode, TextReader};
 use crate::managed::text::{BLANKS, Spans as _};
@@ -139,7 +140,7 @@ impl IniReader<'_> {
             return if is_unusual { Err(self.source.refuse(NO_KEY, at)) } else { Ok(at) };
         }
         if line.starts_with('[') && self.dialect.sections != Sections::Never {
-            return self.header(line, at);
+            return self.bracket(line, at);
         }
         if line.starts_with('[')
             && !line.starts_with("[ ")
@@ -165,7 +166,34 @@ impl IniReader<'_> {
         }
     }
 
-    fn header(&mut self, line: &str, at: usize) -> Result<usize, ManagedError> {
+    /// Reads a line that begins with `[`.
+    fn bracket(&mut self, line: &str, at: usize) -> Result<usize, ManagedError> {
+        let is_common = self.dialect.format == Format::Ini;
+        let is_deeper = self.column.is_some_and(|above| self.source.text.column(at) > above);
+        let is_value = !may_be_header(line) && (is_deeper || self.section_name(line).is_none());
+        if is_value && is_common {
+            return match self.split(line) {
+                Some((name, value @ Some(_))) => self.key(at, name, value),
+                _ => self.push_other(at..at + line.len()),
+            };
+        }
+        if is_value && self.is_guess {
+            return Err(self.source.refuse(NO_KEY, at));
+        }
+
+        let name = match self.section_name(line) {
+            None if is_common => unusual_section_name(line),
+            name => name,
+        };
+        let name = name.ok_or_else(|| {
+            self.source.refuse("a line begins with `[`, but is not the header of a section", at)
+        })?;
+        self.end_section(self.source.text.line_start(at));
+        self.begin_section(name, at..at + line.len());
+        Ok(at)
+    }
+
+    fn section_name<'l>(&self, line: &'l str) -> Option<&'l str> {
         let is_end = |end: &usize| {
             let rest = line.after(end + 1).trim_start();
             rest.is_empty() || self.dialect.header_comments && rest.starts_with(['#', ';'])
@@ -183,12 +211,7 @@ impl IniReader<'_> {
                 || below.trim_start().starts_with('"')
                     && section.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c))
         };
-        let name = name.filter(is_valid).ok_or_else(|| {
-            self.source.refuse("a line begins with `[`, but is not the header of a section", at)
-        })?;
-        self.end_section(self.source.text.line_start(at));
-        self.begin_section(name, at..at + line.len());
-        Ok(at)
+        name.filter(is_valid)
     }
 
     /// Returns the key of a line and the offset after its separator, if it has one.
@@ -234,6 +257,13 @@ impl IniReader<'_> {
         let (text, format, column) = (self.source.text, self.dialect.format, self.source.text.column(at));
         let is_deeper = self.column.replace(column).is_some_and(|above| column > above);
         let key = at..at + name.len();
+
+        // A line such as `hash:/etc/aliases` is more likely to continue the value above.
+        let is_table = text.after(key.end).strip_prefix(':').is_some_and(|rest| !rest.starts_with(BLANKS));
+        if self.is_guess && is_deeper && is_table {
+            return Err(self.source.refuse(NO_KEY, at));
+        }
+
         let mut node = if let Some(offset) = after_separator {
             let rest = text.after(at + offset);
             let rest = if format == Format::Env { rest } else { rest.trim_start_matches(BLANKS) };
@@ -263,7 +293,8 @@ impl IniReader<'_> {
         let has_more = format == Format::Env
             && !rest.is_empty()
             && !(rest.starts_with(BLANKS) && rest.trim_start().starts_with('#'));
-        if format == Format::Ini && (is_deeper || is_unfinished(text, &node))
+        let is_doubted = || self.dialect.doubts_indented_keys && (is_deeper || has_deeper_key(text, &node));
+        if format == Format::Ini && (is_doubted() || is_unfinished(text.span(node.value.clone())))
             || has_more && !rest.trim_start().starts_with(';')
         {
             if self.is_guess {
@@ -341,14 +372,26 @@ fn is_mysql_group(section: &str) -> bool {
     ["mysql", "maria", "client", "server", "galera"].iter().any(|start| section.starts_with(start))
 }
 
+/// The name in a header that only some programs know: `[[inner]]`, `[outer][inner]`, or `[name] // comment`.
+fn unusual_section_name(line: &str) -> Option<&str> {
+    let (name, rest) = line.strip_prefix('[')?.rsplit_once(']')?;
+    let is_nested = name.contains('[') && !name.contains('"');
+    let has_key = rest.contains('=');
+    let is_valid = !name.trim().is_empty() && !has_key && (is_nested || rest.trim_start().starts_with("//"));
+    is_valid.then_some(name)
+}
+
 /// True if some dialect would continue the value in the next line.
-fn is_unfinished(text: &str, node: &TextNode) -> bool {
-    let (value, next) = (text.span(node.value.clone()), text.next_line(node.value.end));
-    let below = text.span(next..text.line_end(next));
-    let is_deeper = below.indentation(0).len() > text.column(node.key.start) && below.contains('=');
-    value.ends_with('\\')
+fn is_unfinished(value: &str) -> bool {
+    value.ends_with('\\') && !is_windows_folder(value)
         || ['"', '\''].iter().any(|quote| value.starts_with(*quote) && value.matches(*quote).count() == 1)
-        || is_deeper && !below.trim_start().starts_with(['#', ';'])
+}
+
+fn has_deeper_key(text: &str, node: &TextNode) -> bool {
+    let next = text.next_line(node.value.end);
+    let below = text.span(next..text.line_end(next));
+    let is_deeper = below.indentation(0).len() > text.column(node.key.start);
+    is_deeper && below.contains('=') && !below.trim_start().starts_with(['#', ';'])
 }
 
 /// The occurrences of a key that make up its value.

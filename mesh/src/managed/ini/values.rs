@@ -71,7 +71,19 @@ fn indented(start: &ValueStart<'_>, continues: fn(&str) -> bool) -> ReadValue {
 
 #[expect(clippy::unnecessary_wraps, reason = "the form of a `ValueReader`")]
 pub(super) fn common(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
-    Ok(indented(start, |line| !line.contains('=') && !line.trim_start().starts_with('[')))
+    Ok(indented(start, |line| !line.contains('=') && !may_be_header(line.trim())))
+}
+
+/// False for lines that only begin like a header: the addresses `[::1]` and `[mail.example.net]:587`, a list in
+/// a list, or a test of a shell.
+pub(in crate::managed) fn may_be_header(line: &str) -> bool {
+    let Some(inner) = line.strip_prefix('[') else { return false };
+    let Some((name, rest)) = inner.split_once(']') else { return true };
+
+    let is_in_quotes = name.matches('"').count() % 2 == 1;
+    let is_test = ["&&", "||"].iter().any(|word| rest.trim_start_matches([']', ' ']).starts_with(word));
+    let is_value = name.parse::<std::net::Ipv6Addr>().is_ok() || rest.starts_with([':', '/', ',']);
+    is_in_quotes || !(is_test || is_value)
 }
 
 #[expect(clippy::unnecessary_wraps, reason = "the form of a `ValueReader`")]

@@ -30,10 +30,12 @@ fn ini_values_over_several_lines_are_replaced_whole() {
 fn ini_doubts_are_refused() {
     for (target, fragment, line) in [
         ("[a]\nx=1\nx=2\n", "[a]\nx=3", 3),
-        ("[a]\nx = 1 ; why\n", "[a]\nx = 2", 2),
+        ("A=1 ; export A\n", "A=2", 1),
+        ("[a]\nx = ban\n  dest = root\n", "[a]\nx = log", 3),
         ("[a]\nPort = 1\n", "[a]\nport = 2", 2),
         ("[a]\nx = 1\n  port=2\n", "[a]\nport = 3", 3),
-        ("[mysqld]\nx = 1\n  skip-networking\n", "[mysqld]\nx = 2", 3),
+        ("[server]\nx = 1\n  skip-networking\n", "[server]\nx = 2", 3),
+        ("[mysqld]\nx = 1\nx = 2\n", "[mysqld]\nx = 3", 3),
     ] {
         let error = merge(
             &Format::Ini.into(),
@@ -83,6 +85,33 @@ fn plain_ini_works_where_the_dialects_agree() {
         check_steps(Format::Ini, target, &[fragment], expected);
     }
     check_steps(Format::Ini, "[a]\nx = 1\n", &["[a]\nx = a # b", "[a]\nx = c"], "[a]\nx = c\n");
+}
+
+/// Files of programs whose dialects have no name: Postfix, Samba, `ConfigObj`, KDE and `WireGuard`.
+#[test]
+fn plain_ini_edits_other_dialects() {
+    for (target, fragment, replaced) in [
+        ("host = old\nnets = 127.0.0.0/8\n  [::1]/128\n", "host = new", "old"),
+        ("nets = 127.0.0.0/8\n\t[::1]\nhost = old\n", "host = new", "old"),
+        ("relay =\n  [mail.example.net]:587\nhost = old\n", "host = new", "old"),
+        (
+            "nets = a\n  [::1]/128 [fe80::]/10\n  b\nhost = x\n",
+            "nets = new",
+            "a\n  [::1]/128 [fe80::]/10\n  b",
+        ),
+        ("maps = hash:/a,\n  hash:/b\nhost = x\n", "maps = new", "hash:/a,\n  hash:/b"),
+        ("# Samba\n[global]\nworkgroup = old\n   log file = x\n", "[global]\nworkgroup = new", "old"),
+        ("# Samba\n[global]\nworkgroup = x\n   log file = old\n", "[global]\nlog file = new", "old"),
+        ("top = 1\n[a]\nk = old\n[[b]]\nk = 1\n", "[a]\nk = new", "old"),
+        ("top=1\n[a]\nk=1\n[a][b]\nk=old\n", "[a][b]\nk=new", "old"),
+        ("[a]\nk = old\n[b] // other\nk = 1\n", "[a]\nk = new", "old"),
+        ("[Peer]\nKey = a\nEndpoint = old\n[Peer]\nKey = b\n", "[Peer]\nEndpoint = new", "old"),
+    ] {
+        let expected = target.replace(replaced, "new");
+        check(Format::Ini, target, fragment, &expected);
+        check_steps(Format::Ini, target, &[fragment], &expected);
+    }
+    check(Format::Ini, "nets = a\n  [::1]/128\n", "host = new", "nets = a\n  [::1]/128\nhost = new\n");
 }
 
 #[test]

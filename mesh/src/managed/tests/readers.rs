@@ -107,6 +107,16 @@ macro_rules! formats {
 formats!(json toml yaml systemd mysql php git python env properties);
 
 #[test]
+fn final_newline_of_a_secret_is_not_read() {
+    judge(&["newlines"], 0);
+}
+
+#[test]
+fn plain_ini_makes_clear_edits() {
+    judge(&["plain"], 0);
+}
+
+#[test]
 #[ignore = "downloads Debian packages"]
 fn every_key_of_debian_files() {
     judge(&["debian"], 2);

@@ -112,6 +112,10 @@ impl Syntax for YamlSyntax {
         self.replaces
     }
 
+    fn lets_maps_replace_values(&self) -> bool {
+        true
+    }
+
     fn is_same(&self, old: Placed<'_>, new: Placed<'_>) -> bool {
         let is_spelled = matches!(new.node.body, NodeBody::Word(_))
             && !new.node.is_vacant()
