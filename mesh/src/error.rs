@@ -28,7 +28,7 @@ pub enum MeshError {
     )]
     NoServers,
     #[error(
-        "joining, groups and rollouts need a mesh with its own broker: run `quartermaster-mesh init --broker HOST:PORT`"
+        "this mesh has a fixed list of users, but `status`, `apply`, joining, groups and rollouts need a mesh with its own broker: use `show` and `report` to see its state, and `machine add` and `assign` to change it"
     )]
     NoOwnBroker,
     #[error("`quartermaster-mesh serve` does not respond")]
@@ -68,7 +68,9 @@ pub enum MeshError {
     Changed(String),
     #[error("{what} is damaged")]
     Damaged { what: String, source: std::io::Error },
-    #[error("this mesh was set up by an earlier release: run `quartermaster-mesh init` to convert it")]
+    #[error(
+        "this mesh was set up by an earlier release: upgrade `serve` and the programs of all operators, then run `quartermaster-mesh init` to convert it"
+    )]
     NotConverted,
     #[error("refused: {}", .0.join("; "))]
     Refused(Vec<String>),

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use async_nats::HeaderMap;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::wire::key;
@@ -18,6 +20,8 @@ pub(crate) const LEDGER: u64 = 3;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker has the revocations,
 /// and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;
+/// The version of the files of members, which state it since 2.
+pub(crate) const MEMBERS: u64 = 2;
 /// The member of a JSON file, or the key in a database's table `meta`, that has the version.
 pub(crate) const MEMBER: &str = "format";
 /// The header with the version of an entry on the broker. Entries without it have format 1 or 2, which differ only in their
@@ -35,6 +39,35 @@ pub struct NewerFormat {
     pub what: String,
     pub found: u64,
     pub known: u64,
+}
+
+/// Only the version of a JSON object.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Version {
+    pub format: u64,
+}
+
+/// A JSON object as it is written: with its version.
+#[derive(Serialize)]
+pub(crate) struct Versioned<'a, T> {
+    pub format: u64,
+    #[serde(flatten)]
+    pub content: &'a T,
+}
+
+/// Checks that a JSON file, if it exists, has a version up to `known` and can be read. `remedy` says what to
+/// do about damage.
+pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, remedy: &str) -> io::Result<()> {
+    if !file.exists() {
+        return Ok(());
+    }
+    check_file_up_to(known, file, MEMBER).map_err(io::Error::other)?;
+
+    let text = fs::read(file)?;
+    serde_json::from_slice::<T>(&text).map(drop).map_err(|error| {
+        let message = format!("line {} of {} is damaged: {remedy}", error.line(), file.display());
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    })
 }
 
 /// Refuses a version that is higher than [`CURRENT`].

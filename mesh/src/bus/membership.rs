@@ -21,7 +21,7 @@ use crate::wire::join::{JoinReply, KeySuccession, RenewRequest};
 use crate::wire::key;
 use crate::wire::message::{decode, encode};
 use crate::wire::nkey::PublicNkey;
-use crate::{files, lock};
+use crate::{files, format, lock};
 
 /// How often it is checked whether the login has to be renewed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -55,6 +55,12 @@ fn claims(credentials: &Credentials) -> LoginClaims {
 }
 
 impl Membership {
+    /// Checks the keys that a machine has learned. Without them, it would trust a retired key again.
+    pub(crate) fn check_pins(state: &Path) -> std::io::Result<()> {
+        let remedy = "restore it from a backup, or delete it and let this machine join again";
+        format::check_readable::<LearnedPins>(format::CURRENT, &state.join(PINS), remedy)
+    }
+
     /// Starts to connect. If the credentials were written by `join`, adds the task that follows the machine's stream and renews them.
     pub(crate) async fn connect(
         settings: BusSettings,
@@ -141,7 +147,8 @@ impl Membership {
         };
         let learned = LearnedPins { configured: self.pins.clone(), pins, login: succession.login.clone() };
         let file = self.file.with_file_name(PINS);
-        files::replace(&file, &encode(&learned)).map_err(MeshError::write(file))?;
+        let text = encode(&format::Versioned { format: format::CURRENT, content: &learned });
+        files::replace(&file, &text).map_err(MeshError::write(file))?;
         tracing::info!(component = "join", pin = %succession.pin, "the controller has a new key");
         (*lock(&bus.pins), login.join_login) = (Some(learned.pins), Some(learned.login));
         Ok(())

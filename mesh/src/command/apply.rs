@@ -18,7 +18,8 @@ use super::status::gather;
 use crate::error::MeshError;
 use crate::folder::{Desired, Difference, SiteFolder, differences};
 use crate::lock;
-use crate::operator::{Change, Declared, ModuleChange, Operator, unused_secrets};
+use crate::members::MemberRoll;
+use crate::operator::{Change, Declared, Intent, ModuleChange, Operator, unused_secrets};
 use crate::state::DeclaredState;
 use crate::survey::Condition;
 use crate::vault::service::{AdminReply, AdminRequest};
@@ -90,9 +91,11 @@ impl FolderArgs {
         &self,
         site_args: &SiteArgs,
         given: &[SecretFile],
-    ) -> Result<(Operator, Desired), MeshError> {
+        intent: Intent,
+    ) -> Result<(Operator, Desired, MemberRoll), MeshError> {
         let folder = SiteFolder::read(&self.dir)?;
-        let operator = site_args.operator().await?;
+        let members = read_members(site_args, &self.dir)?;
+        let operator = site_args.session(intent).await?;
         let current = operator.store.load().await?.declared();
         let mut desired = folder.desired(&operator.connections.mesh, &current).await?;
         let names = folder.secrets.iter().chain(given.iter().map(|(name, _)| name));
@@ -114,7 +117,7 @@ impl FolderArgs {
             }
         }
         warn(&desired.warnings);
-        Ok((operator, desired))
+        Ok((operator, desired, members))
     }
 
     fn change(&self, desired: &Desired, current: DeclaredState) -> Change {
@@ -130,6 +133,13 @@ impl FolderArgs {
             ..Change::default()
         }
     }
+}
+
+/// Reads the members that `export` has written into a folder.
+fn read_members(site_args: &SiteArgs, dir: &Path) -> Result<MemberRoll, MeshError> {
+    let broker = site_args.own_broker()?.ok_or(MeshError::NoOwnBroker)?;
+    let file = dir.join(MemberRoll::FILE);
+    MemberRoll::exported(&file, broker.controller.public()).map_err(MeshError::read(&file))
 }
 
 async fn secret_names(operator: &Operator) -> Option<BTreeSet<String>> {
@@ -162,7 +172,7 @@ pub(super) async fn diff(
     DiffArgs { folder, exit_code }: &DiffArgs,
     out: &mut Out,
 ) -> CommandResult {
-    let (operator, desired) = folder.open(site_args, &[]).await?;
+    let (operator, desired, _) = folder.open(site_args, &[], Intent::Read).await?;
     let snapshot = operator.store.load().await?;
     let (before, change) = (snapshot.declared(), folder.change(&desired, snapshot.declared()));
     let modules = change.plan(&snapshot);
@@ -193,7 +203,7 @@ pub(super) async fn diff(
 
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
     let (folder, values) = (&args.folder, read_secret_files(&args.secrets, false)?);
-    let (operator, desired) = folder.open(site_args, &args.secrets).await?;
+    let (operator, desired, members) = folder.open(site_args, &args.secrets, Intent::Change).await?;
     operator.catch_up().await?;
     let check = |modules: &BTreeMap<String, ModuleChange>,
                  was_rolled_back: &dyn Fn(&String, &ModuleChange) -> bool| {
@@ -212,7 +222,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
         fingerprints.get(name).map_or(module.was_rolled_back, |its| module.rollouts.rejected.contains(its))
     })?;
     operator.prepare_for(&desired.declared, &desired.archives).await?;
-    let restored = operator.restore_members(&folder.dir).await?;
+    let restored = operator.restore_members(&members).await?;
     warn(
         (restored > 0)
             .then(|| format!("the broker had lost {}, now written back", counted(restored, "member"))),
@@ -352,8 +362,9 @@ pub(super) async fn export(
             dir.display()
         )));
     }
-    let mut operator = site_args.operator().await?;
-    operator.catch_up().await?;
+    let earlier = read_members(site_args, dir)?;
+    let operator = site_args.reader().await?;
+    operator.wait_for_serve().await?;
     let mut files = BTreeMap::new();
     if !members {
         let (snapshot, secrets) = (operator.store.load().await?, secret_names(&operator).await);
@@ -375,7 +386,7 @@ pub(super) async fn export(
         let secrets = secrets.into_iter().flatten().filter(|name| name.starts_with("own/")).collect();
         files = crate::folder::export(&operator.connections.mesh, &snapshot.declared(), &secrets).await?;
     }
-    files.extend([operator.export_members(dir).await?]);
+    files.insert(MemberRoll::FILE.into(), operator.export_members(&earlier).await?);
     for (path, content) in files.iter().map(|(path, content)| (dir.join(path), content)) {
         let written = std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
             .and_then(|()| std::fs::write(&path, content));

@@ -106,7 +106,7 @@ pub(super) async fn group(site_args: &SiteArgs, command: &GroupCommand, out: &mu
 }
 
 async fn list_groups(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
-    let declared = site_args.operator().await?.store.load().await?.declared();
+    let declared = site_args.reader().await?.store.load().await?.declared();
     let (mut table, mut rows) = (table(&["group", "priority", "machines", "modules"]), Vec::new());
     let groups = declared.ordered_groups().into_iter().filter(|(name, _)| *name != "@all");
     for (name, priority) in

@@ -9,8 +9,8 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::error::MeshError;
 use crate::join::JoinTrust;
 use crate::operator::{
-    OwnBroker, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service, register,
-    restore_kept, sign_again,
+    MeshKind, OwnBroker, PreparedStore, SignedAgain, Site, User, configuration, prepare, prepare_service,
+    register, restore_kept, sign_again,
 };
 use crate::state::{Scope, deliver};
 use crate::wire::accounts::Account;
@@ -20,6 +20,14 @@ pub struct InitArgs {
     /// Give the mesh its own broker, which machines reach at this address, and write its configuration; three addresses make a cluster
     #[arg(long, value_name = "[tls://]HOST:PORT,...")]
     broker: Option<String>,
+    /// Change the kind of an existing mesh, with --broker or --server; its present broker then refuses this folder
+    #[arg(
+        long,
+        value_name = "KIND",
+        requires_if("own-broker", "broker"),
+        conflicts_with_all = ["replace_service_keys", "replace_controller_key", "retire_controller_key"]
+    )]
+    switch_to: Option<MeshKind>,
     #[command(flatten)]
     trust: JoinTrust,
     /// Replace the keys in service.json; all machines get new logins by themselves
@@ -48,12 +56,35 @@ pub struct InitArgs {
     json: bool,
 }
 
+/// Refuses options that would change the kind of a mesh without `--switch-to`, or that contradict it.
+fn check_kind(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<(), MeshError> {
+    let has_own_options = args.broker.is_some() || args.trust != JoinTrust::default();
+    let knows_own_broker = args.broker.is_some() || site.settings()?.broker.is_some();
+
+    let refusal = match (args.switch_to, site.kind()?) {
+        (Some(MeshKind::FixedUsers), _) if has_own_options || site_args.servers.is_none() => {
+            "--switch-to fixed-users needs --server, and cannot be used with --broker, --issuer or --ca"
+        }
+        (None, Some(MeshKind::FixedUsers)) if args.broker.is_some() => {
+            "this mesh has a fixed list of users, and after --broker its broker would refuse this folder. To \
+             change the broker's address, use --server. To start again with a new, empty broker, which all \
+             machines must join, add `--switch-to own-broker`"
+        }
+        (None, Some(MeshKind::OwnBroker)) if !knows_own_broker => {
+            "these keys belong to a mesh with its own broker, but its site.json is missing: copy it from another \
+             operator, or name the brokers with --broker. To leave that broker, add `--switch-to fixed-users`"
+        }
+        _ => return Ok(()),
+    };
+    Err(MeshError::refused(refusal))
+}
+
 /// Saves the options in the folder. Returns true if the mesh's own brokers are new or have other addresses.
 fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, MeshError> {
     let mut settings = site.settings()?;
     let has_moved = args.broker.is_some() && (settings.broker.is_none() || args.broker != settings.servers);
-    if has_moved {
-        settings.broker.get_or_insert_default();
+    if has_moved && settings.broker.is_none() {
+        settings.broker = Some(site.former_settings()?.broker.unwrap_or_default());
     }
     if let Some(own) = &mut settings.broker {
         settings.servers = args.broker.clone().or(settings.servers);
@@ -121,6 +152,11 @@ async fn update_own_broker(
 pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -> CommandResult {
     let site = Site::create(&site_args.site)?;
     let _lock = site.lock()?;
+    check_kind(&site, site_args, args)?;
+    if args.switch_to == Some(MeshKind::FixedUsers) {
+        site.leave_own_broker()?;
+    }
+
     let has_moved = remember(&site, site_args, args)?;
     if args.replace_controller_key || args.retire_controller_key {
         return change_controller_key(site_args, args, out).await;

@@ -213,7 +213,7 @@ fn show(
 }
 
 async fn list_machines(site_args: &SiteArgs, json: bool, out: &mut Out) -> CommandResult {
-    let operator = site_args.operator().await?;
+    let operator = site_args.reader().await?;
     let (connections, declared) = (&operator.connections, operator.store.load().await?.declared());
     let (members, pending) = members(&connections.state).await?;
     let mut machines: BTreeMap<_, _> =

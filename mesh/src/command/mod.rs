@@ -121,7 +121,7 @@ impl Program for MeshCommand {
     const NAME: &'static str = "quartermaster-mesh";
     const ABOUT: &'static str =
         "Keeps configuration files of machines up to date with values and secrets from NATS";
-    const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `node`, `engine` or `vault` cannot start with this configuration.";
+    const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `node`, `engine`, `vault` or `serve` cannot start with this configuration.";
     const EXAMPLES: &'static str = include_str!("examples.txt");
 
     fn run(&self, log: &LogArgs) -> Exit {

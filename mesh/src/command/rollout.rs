@@ -10,13 +10,16 @@ use serde_json::json;
 
 use super::site::{CommandResult, SiteArgs, escaped, print};
 use crate::error::MeshError;
-use crate::operator::{Declared, Operator};
+use crate::operator::{Declared, Intent, Operator};
 use crate::rollout::{has_staged_secrets, start_staged_secrets};
 use crate::state::{ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot};
-use crate::wire::rollout::MaxParallel;
+use crate::wire::rollout::{MaxParallel, ServiceReply, ServiceRequest};
 
 /// How long a command that waits tolerates a broker or vault that doesn't respond.
 const OUTAGE_LIMIT: Duration = Duration::from_mins(5);
+/// How long `rollout status` gives the service to notice a secret that was just set.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
+const NOTICE_POLL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -59,19 +62,20 @@ pub struct RolloutArgs {
 
 pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out: &mut Out) -> CommandResult {
     use RolloutCommand::{Finish, Pause, Resume, Status, Undo};
-    let operator = site_args.operator().await?;
-    let store = &operator.store;
     let is_change = !matches!(command, Status { .. });
+    let operator = site_args.session(if is_change { Intent::Change } else { Intent::Read }).await?;
+    let store = &operator.store;
     if is_change {
         operator.catch_up().await?;
     }
     let has_service = warn_without_service(&operator).await;
     if let Status { module: Some(module), id: None, watch: true, .. } = command {
         wait_for_secret_rollout(&operator, module).await?;
-    } else if has_service || is_change {
+    } else if is_change {
         // The service may not have noticed a secret that was just set. It retries if this fails.
-        // Without the service, a query changes nothing, because its state may be an older copy.
         let _ = start_staged_secrets(&operator.connections, store).await;
+    } else if has_service {
+        let _ = tokio::time::timeout(NOTICE_TIMEOUT, wait_until_noticed(&operator, None)).await;
     }
     match command {
         Status { module: Some(module), id, watch, json } => {
@@ -135,14 +139,14 @@ fn check_declared(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
 async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), MeshError> {
     let (connections, store) = (&operator.connections, &operator.store);
     let start = async || {
-        // Without the service, the state may be an older copy, and any change would make that copy the newest.
+        // Without the service, the state may be an older copy.
         while !connections.has_service().await {
             if !has_staged_secrets(connections, name).await? {
                 return Ok(());
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        start_staged_secrets(connections, store).await
+        wait_until_noticed(operator, Some(name)).await
     };
     match patiently(true, &start).await {
         Err(MeshError::NoVault) => {}
@@ -166,6 +170,34 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
         "waiting for the vault, which may have a new secret to roll out; with --id, this command doesn't need it\n",
     );
     retry_during(|error| matches!(error, MeshError::NoVault) || error.is_transient(), start).await
+}
+
+/// Waits until the service has brought the rollouts of one module, or of all, in step with the staged secrets.
+async fn wait_until_noticed(operator: &Operator, only: Option<&str>) -> Result<(), MeshError> {
+    loop {
+        let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
+        let ServiceReply::Staged(staged, held) = reply else { return Ok(()) };
+        let snapshot = operator.store.load().await?;
+
+        let is_behind = |module: &String| {
+            let last = snapshot.rollouts(module).last;
+            let is_known = |secret| {
+                last.iter().any(|last| last.secrets.contains(secret) || last.discarded.contains(secret))
+            };
+            let mut own = staged.iter().filter(|secret| secret.parts().0 == module);
+            let has_new = own.any(|secret| !held.contains(&secret.name) && !is_known(secret));
+
+            let running = last.iter().filter(|last| last.state == ModuleRolloutState::Running);
+            let mut rolled_out = running.flat_map(|last| &last.secrets);
+            let has_lost = rolled_out.any(|secret| staged.iter().all(|other| other.name != secret.name));
+            has_new || has_lost
+        };
+        let mut modules = snapshot.modules.keys().filter(|module| only.is_none_or(|only| only == *module));
+        if !modules.any(is_behind) {
+            return Ok(());
+        }
+        tokio::time::sleep(NOTICE_POLL).await;
+    }
 }
 
 /// Returns whether the service responds.

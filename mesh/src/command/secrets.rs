@@ -207,6 +207,9 @@ impl SocketArgs {
             Err(error) if !may_go_remote => {
                 return Ok(fail(&format!("could not connect to the vault on {shown}: {error}")));
             }
+            _ if matches!(request, AdminRequest::List | AdminRequest::Keys) => {
+                ask_remote(&site_args.reader().await?, &request).await?
+            }
             _ => ask_remote(operator.insert(site_args.operator().await?), &request).await?,
         };
         let names: Vec<String> = match &reply {

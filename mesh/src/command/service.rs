@@ -14,6 +14,7 @@ use quartermaster_runtime::http::serve_http;
 use super::daemon::{MetricsServer, listen, misconfigured, serve, systemd_credential, watched};
 use super::site::SiteArgs;
 use crate::error::MeshError;
+use crate::format;
 use crate::operator::{MAX_LOGIN_SECONDS, ServeSettings};
 use crate::service::{self, RunningService, ServeMetrics, ServeOptions, page_routes};
 use crate::state::StateCopy;
@@ -55,6 +56,7 @@ pub(super) fn run_service(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs)
 fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, Exit> {
     let path =
         systemd_credential(ServeSettings::FILE).unwrap_or_else(|| site_args.site.join(ServeSettings::FILE));
+    format::check_file(&path, format::MEMBER).map_err(|error| misconfigured(&error))?;
     let settings = match read_bytes(&path, SMALL_FILE) {
         Ok(text) => decode::<ServeSettings>(&text).map_err(|_| MeshError::Settings(path)),
         Err(_) if matches!(site_args.own_broker(), Ok(None)) => Err(MeshError::NoOwnBroker),
@@ -97,7 +99,12 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
             tracing::warn!(%error, "could not start the listener for the page");
         }
     };
-    Ok(serve(log, None, |stop| service::run(settings, options, begun, stop), |_| Exit::Failure))
+    let exit = |error: &MeshError| match error {
+        // A restart doesn't repair a file.
+        MeshError::Read { .. } => Exit::Config,
+        _ => Exit::Failure,
+    };
+    Ok(serve(log, None, |stop| service::run(settings, options, begun, stop), exit))
 }
 
 /// The digest of the page's password.

@@ -12,7 +12,7 @@ use crate::bus::Bus;
 use crate::bus::login::recent_enough;
 use crate::command::daemon::failed;
 use crate::error::MeshError;
-use crate::operator::{Operator, OwnBroker, Site};
+use crate::operator::{Intent, Operator, OwnBroker, Site};
 use crate::wire::accounts::Account;
 
 /// Default of `--site`.
@@ -66,8 +66,18 @@ impl SiteArgs {
     }
 
     /// Connects to the mesh's own broker, which may have just been started for the first time.
+    pub(super) async fn session(&self, intent: Intent) -> Result<Operator, MeshError> {
+        Box::pin(Operator::connect(self.own_broker()?.ok_or(MeshError::NoOwnBroker)?, intent)).await
+    }
+
+    /// The session of a command that changes the mesh.
     pub(super) async fn operator(&self) -> Result<Operator, MeshError> {
-        Box::pin(Operator::connect(self.own_broker()?.ok_or(MeshError::NoOwnBroker)?)).await
+        self.session(Intent::Change).await
+    }
+
+    /// The session of a command that only reads.
+    pub(super) async fn reader(&self) -> Result<Operator, MeshError> {
+        self.session(Intent::Read).await
     }
 }
 

@@ -44,7 +44,7 @@ pub struct WatchArgs {
 
 /// Shows the status until Ctrl-C. A look that fails is shown as that, and the next one is tried.
 pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out) -> CommandResult {
-    let operator = site_args.operator().await?;
+    let operator = site_args.reader().await?;
     let looks = async {
         while !out.is_closed() {
             let (value, shown) = match gather(&operator).await {
@@ -81,7 +81,7 @@ pub(super) async fn gather(operator: &Operator) -> Result<MeshStatus, MeshError>
 }
 
 pub(super) async fn status(site_args: &SiteArgs, args: &StatusArgs, out: &mut Out) -> CommandResult {
-    let status = gather(&site_args.operator().await?).await?;
+    let status = gather(&site_args.reader().await?).await?;
     print(out, args.json, &json!(status), &text(&status));
     let is_met = |name: &String| match name.as_str() {
         "any" => !status.ok,
@@ -184,7 +184,7 @@ pub(super) async fn present(
     if site_args.own_broker()?.is_none() {
         return Ok(Findings::new());
     }
-    let operator = site_args.operator().await?;
+    let operator = site_args.reader().await?;
     let (mut away, state) = (BTreeSet::new(), &operator.connections.state);
     if with_members {
         for member in members(state).await?.0.into_iter().filter(|member| member.removed.is_none()) {

@@ -173,7 +173,7 @@ pub(super) async fn config(site_args: &SiteArgs, command: &ConfigCommand, out: &
 /// On a broker with a fixed list of users, the values in the bucket count as declared for their machines.
 async fn declared_values(site_args: &SiteArgs, target: Option<&str>) -> Result<DeclaredState, MeshError> {
     if is_declared(site_args, target.unwrap_or_default())? {
-        return Ok(site_args.operator().await?.store.load().await?.declared());
+        return Ok(site_args.reader().await?.store.load().await?.declared());
     }
     let ((_, bus), mut declared) = (site_args.connect(&Account::Controller).await?, DeclaredState::default());
     for row in read_entries(&bus, CONFIG, ">").await? {
@@ -247,7 +247,7 @@ async fn why(
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let operator = site_args.operator().await?;
+    let operator = site_args.reader().await?;
     let (connections, declared) = (&operator.connections, operator.store.load().await?.declared());
     let targets = declared.targets(node);
     let sources: Vec<_> = declared.sources(&targets, &setting).collect();

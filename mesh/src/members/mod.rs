@@ -4,6 +4,7 @@
 //! the broker loses them.
 
 mod access;
+mod file;
 mod roll;
 mod write_back;
 

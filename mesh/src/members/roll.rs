@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::clock::now;
-use serde::{Deserialize, Serialize};
+use quartermaster_runtime::file::read_bytes;
 
 use super::Access;
+use super::file::{Line, Writer, encode_line, first_line, parse};
 use crate::files;
 use crate::join::JoinTrust;
 use crate::wire::join::{MeshMember, purpose};
@@ -21,14 +22,8 @@ use crate::wire::signature::verify;
 
 /// The file is written again when it has grown by its size plus this many bytes.
 const SLACK: usize = 4 * 1024 * 1024;
-
-#[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-enum Line {
-    Member(Box<MeshMember>),
-    Access(SignedText),
-    Forgotten(String),
-}
+/// Largest file of members, in bytes.
+const MAX_FILE: u64 = 512 * 1024 * 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct MemberRoll {
@@ -45,34 +40,73 @@ pub(crate) struct MemberRoll {
 impl MemberRoll {
     pub const FILE: &str = "members.jsonl";
 
-    /// Reads the lines of a file. One that a crash has cut off is skipped.
-    pub fn parse(text: &[u8], pins: &[PublicNkey]) -> Self {
-        let mut roll = Self { pins: pins.to_vec(), ..Self::default() };
-        for line in text.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()) {
-            match line {
-                Line::Member(member) => drop(roll.offer(&member)),
-                Line::Access(signed) => roll.offer_access(&signed),
-                Line::Forgotten(node) => roll.forget(&node),
+    pub fn new(pins: &[PublicNkey]) -> Self {
+        Self { pins: pins.to_vec(), ..Self::default() }
+    }
+
+    /// Reads the file of a service if it exists, and adds all changes to it.
+    pub fn open(file: &Path, pins: &[PublicNkey]) -> io::Result<Self> {
+        let records = read(file, Writer::Service)?;
+        Ok(Self { file: Some(file.to_owned()), ..Self::of(&records, pins) })
+    }
+
+    /// Reads a file of `export`, if it exists.
+    pub fn exported(file: &Path, pin: PublicNkey) -> io::Result<Self> {
+        let records = read(file, Writer::Export)?;
+        let roll = Self::of(&records, &[pin]);
+
+        let is_unsigned = |record: &Line| match record {
+            Line::Access(signed) => Access::open(signed, &[pin]).is_none(),
+            Line::Member(member) => member.request.keys.mesh == pin && roll.has_invalid_removal(member),
+            Line::Forgotten(_) => false,
+        };
+        let Some((line, _)) = records.iter().find(|(_, record)| is_unsigned(record)) else {
+            return Ok(roll);
+        };
+
+        // A folder may come from another mesh, or from before the controller's key was replaced.
+        let is_ours = |member: &MeshMember| member.request.keys.mesh == pin || roll.decided(member).is_some();
+        if roll.members.values().any(is_ours) {
+            return Err(Writer::Export.unreadable(*line, "its signature is not valid"));
+        }
+        tracing::warn!(
+            component = "mesh",
+            file = %file.display(),
+            line,
+            "revocations that this mesh's key has not signed are not used: run `quartermaster-mesh export DIR --members`"
+        );
+        Ok(roll)
+    }
+
+    fn has_invalid_removal(&self, member: &MeshMember) -> bool {
+        let keys = encode(&member.request.keys);
+        member.removed.is_some()
+            && verify(member.removed.as_deref(), &self.pins, purpose::REMOVE, &keys).is_err()
+    }
+
+    fn of(records: &[(usize, Line)], pins: &[PublicNkey]) -> Self {
+        let mut roll = Self::new(pins);
+        for (_, record) in records {
+            match record {
+                Line::Member(member) => drop(roll.offer(member)),
+                Line::Access(signed) => roll.offer_access(signed),
+                Line::Forgotten(node) => roll.forget(node),
             }
         }
         roll
     }
 
-    /// Reads a file if it exists, and adds all changes to it.
-    pub fn open(file: &Path, pins: &[PublicNkey]) -> Self {
-        Self { file: Some(file.to_owned()), ..Self::parse(&std::fs::read(file).unwrap_or_default(), pins) }
-    }
-
     pub fn text(&self) -> Vec<u8> {
         let access = self.access.iter().map(|(_, signed)| Line::Access(signed.clone()));
         let members = self.members.values().map(|member| Line::Member(Box::new(member.clone())));
-        access.chain(members).flat_map(|line| [encode(&line), b"\n".to_vec()]).flatten().collect()
+        let records = access.chain(members).flat_map(|line| encode_line(&line));
+        first_line().into_iter().chain(records).collect()
     }
 
     /// The broker has the original, so a failure is only logged.
     fn append(&mut self, line: &Line, is_synced: bool) {
         let Some(path) = self.file.clone() else { return };
-        let line = [encode(line), b"\n".to_vec()].concat();
+        let line = encode_line(line);
         let mut write = || -> io::Result<()> {
             let Some(room) = std::mem::take(&mut self.room).checked_sub(line.len()) else {
                 DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&path))?;
@@ -166,4 +200,11 @@ impl MemberRoll {
     pub fn is_revoked(&self, key: &PublicNkey) -> bool {
         self.access.iter().any(|(access, _)| access.list.revoked.contains_key(key))
     }
+}
+
+fn read(file: &Path, writer: Writer) -> io::Result<Vec<(usize, Line)>> {
+    if !file.exists() && !file.is_symlink() {
+        return Ok(Vec::new());
+    }
+    parse(file, &read_bytes(file, MAX_FILE)?, writer)
 }

@@ -18,8 +18,7 @@ pub(crate) async fn restore_member(
 ) -> Result<bool, MeshError> {
     let (stored, revision) = get(state, MEMBERS, &member_key(member.node())).await?;
     let stored = stored.and_then(|stored| decode::<MeshMember>(&stored).ok());
-    let is_lost =
-        stored.as_ref().is_none_or(|stored| MemberRoll::parse(b"", &[pin]).outranks(member, stored));
+    let is_lost = stored.as_ref().is_none_or(|stored| MemberRoll::new(&[pin]).outranks(member, stored));
     if is_lost {
         let is_intruder = |stored: &MeshMember| {
             stored.request.keys != member.request.keys

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::broker::ACCOUNTS;
 use super::succession::NEXT;
-use super::{MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
+use super::{Intent, MAX_LOGIN_SECONDS, OwnBroker, prepare_service};
 use crate::bus::entries::{load, load_all, save};
 use crate::bus::login::{Connections, connect, unverified_claims};
 use crate::bus::request::stream_config;
@@ -48,8 +48,8 @@ struct AccountKeys {
 
 impl OwnBroker {
     /// Connects with the service's logins, and creates the buckets of a new broker. If the broker has other service keys than this
-    /// folder, the older side catches up.
-    pub(crate) async fn connect(&mut self) -> Result<Connections, MeshError> {
+    /// folder, the older side catches up; for [`Intent::Read`], only in memory.
+    pub(crate) async fn connect(&mut self, intent: Intent) -> Result<Connections, MeshError> {
         let (began, mut has_caught_up) = (Instant::now(), false);
         let connections = loop {
             match self.service().connect(false).await {
@@ -57,10 +57,7 @@ impl OwnBroker {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
                 Err(MeshError::Login { .. }) if !std::mem::replace(&mut has_caught_up, true) => {
-                    let system = self.connect_system().await?;
-                    if !self.adopt_generation(&self.newest_claims(&system).await?)? {
-                        send_accounts(&system, &self.access()).await?;
-                    }
+                    self.match_generations(intent).await?;
                 }
                 connected => break connected?,
             }
@@ -74,6 +71,26 @@ impl OwnBroker {
                 prepared => return prepared.map(|()| connections),
             }
         }
+    }
+
+    async fn match_generations(&mut self, intent: Intent) -> Result<(), MeshError> {
+        let system = self.connect_system().await?;
+        let Some(generation) = self.generation_of(&self.newest_claims(&system).await?) else {
+            return match intent {
+                Intent::Change => send_accounts(&system, &self.access()).await,
+                Intent::Read => Err(MeshError::refused(
+                    "the broker has older keys for the service than this folder: run `quartermaster-mesh init`",
+                )),
+            };
+        };
+
+        let is_newer = generation != self.settings.access.generation;
+        self.settings.access.generation = generation;
+        if is_newer && intent == Intent::Change {
+            self.save()?;
+            self.write_files()?;
+        }
+        Ok(())
     }
 
     async fn prepare_if_new(&self, connections: &Connections) -> Result<(), MeshError> {
@@ -95,22 +112,19 @@ impl OwnBroker {
         Ok(claims.max_by_key(|claims| claims.iat).unwrap_or_default())
     }
 
-    /// Returns false if the broker has an older generation.
-    fn adopt_generation(&mut self, theirs: &AccountClaims) -> Result<bool, MeshError> {
+    /// Returns `None` if the broker has an older generation.
+    fn generation_of(&self, theirs: &AccountClaims) -> Option<u32> {
         let has = |generation: &u32| {
             let key = self.key(&format!("mesh {generation}")).public_as(KeyPairType::Account);
             theirs.nats.signing_keys.contains(&key.into())
         };
         let own = self.settings.access.generation;
-        let Some(generation) = (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(has) else {
-            return Ok(false);
-        };
-        if generation != own {
-            self.settings.access.generation = generation;
-            self.save()?;
-            self.write_files()?;
-        }
-        Ok(true)
+        (own..=own.saturating_add(MAX_MISSED_GENERATIONS)).find(has)
+    }
+
+    /// The list of revoked keys as this folder knows it.
+    pub(super) fn signed_access(&self) -> SignedText {
+        SignedText::new(&self.controller, purpose::ACCESS, &self.access())
     }
 
     fn access(&self) -> Access {
@@ -167,7 +181,7 @@ impl OwnBroker {
             list.trim(now().seconds());
             if stored != Some(self.access()) {
                 self.settings.access.updated = now().seconds().max(self.settings.access.updated + 1);
-                let signed = SignedText::new(&self.controller, purpose::ACCESS, &self.access());
+                let signed = self.signed_access();
                 match save(state, MEMBERS, ACCESS, &signed, Some(revision)).await {
                     Err(MeshError::Changed(_)) => continue,
                     Err(error) => break Err(error),

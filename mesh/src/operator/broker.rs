@@ -19,6 +19,7 @@ use super::{ServeSettings, Site, SiteSettings};
 use crate::bus::Credentials;
 use crate::bus::login::{MachineRole, unverified_claims};
 use crate::error::MeshError;
+use crate::format::{self, Versioned};
 use crate::join::{JoinTrust, MeshAddress};
 use crate::members::{AccessList, FOREVER};
 use crate::signer::SigningNkey;
@@ -238,7 +239,8 @@ impl OwnBroker {
                 site.replace(&path, Credentials::new(&key, login).encode().as_bytes(), 0o600)?;
             }
         }
-        site.replace(&site.dir.join(ServeSettings::FILE), &Zeroizing::new(encode(&self.service())), 0o600)?;
+        let service = encode(&Versioned { format: format::CURRENT, content: &self.service() });
+        site.replace(&site.dir.join(ServeSettings::FILE), &Zeroizing::new(service), 0o600)?;
         let vault = site.dir.join("vault");
         if !vault.exists() {
             std::fs::DirBuilder::new().mode(0o700).create(&vault).map_err(MeshError::write(&vault))?;

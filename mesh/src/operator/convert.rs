@@ -11,6 +11,7 @@ use super::change::{Targets, set_inputs, values_of};
 use crate::bus::entries::{EntryWrite, load_all, read_entries};
 use crate::bus::request::purge;
 use crate::error::MeshError;
+use crate::format::check_readable;
 use crate::state::{
     ANY_NODE, DeclaredState, MachineProgress, ModuleRevisions, ModuleRollout, ModuleRolloutState,
     ModuleRollouts, ModuleSetting, PLAN, Progress, Revision, Scope, deliver, read_module, with_node,
@@ -62,7 +63,17 @@ fn canonical(setting: &str, text: &str) -> String {
     if setting == PLAN { with_node(text, ANY_NODE) } else { text.to_owned() }
 }
 
+fn is_old_key(key: &str) -> bool {
+    key.split('.').count() <= 3
+}
+
 impl Operator {
+    /// Whether the broker has a declaration of format 2.
+    pub(super) async fn has_old_declaration(&self) -> Result<bool, MeshError> {
+        let rows = read_entries(&self.connections.state, DECLARED, ">").await?;
+        Ok(rows.iter().any(|row| is_old_key(&row.key)))
+    }
+
     /// Does nothing in a new mesh.
     pub(super) async fn convert(&self) -> Result<(), MeshError> {
         let (state, before) = (&self.connections.state, self.store.load().await?);
@@ -100,6 +111,10 @@ impl Operator {
             Err(MeshError::Changed(_)) => return Ok(()),
             stored => drop(stored?),
         }
+        tracing::warn!(
+            component = "mesh",
+            "the state of the mesh was converted: upgrade `serve` and the programs of all operators"
+        );
         for name in &names {
             deliver(&self.connections, &self.store, name, &Scope::default()).await?;
         }
@@ -122,7 +137,7 @@ impl Operator {
     async fn old_declaration(&self) -> Result<(DeclaredState, u64), MeshError> {
         let (mut declared, mut serials) = (DeclaredState::default(), BTreeMap::new());
         let rows = read_entries(&self.connections.state, DECLARED, ">").await?;
-        for row in rows.into_iter().filter(|row| row.key.split('.').count() <= 3) {
+        for row in rows.into_iter().filter(|row| is_old_key(&row.key)) {
             let serial = row.serial(&self.store.pin).map_err(|error| {
                 MeshError::refused(format!(
                     "{} in {DECLARED}: {error}; restore the broker's store from a backup",
@@ -143,6 +158,10 @@ impl Operator {
             serials.insert(row.key, serial);
         }
         let file = self.broker.site.dir.join(VERSIONS);
+        let remedy = "restore it, or delete it if the broker was not restored from a backup";
+        // Its members are the keys of entries, so none of them is a version.
+        check_readable::<BTreeMap<String, u64>>(u64::MAX, &file, remedy)
+            .map_err(MeshError::read(&self.broker.site.dir))?;
         let known: BTreeMap<String, u64> =
             std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         if let Some((key, _)) = known.iter().find(|(key, serial)| serials.get(*key) < Some(serial)) {

@@ -8,14 +8,13 @@ use crate::bus::Bus;
 use crate::bus::entries::{EntryWrite, read_entries};
 use crate::error::MeshError;
 use crate::fetch::Fetcher;
-use crate::state::{Snapshot, StateStore};
+use crate::state::{Snapshot, StateCopy, StateStore};
 use crate::wire::key::{REGISTRY, TEMPLATES};
 use crate::wire::message::{decode, encode};
 use crate::wire::plan::{Digest, Reference};
 
-/// Their places in the copy.
+/// The folder of the archives in the copy.
 const ARCHIVES: &str = "archives";
-const REGISTRY_FILE: &str = "registry.json";
 
 /// The digests of the archives in the mesh's object store that plans refer to, by their names.
 fn archives(snapshot: &Snapshot) -> Vec<(String, String)> {
@@ -57,7 +56,7 @@ pub(crate) async fn restore_kept(mesh: &Bus, store: &StateStore) -> Result<bool,
             publish_archive(mesh, &name, bytes).await?;
         }
     }
-    let copied = store.copy.read(REGISTRY_FILE).unwrap_or_default();
+    let copied = store.copy.read(StateCopy::REGISTRY_FILE).unwrap_or_default();
     let mut kept: BTreeMap<String, (u64, EntryWrite)> = decode(&copied).unwrap_or_default();
     let rows = read_entries(mesh, REGISTRY, ">").await?;
     for (key, (serial, entry)) in &kept {
@@ -78,7 +77,7 @@ pub(crate) async fn restore_kept(mesh: &Bus, store: &StateStore) -> Result<bool,
             kept.insert(row.key, (serial, entry));
         }
     }
-    store.copy.write(REGISTRY_FILE, &encode(&kept), || encode(&kept) != copied);
+    store.copy.write(StateCopy::REGISTRY_FILE, &encode(&kept), || encode(&kept) != copied);
     let mut is_new = false;
     for (name, module) in &snapshot.modules {
         if module.plans().values().any(|plan| !plan.contents.provides.is_empty()) {

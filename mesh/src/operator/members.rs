@@ -1,31 +1,27 @@
 //! The operator's decisions about machines that have joined.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quartermaster_runtime::clock::now;
-use quartermaster_runtime::file::read_bytes;
 
 use super::{MAX_LOGIN_SECONDS, Operator};
-use crate::bus::entries::{load, serial_after};
+use crate::bus::entries::{load, load_all, serial_after};
 use crate::error::MeshError;
 use crate::members::{
-    ACCESS, Access, MemberRoll, dated_members, delete_records, erase, member_key, members, pending_key,
-    restore_member, save_member,
+    ACCESS, Access, MemberRoll, UNMERGED, dated_members, delete_records, erase, member_key, members,
+    pending_key, restore_member, save_member,
 };
 use crate::state::{Scope, deliver};
 use crate::wire::join::{JoinRequest, MeshMember, purpose};
 use crate::wire::key::MEMBERS;
 use crate::wire::message::encode;
 use crate::wire::nkey::PublicNkey;
-use crate::wire::rollout::ServiceRequest;
+use crate::wire::rollout::{ServiceRequest, SignedText};
 use crate::wire::signature::verify;
 
 /// Number of machines that are handled at once.
 const AT_ONCE: usize = 16;
-/// Largest file of members, in bytes.
-const MAX_ROLL: u64 = 512 * 1024 * 1024;
 
 impl Operator {
     /// Signs a decision about a machine's keys, with a higher serial number than the one about its `last` record.
@@ -134,26 +130,30 @@ impl Operator {
         Ok(members.into_iter().map(|member| member.request.keys.node).collect())
     }
 
-    /// Writes back the members and revocations in a folder of `export` that the broker has lost. Returns the number of members.
-    pub async fn restore_members(&self, dir: &Path) -> Result<usize, MeshError> {
-        let (state, path) = (&self.connections.state, dir.join(MemberRoll::FILE));
-        if !path.exists() {
-            return Ok(0);
-        }
-        let mut roll = MemberRoll::parse(
-            &read_bytes(&path, MAX_ROLL).map_err(MeshError::read(&path))?,
-            &[self.store.pin],
-        );
+    /// The members in a file of `export` that the broker has lost.
+    async fn lost_members<'r>(&self, roll: &'r MemberRoll) -> Result<Vec<&'r MeshMember>, MeshError> {
+        let state = &self.connections.state;
         let stored: BTreeMap<_, _> =
             members(state).await?.0.into_iter().map(|member| (member.node().to_owned(), member)).collect();
         let is_lost = |member: &&MeshMember| {
             stored.get(member.node()).is_none_or(|stored| roll.decided(member) > roll.decided(stored))
                 && roll.is_proven(member, &self.broker.settings.trust)
         };
-        let restoring = stream::iter(roll.members.values().filter(is_lost))
+        Ok(roll.members.values().filter(is_lost).collect())
+    }
+
+    /// Writes back the members and revocations in a file of `export` that the broker has lost. Returns the
+    /// number of members.
+    pub async fn restore_members(&self, roll: &MemberRoll) -> Result<usize, MeshError> {
+        if roll.members.is_empty() && roll.access.is_empty() {
+            return Ok(0);
+        }
+
+        let state = &self.connections.state;
+        let restoring = stream::iter(self.lost_members(roll).await?)
             .map(|member| restore_member(state, self.store.pin, member));
         let restored: Vec<bool> = restoring.buffer_unordered(AT_ONCE).try_collect().await?;
-        let kept: Vec<_> = roll.access.drain(..).map(|(access, _)| access.list).collect();
+        let kept: Vec<_> = roll.access.iter().map(|(access, _)| &access.list).collect();
         let current =
             load(state, MEMBERS, ACCESS).await?.0.and_then(|signed| Access::open(&signed, &[self.store.pin]));
         if !kept
@@ -166,17 +166,33 @@ impl Operator {
         Ok(restored.into_iter().filter(|is| *is).count())
     }
 
-    /// Returns the file with the members and revocations, and its name. An earlier one in `dir` is written back first.
-    pub async fn export_members(&mut self, dir: &Path) -> Result<(PathBuf, Vec<u8>), MeshError> {
-        self.restore_members(dir).await?;
+    /// Returns the file with the members and revocations. It keeps those of the `earlier` file and of the
+    /// operator's folder that the broker has lost.
+    pub async fn export_members(&self, earlier: &MemberRoll) -> Result<Vec<u8>, MeshError> {
         let state = &self.connections.state;
-        self.broker.update(state, |_| {}).await?;
-        let mut roll = MemberRoll::parse(b"", &[self.store.pin]);
-        load(state, MEMBERS, ACCESS).await?.0.into_iter().for_each(|signed| roll.offer_access(&signed));
-        for member in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
+        let mut roll = MemberRoll::new(&[self.store.pin]);
+
+        let mut lists = Vec::from_iter(load::<SignedText>(state, MEMBERS, ACCESS).await?.0);
+        lists.extend(load_all::<SignedText>(state, MEMBERS, &format!("{UNMERGED}.*")).await?);
+        lists.extend(earlier.access.iter().map(|(_, signed)| signed.clone()));
+        lists.push(self.broker.signed_access());
+        for signed in &lists {
+            roll.offer_access(signed);
+        }
+
+        let stored = dated_members(state).await?;
+        let lost = self.lost_members(earlier).await?;
+        if !lost.is_empty() {
+            tracing::warn!(
+                component = "mesh",
+                members = lost.len(),
+                "the broker has lost members, which stay in the file: `quartermaster-mesh apply` writes them back"
+            );
+        }
+        for member in stored.iter().chain(lost).filter(|member| !member.is_ephemeral()) {
             roll.offer(member);
         }
-        Ok((MemberRoll::FILE.into(), roll.text()))
+        Ok(roll.text())
     }
 
     async fn revoke(&mut self, members: &[MeshMember]) -> Result<(), MeshError> {

@@ -22,6 +22,14 @@ const RESTORED_TRIES: usize = 80;
 const RESTORED_LATELY: u64 = 20_000;
 const SERVE_PAUSE: Duration = Duration::from_millis(250);
 
+/// What a command connects for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Intent {
+    /// Nothing is converted, repaired or saved, neither on the broker nor in the operator's folder.
+    Read,
+    Change,
+}
+
 pub(crate) struct Operator {
     pub broker: OwnBroker,
     pub connections: Connections,
@@ -30,17 +38,45 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    /// Connects, and converts the state of an earlier release or key.
-    pub async fn connect(mut broker: OwnBroker) -> Result<Self, MeshError> {
-        let connections = broker.connect().await?;
-        let store = StateStore::new(connections.state.clone(), broker.controller.public(), broker.copy());
+    /// Connects. The state of an earlier release or key is converted for a change, and refused for reading.
+    pub async fn connect(mut broker: OwnBroker, intent: Intent) -> Result<Self, MeshError> {
+        let copy = match intent {
+            Intent::Read => broker.copy().read_only(),
+            Intent::Change => broker.copy(),
+        };
+        copy.check()?;
+
+        let connections = broker.connect(intent).await?;
+        let store = StateStore::new(connections.state.clone(), broker.controller.public(), copy);
         let mut operator = Self { broker, connections, store, has_missed_serve: Cell::new(false) };
-        operator.sign_with_new_key().await?;
-        if !operator.store.load().await?.exists() {
-            operator.connections.has_service().await;
+
+        match intent {
+            Intent::Read => operator.check_signing_key().await?,
+            Intent::Change => operator.sign_with_new_key().await?,
+        }
+        if operator.store.load().await?.exists() {
+            return Ok(operator);
+        }
+
+        // Before `serve` answers, it writes back what the broker has lost.
+        operator.connections.has_service().await;
+        if intent == Intent::Change {
             operator.convert().await?;
+        } else if operator.has_old_declaration().await? && !operator.store.load().await?.exists() {
+            return Err(MeshError::NotConverted);
         }
         Ok(operator)
+    }
+
+    /// Fails if the declaration is still signed with the controller's former key.
+    async fn check_signing_key(&self) -> Result<(), MeshError> {
+        let is_replaced = self.broker.settings.former.is_some();
+        if is_replaced && matches!(self.store.load().await, Err(MeshError::Refused(_))) {
+            return Err(MeshError::refused(
+                "the mesh is not yet signed with the controller's new key: run `quartermaster-mesh init`",
+            ));
+        }
+        Ok(())
     }
 
     /// Creates what the plans of a declaration need: these archives, the registry, and the buckets of providers.
@@ -66,8 +102,14 @@ impl Operator {
         Ok(())
     }
 
-    /// Call this before a change. It lets `serve` write back what the broker may just have lost.
+    /// Call this before a change, which must not build on what a restore has left.
     pub async fn catch_up(&self) -> Result<(), MeshError> {
+        self.wait_for_serve().await?;
+        self.revoke_leftovers().await
+    }
+
+    /// Lets `serve` write back what the broker may just have lost.
+    pub async fn wait_for_serve(&self) -> Result<(), MeshError> {
         for tries in 0..if self.has_missed_serve.get() { 0 } else { RESTORED_TRIES } {
             // A broker that has lost everything doesn't know that there is a `serve`.
             let is_restored =
@@ -75,7 +117,7 @@ impl Operator {
             if self.connections.has_service().await
                 || (!is_restored && get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none())
             {
-                return self.revoke_leftovers().await;
+                return Ok(());
             }
             if tries >= SERVE_TRIES && !is_restored {
                 break;
@@ -88,7 +130,7 @@ impl Operator {
                 "`serve` does not respond; if the brokers were restored from a backup, start it before you change anything"
             );
         }
-        self.revoke_leftovers().await
+        Ok(())
     }
 
     /// Whether the brokers may have lost a later state than this one. Call it after [`Self::catch_up`].

@@ -23,7 +23,7 @@ use crate::wire::nkey::PublicNkey;
 
 pub(super) const CONTROLLER: &str = "controller.nk";
 const ACCOUNTS: &str = "accounts";
-const SETTINGS: &str = "site.json";
+pub(super) const SETTINGS: &str = "site.json";
 const BROKER: &str = "broker.conf";
 
 /// Accounts that every mesh has.
@@ -48,13 +48,6 @@ pub struct SiteSettings {
     /// Set if the mesh has its own broker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub broker: Option<BrokerSettings>,
-}
-
-#[derive(Serialize)]
-struct SettingsFile<'a> {
-    format: u64,
-    #[serde(flatten)]
-    settings: &'a SiteSettings,
 }
 
 impl Site {
@@ -97,7 +90,11 @@ impl Site {
 
     /// Reads the settings. They are empty if none were saved.
     pub fn settings(&self) -> Result<SiteSettings, MeshError> {
-        let path = self.dir.join(SETTINGS);
+        self.settings_in(SETTINGS)
+    }
+
+    pub(super) fn settings_in(&self, name: &str) -> Result<SiteSettings, MeshError> {
+        let path = self.dir.join(name);
         match read_bytes(&path, DATA_FILE) {
             Ok(text) => serde_json::from_slice(&text).map_err(|_| MeshError::Settings(path)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(SiteSettings::default()),
@@ -107,7 +104,7 @@ impl Site {
 
     pub fn remember(&self, settings: &SiteSettings) -> Result<(), MeshError> {
         let format = if settings.broker.is_some() { format::STATE } else { format::CURRENT };
-        let file = SettingsFile { format, settings };
+        let file = format::Versioned { format, content: settings };
         let text = serde_json::to_string_pretty(&file).unwrap_or_default() + "\n";
         self.replace(&self.dir.join(SETTINGS), text.as_bytes(), 0o600)
     }

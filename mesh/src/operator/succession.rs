@@ -148,11 +148,11 @@ impl Operator {
             }
         }
         // Their proofs name the former key, so they count as accepted from now on.
-        let roll = MemberRoll::parse(b"", &[former]);
+        let roll = MemberRoll::new(&[former]);
         for known in dated_members(state).await?.iter().filter(|member| !member.is_ephemeral()) {
             if !roll.is_proven(known, &self.broker.settings.trust) {
                 if known.request.keys.mesh == former
-                    && MemberRoll::parse(b"", &[self.store.pin]).decided(known).is_none()
+                    && MemberRoll::new(&[self.store.pin]).decided(known).is_none()
                 {
                     tracing::warn!(
                         component = "mesh",

@@ -89,6 +89,10 @@ pub(crate) async fn run(
     begun: impl FnOnce(RunningService),
     stop: impl Future<Output = ()>,
 ) -> Result<(), MeshError> {
+    let members = options.state.join(MemberRoll::FILE);
+    let roll = MemberRoll::open(&members, &[settings.pin]).map_err(MeshError::read(&members))?;
+    StateCopy::new(&options.state).check()?;
+
     let connections = settings.connect(true).await?;
     let system = settings.connect_system().await?;
     let service = Arc::new(Service {
@@ -97,7 +101,7 @@ pub(crate) async fn run(
             settings.pin,
             StateCopy::new(&options.state),
         )),
-        roll: Arc::new(Mutex::new(MemberRoll::open(&options.state.join(MemberRoll::FILE), &[settings.pin]))),
+        roll: Arc::new(Mutex::new(roll)),
         settings,
         options,
         connections,

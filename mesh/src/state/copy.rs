@@ -1,5 +1,6 @@
 //! A folder with the newest state that a program has seen. It contains no secrets, and several programs can share it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -7,24 +8,71 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use super::{Head, Progress};
+use crate::bus::entries::{EntryWrite, unpack};
+use crate::error::MeshError;
 use crate::files;
+use crate::format::{self, Version, check_readable};
+use crate::wire::message::encode;
 use crate::wire::plan::Digest;
 
 /// How long an unused file is kept, because another program may be about to use it.
 const GRACE: Duration = Duration::from_mins(1);
 
+/// The file with the version of the folder. A folder without it has format 3.
+const VERSION_FILE: &str = "format.json";
+pub(super) const HEAD_FILE: &str = "head.json";
+/// The folder with the progress of each module's rollout.
+pub(super) const PROGRESS: &str = "progress";
+
 #[derive(Debug)]
 pub(crate) struct StateCopy {
     dir: PathBuf,
+    is_read_only: bool,
     has_warned: AtomicBool,
 }
 
 impl StateCopy {
     /// The name of the folder in the operator's.
     pub const FOLDER: &str = "copy";
+    pub const REGISTRY_FILE: &str = "registry.json";
 
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), has_warned: AtomicBool::new(false) }
+        Self { dir: dir.to_owned(), is_read_only: false, has_warned: AtomicBool::new(false) }
+    }
+
+    /// A copy that is neither updated nor written back to the broker.
+    pub fn read_only(self) -> Self {
+        Self { is_read_only: true, ..self }
+    }
+
+    pub const fn is_read_only(&self) -> bool {
+        self.is_read_only
+    }
+
+    /// Fails if the copy is damaged or has a newer format: nobody could tell whether the broker has lost
+    /// something. Files that are named after their digests are checked when they are read.
+    pub fn check(&self) -> Result<(), MeshError> {
+        self.check_files().map_err(MeshError::read(&self.dir))
+    }
+
+    fn check_files(&self) -> io::Result<()> {
+        const REMEDY: &str = "restore it from a backup, or delete it if the broker has lost nothing";
+        type Registry = BTreeMap<String, (u64, EntryWrite)>;
+
+        check_readable::<Version>(format::STATE, &self.dir.join(VERSION_FILE), REMEDY)?;
+        check_readable::<Head>(format::STATE, &self.dir.join(HEAD_FILE), REMEDY)?;
+        check_readable::<Registry>(format::STATE, &self.dir.join(Self::REGISTRY_FILE), REMEDY)?;
+
+        for entry in fs::read_dir(self.dir.join(PROGRESS)).into_iter().flatten() {
+            let entry = entry?;
+            let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
+            if !is_temporary && unpack::<Progress>(&fs::read(entry.path())?, PROGRESS).is_err() {
+                let message = format!("{} is damaged: {REMEDY}", entry.path().display());
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            }
+        }
+        Ok(())
     }
 
     pub fn read(&self, name: &str) -> Option<Vec<u8>> {
@@ -42,11 +90,18 @@ impl StateCopy {
 
     /// Writes a file if `is_wanted` agrees, while no other program does. The broker has the original, so a failure is only logged.
     pub fn write(&self, name: &str, bytes: &[u8], is_wanted: impl FnOnce() -> bool) {
+        if self.is_read_only {
+            return;
+        }
+
         let path = self.dir.join(name);
         let write = || -> io::Result<()> {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.dir))?;
             let lock = File::open(&self.dir)?;
             lock.lock()?;
+            if !self.has(VERSION_FILE) {
+                files::replace(&self.dir.join(VERSION_FILE), &encode(&Version { format: format::STATE }))?;
+            }
             if is_wanted() { files::replace(&path, bytes) } else { Ok(()) }
         };
         if let Err(error) = write()

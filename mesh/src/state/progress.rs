@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
+use super::copy::PROGRESS;
 use super::{ModuleRevisions, ModuleRollout, ModuleRolloutState, Side, StateStore};
 use crate::bus::entries::{get, pack, put, unpack};
 use crate::error::MeshError;
@@ -101,7 +102,7 @@ pub(crate) struct Progress {
 }
 
 fn progress_file(module: &str) -> String {
-    format!("progress/{:016x}", TextId::of(module).0)
+    format!("{PROGRESS}/{:016x}", TextId::of(module).0)
 }
 
 fn progress_key(module: &str) -> String {
@@ -124,6 +125,9 @@ impl StateStore {
                 value.as_deref().map(|value| unpack(value, &what)).transpose()?.unwrap_or_default();
             match copied {
                 Some(mut copied) if copied.changes > stored.changes => {
+                    if self.copy.is_read_only() {
+                        return Ok((copied, revision));
+                    }
                     match self.save_progress(module, &mut copied, Some(revision)).await {
                         Err(MeshError::Changed(_)) => continue,
                         saved => return Ok((copied, saved?)),

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::copy::HEAD_FILE;
 use super::{
     Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRolloutState, ModuleRollouts,
     ModuleSetting, PartName, StateCopy,
@@ -27,8 +28,7 @@ use crate::wire::rollout::SignedText;
 
 /// The key of the head. Those of format 2 have at most three tokens.
 const HEAD: &str = "state.of.the.mesh";
-/// The names of the head and of the folder with the parts in the copy.
-const HEAD_FILE: &str = "head.json";
+/// The folder with the parts in the copy.
 const PARTS: &str = "parts";
 /// Largest entry of a part, in bytes.
 const CHUNK: usize = 512 * 1024;
@@ -173,7 +173,8 @@ impl StateStore {
         Ok((head, declaration.map_err(|why| MeshError::refused(refused(why)))?))
     }
 
-    /// Reads the state. If the broker has an older one than this program or its copy, that is written back.
+    /// Reads the state. If the broker has an older one than this program or its copy, that is written back,
+    /// unless the copy is read-only.
     pub async fn load(&self) -> Result<Arc<Snapshot>, MeshError> {
         for _ in 1..READ_TRIES {
             match self.load_once().await {
@@ -203,11 +204,22 @@ impl StateStore {
         if age_of(known.as_ref()) > age_of(found.as_ref().ok().and_then(Option::as_ref))
             && let Some((head, declaration)) = known
         {
+            let kept = self.complete(head, declaration, revision, &latest).await?;
+            if self.copy.is_read_only() {
+                let has_warned = latest.exists() && latest.revision == revision;
+                if !has_warned {
+                    tracing::warn!(
+                        component = "mesh",
+                        "the broker has lost the newest declaration, so a copy is shown: start `quartermaster-mesh serve`"
+                    );
+                }
+                return Ok(self.remember(kept));
+            }
+
             tracing::warn!(
                 component = "mesh",
                 "the broker has lost the newest declaration, which is written back"
             );
-            let kept = self.complete(head, declaration, revision, &latest).await?;
             // Its age stays the same, so that a program with a newer copy still replaces it.
             let restored = serial_after(kept.restored());
             return self

@@ -3,7 +3,7 @@
 use crate::support::{Fleet, Team, file_of};
 
 /// Unpacks a sample, and moves it to the test's folder and port.
-fn sample(version: &str) -> Team {
+pub fn sample(version: &str) -> Team {
     let team = Team::empty(1);
     let (archive, dir) = (
         format!("{}/../tests/upgrades/stored/{version}/team.tar.gz", env!("CARGO_MANIFEST_DIR")),

@@ -215,6 +215,7 @@ async fn prepare(
     let [seen, seen_consumers] = ["seen.json", "seen-consumers.json"].map(|name| settings.state.join(name));
     Seen::check_format(&seen)?;
     Seen::check_format(&seen_consumers)?;
+    Membership::check_pins(&settings.state).map_err(file)?;
     // Read once now to report missing credentials immediately. They are read again for every connection attempt.
     let credentials = Credentials::read(&settings.credentials)?;
     if let Some(key) = &credentials.vault_key {

@@ -180,6 +180,7 @@ async fn prepare(
     let file = |source| EngineError::File { path: state.display().to_string(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(&state).map_err(file)?;
     check_format(&state)?;
+    Membership::check_pins(&state).map_err(file)?;
     let store = LedgerStore::open(&state.join(LEDGER))?;
     let client_group = accounts.group_of(&client);
     let writer = FileWriter::new(store, roots, accounts);

@@ -174,6 +174,8 @@ pub async fn run(
 ) -> Result<(), ServiceError> {
     let seen = settings.store.with_extension(SEEN);
     Seen::check_format(&seen)?;
+    let roll = settings.store.with_extension(MemberRoll::FILE);
+    MemberRoll::open(&roll, &[]).map_err(ServiceError::file(&roll))?;
     let mut store = open_store(&settings.store, &settings.key_file)?;
     check_location(&mut store, settings.external.is_some())?;
     let VaultOptions { pins, audit, rules, socket: socket_path } = settings.options;
@@ -191,7 +193,6 @@ pub async fn run(
     let credentials = settings.bus.credentials.as_deref().and_then(|path| Credentials::read(path).ok());
     service.has_rollouts = credentials.is_some_and(|credentials| credentials.jwt.is_some());
     let login = settings.bus.credentials.as_deref().and_then(|path| SigningNkey::read(path).ok());
-    let roll = settings.store.with_extension(MemberRoll::FILE);
     let side = login.filter(|_| service.has_rollouts).map(|login| ServeSide {
         trust: settings.trust,
         pins: pins.clone(),

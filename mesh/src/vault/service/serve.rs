@@ -66,7 +66,8 @@ pub(super) async fn answer_service(
 ) -> Result<(), String> {
     let requests = bus.client().subscribe(VAULT_SERVICE).await.map_err(|error| error.to_string())?;
     let inbox = Account::Service.inbox_prefix();
-    let roll = Mutex::new(MemberRoll::open(&side.roll, &side.pins));
+    let unreadable = |error| format!("failed to read {}: {error}", side.roll.display());
+    let roll = Mutex::new(MemberRoll::open(&side.roll, &side.pins).map_err(unreadable)?);
     let responder = Responder { service, side, roll, key: BoxKey::generate(), recent: Mutex::default() };
     let answer = async |message: Message| {
         // A machine can have its own records delivered here, but not with such a reply subject.

@@ -1,0 +1,72 @@
+//! The two kinds of mesh, and the change of an operator's folder from one to the other.
+//!
+//! A broker of one kind refuses all logins of the other, so the kind only changes on request, and the change
+//! can be undone.
+
+use std::fs;
+
+use quartermaster_runtime::file::{DATA_FILE, read_bytes};
+use zeroize::Zeroizing;
+
+use super::site::SETTINGS;
+use super::{ServeSettings, Site, SiteSettings};
+use crate::bus::Credentials;
+use crate::error::MeshError;
+use crate::format;
+use crate::signer::SigningNkey;
+use crate::wire::accounts::Account;
+
+/// The last settings of a mesh that has left its own broker. They have its revocations.
+const FORMER_SETTINGS: &str = "site.own-broker.json";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum MeshKind {
+    OwnBroker,
+    FixedUsers,
+}
+
+impl Site {
+    /// Returns `None` for a folder that has never been given a broker.
+    pub(crate) fn kind(&self) -> Result<Option<MeshKind>, MeshError> {
+        let settings = self.settings()?;
+        if settings.broker.is_some() {
+            return Ok(Some(MeshKind::OwnBroker));
+        }
+        if settings.servers.is_some() {
+            return Ok(Some(MeshKind::FixedUsers));
+        }
+
+        // The keys may have been copied without the settings.
+        let login = Credentials::read(&self.path_of(&Account::Controller));
+        let has_jwt = login.is_ok_and(|login| login.jwt.is_some());
+        Ok(has_jwt.then_some(MeshKind::OwnBroker))
+    }
+
+    /// Removes the logins for the mesh's own broker. All keys stay. It is safe to run again after an error.
+    pub(crate) fn leave_own_broker(&self) -> Result<(), MeshError> {
+        let settings = self.settings()?;
+        if settings.broker.is_some() {
+            let path = self.dir.join(SETTINGS);
+            let text = read_bytes(&path, DATA_FILE).map_err(MeshError::read(&path))?;
+            self.replace(&self.dir.join(FORMER_SETTINGS), &text, 0o600)?;
+        }
+
+        for account in self.accounts()? {
+            let path = self.path_of(&account);
+            let seed = SigningNkey::read(&path)?.text();
+            self.replace(&path, &Zeroizing::new([seed.as_bytes(), b"\n"].concat()), 0o600)?;
+        }
+
+        let service = self.dir.join(ServeSettings::FILE);
+        if service.exists() {
+            fs::remove_file(&service).map_err(MeshError::write(&service))?;
+        }
+        self.remember(&SiteSettings { broker: None, ..settings })
+    }
+
+    /// What [`Self::leave_own_broker`] has kept, or empty settings.
+    pub(crate) fn former_settings(&self) -> Result<SiteSettings, MeshError> {
+        format::check_file_up_to(format::STATE, &self.dir.join(FORMER_SETTINGS), format::MEMBER)?;
+        self.settings_in(FORMER_SETTINGS)
+    }
+}
