@@ -130,7 +130,7 @@ async fn an_older_copy_waits_for_serve_after_a_total_loss() {
     team.write_site("web1", "first");
     team.ok("apply site").await;
     team.copy_keys("other");
-    team.ok("config list --site other").await;
+    team.sh("cp -a mesh/copy other");
     team.ok("config set web1 app title second").await;
     team.until("status --fail-on services").await;
 
@@ -138,6 +138,7 @@ async fn an_older_copy_waits_for_serve_after_a_total_loss() {
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
     team.until("config list --site other").await;
+    write_back_the_other_copy(&team).await;
     let changes = ["one", "two"].map(|key| team.run(&format!("config set web1 app {key} x --site other")));
     let start = async {
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
@@ -162,7 +163,7 @@ async fn an_older_copy_does_not_undo_a_rollback() {
     let machine = team.machines("web1", "first").await;
     team.ok("config set @web app title second --wait").await;
     team.copy_keys("other");
-    team.ok("config list --site other").await;
+    team.sh("cp -a mesh/copy other");
     team.ok("rollout undo app").await;
     Fleet::all_have(&machine, "first").await;
 
@@ -170,6 +171,7 @@ async fn an_older_copy_does_not_undo_a_rollback() {
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
     team.until("config list --site other").await;
+    write_back_the_other_copy(&team).await;
     team.start("serve", "serve --state-dir serve");
     team.ok("config set @web app other x --now --site other").await;
     assert_eq!(team.ok("config get @web app title --raw --site other").await, "first");
@@ -191,7 +193,7 @@ async fn after_a_rollout_of_a_module_with_a_secret() -> (Team, EmulatedMachines)
 async fn rollout_status_does_not_change_an_older_copy() {
     let (mut team, machine) = after_a_rollout_of_a_module_with_a_secret().await;
     team.copy_keys("other");
-    team.ok("config list --site other").await;
+    team.sh("cp -a mesh/copy other");
     team.ok("rollout undo app").await;
     team.fails("rollout status app --watch", "rolled-back").await;
     // The secret stays staged while the only machine is off.
@@ -203,6 +205,7 @@ async fn rollout_status_does_not_change_an_older_copy() {
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
     team.until("config list --site other").await;
+    write_back_the_other_copy(&team).await;
     team.start("vault", "vault");
     team.until("vault list --site other").await;
     let watched = team.run("rollout status app --watch --site other");
@@ -270,7 +273,7 @@ async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_
     team.ok("apply site").await;
     let machines = team.machines("web[1-2]", "kept first").await;
     team.copy_keys("other");
-    team.ok("config list --site other").await;
+    team.sh("cp -a mesh/copy other");
     team.sh("cp machines/web2/client/seen.json earlier.json");
     team.write_app("site", "lost ${config:title}", Value::Null);
     team.ok("apply site").await;
@@ -281,6 +284,7 @@ async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_
     team.sh("rm -rf mesh/broker mesh/copy serve/head.json; cp earlier.json machines/web2/client/seen.json");
     team.start_brokers();
     team.until("config list --site other").await;
+    write_back_the_other_copy(&team).await;
     team.start("serve", "serve --state-dir serve");
     let machines = team.machines_in("machines", "web[1-2]", "").await;
     for reason in ["web1: the plan cannot be read", "web2: its engine has another version of the plan"] {
@@ -363,4 +367,11 @@ async fn apply_waits_until_new_brokers_have_a_leader() {
     let applied = applied.await;
     assert_eq!(applied.code, Some(0), "{applied:?}");
     assert_eq!(team.ok("config get web1 app title --raw").await, "first");
+}
+
+/// A command that changes the mesh first writes back its folder's copy. Without a vault, this one ends there.
+async fn write_back_the_other_copy(team: &Team) {
+    team.fails("vault delete own/app/none --site other", "the vault does not respond").await;
+    let listed = team.run("config list --site other").await;
+    assert!(listed.out.contains("title") && listed.err.is_empty(), "{listed:?}");
 }
