@@ -103,6 +103,16 @@ impl Schema {
         [self.to_value().to_canonical(), self.canonical_313d80b9(), self.canonical_929d29f()]
     }
 
+    /// SHA-256 of the schema's canonical JSON, as release 313d80b9 computed it. Lock files accept this digest.
+    ///
+    /// It needs the feature `digest`, which `quartermaster-proto` turns on.
+    #[cfg(feature = "digest")]
+    pub fn digest(&self) -> [u8; 32] {
+        use sha2::{Digest as _, Sha256};
+
+        Sha256::digest(self.canonical_313d80b9().as_bytes()).into()
+    }
+
     /// This release kept defaults as they were written, and ignored `x_path` in the configuration.
     fn canonical_313d80b9(&self) -> Zeroizing<String> {
         let mut schema = self.clone();
