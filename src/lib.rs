@@ -9,3 +9,12 @@ pub mod machine;
 pub mod operate;
 mod redact;
 mod web;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use quartermaster_runtime::{clock, exit, notify, telemetry};
+
+#[doc(hidden)]
+pub mod provider {
+    pub use crate::app::trace::{FrameSender as From, TraceError, TraceFile, TracedFrame as Traced};
+}

@@ -10,7 +10,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::PausedBy;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::model::PausedBy;
 
 /// How long to wait until a pause is on disk.
 const STORE_LIMIT: Duration = Duration::from_secs(5);

@@ -39,3 +39,8 @@ pub mod rollout;
 
 #[cfg(feature = "testing")]
 pub mod testing;
+
+// Paths of earlier releases.
+mod old_paths;
+#[doc(hidden)]
+pub use old_paths::*;

@@ -41,6 +41,11 @@ mod tasks;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+// Paths of earlier releases.
+mod old_paths;
+#[doc(hidden)]
+pub use old_paths::*;
+
 /// Locks a mutex even after a panic: shared state outlives the tasks that use it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

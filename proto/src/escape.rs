@@ -1,5 +1,11 @@
 //! Escapes any text as exactly one token of a NATS subject or key.
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub mod key {
+    pub use crate::escape::{esc, unesc};
+}
+
 /// Escapes `text` as a token: `A-Z a-z 0-9 - _ /` are kept, other bytes become `=` and two upper-case hex digits. An empty text
 /// has no valid token; building a key with it fails.
 ///

@@ -14,3 +14,7 @@ pub mod helper;
 pub use escape as mesh;
 #[doc(hidden)]
 pub use quartermaster_kit::{provider, text};
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use quartermaster_kit::{json, named_enum, time};

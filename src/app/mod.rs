@@ -23,7 +23,6 @@ use quartermaster_actors::fleet::{FleetHandle, HOST_PING_EVERY};
 use quartermaster_actors::link::{AgentDeadlines, LinkHandle, LinkSettings, Servers};
 use quartermaster_proto::choria::event::{Event, EventFormat, EventKind};
 use quartermaster_proto::choria::{Generation, event, subject};
-use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::supervise::{Overseer, OverseerHandle, OverseerSettings, Watchdog};
 
 pub use self::build::ActorSlots;
@@ -39,6 +38,12 @@ use self::shutdown::{Shutdown, ShutdownMode, fatal};
 use crate::config::Config;
 use crate::operate::Operator;
 use crate::web::{BoundWeb, WebError};
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::app::{HeartbeatSettings as Watching, NetworkTimeouts as Pace};
+#[doc(hidden)]
+pub use quartermaster_runtime::signals::Signals;
 
 /// The component name in our lifecycle events; the Choria Provisioner uses the same.
 const COMPONENT: &str = "provisioner";

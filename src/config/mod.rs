@@ -42,11 +42,18 @@ pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
 };
 use crate::account::how_to_read;
-pub(crate) use crate::machine::SystemContext;
 use quartermaster_runtime::config::SettingType as _;
-use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
-use quartermaster_runtime::config::{Fault, Faults, Severity};
+use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
+
+// Paths of earlier releases.
+mod old_paths;
+#[doc(hidden)]
+pub use crate::machine::SystemContext;
+#[doc(hidden)]
+pub use old_paths::*;
+#[doc(hidden)]
+pub use quartermaster_runtime::config::{Fault, Faults, Severity};
 
 /// The configuration of the packaged service, which commands use by default.
 pub(crate) const PACKAGED_FILE: &str = "/etc/quartermaster/provisioner.yaml";

@@ -44,6 +44,10 @@ pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, 
 pub(crate) use self::verdict::{FleetVerdict, TroubleKind, servers};
 pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, run_for_cluster};
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::config::compat::redacted;
+
 /// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few seconds; the watchdog waits
 /// longer before it ends the process.
 const SILENT_LIMIT: Duration = Duration::from_secs(30);

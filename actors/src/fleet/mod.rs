@@ -35,9 +35,17 @@ use tokio::sync::{Notify, watch};
 use self::cycles::HostThread;
 use self::recorded::Recount;
 use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
-use crate::journal::{Clocks, RestoredState};
-use crate::model::{Counts, CycleOutcome};
+use crate::journal::RestoredState;
+use crate::model::CycleOutcome;
 use crate::rollout::Rollout;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::fleet::{ForgetOutcome as Forgot, SharedRoster as Shelf};
+#[doc(hidden)]
+pub use crate::journal::Clocks;
+#[doc(hidden)]
+pub use crate::model::{Counts, HostState};
 
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers again.
 const MAILBOX: usize = 65_536;

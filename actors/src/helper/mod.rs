@@ -30,6 +30,10 @@ use zeroize::Zeroizing;
 
 use self::runner::QueueRun;
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use quartermaster_runtime::child::RunEnding as Ending;
+
 section! {
     #[derive(Debug)]
     pub struct HelperSettings {

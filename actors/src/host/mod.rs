@@ -41,10 +41,17 @@ use self::cycle::Cycle;
 use crate::control::RunStateReceiver;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
-use crate::model::CycleOutcome;
 use crate::rollout::Rollout;
 
 pub use quartermaster_proto::helper::Features;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::host::CycleContext as Tools;
+#[doc(hidden)]
+pub use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
+#[doc(hidden)]
+pub use quartermaster_providers::steps::Boxed;
 
 /// The settings of all cycles, and everything they use.
 #[derive(Clone)]

@@ -49,6 +49,10 @@ use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
 use crate::model::PausedBy;
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::model::AttemptResult;
+
 /// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;
 

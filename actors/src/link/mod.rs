@@ -63,7 +63,15 @@ use tokio::time::Instant;
 
 use self::instance::LinkInstance;
 use self::isolation::JetStreamHealth;
-use crate::model::LinkEvent;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::link::{
+    AgentCall as Call, AgentReply as Answer, BrokerCredentials as Credentials,
+    BrokerCredentialsError as CredentialsError,
+};
+#[doc(hidden)]
+pub use crate::model::LinkEvent;
 
 /// Added to the operation's own deadline when waiting for the actor.
 const MARGIN: Duration = Duration::from_secs(15);

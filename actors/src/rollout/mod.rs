@@ -66,6 +66,10 @@ use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::model::{CredentialsView, OwnCredential};
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::model::{CredentialView, RolloutView};
+
 /// What the rollout needs to know about this instance.
 pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.

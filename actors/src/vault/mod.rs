@@ -55,6 +55,12 @@ use zeroize::Zeroizing;
 use self::certificates::Signing;
 use self::store::Store;
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::vault::VaultSeverity as Severity;
+#[doc(hidden)]
+pub use quartermaster_runtime::tls::Unverified;
+
 /// How long callers wait for a response. Many times what a full queue needs.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
 

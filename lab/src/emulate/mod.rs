@@ -47,6 +47,10 @@ use serde::{Deserialize, Serialize};
 use self::connection::restart_without_roots;
 use crate::terminal::{complain, interrupted};
 
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::emulate::EmulatedHistory as ServerRecord;
+
 /// Without `--timeout`.
 const FOREVER: Duration = Duration::from_hours(24 * 366);
 

@@ -46,6 +46,11 @@ use crate::wire::plan::{Digest, Plan, Planned};
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::MissingReason;
 
+// Paths of earlier releases.
+mod old_paths;
+#[doc(hidden)]
+pub use old_paths::*;
+
 /// The shared parts of the client.
 struct Node {
     name: String,

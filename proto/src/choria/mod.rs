@@ -24,3 +24,9 @@ pub mod version;
 
 pub use envelope::Generation;
 pub use identity::{Identity, IdentityError};
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub mod generation {
+    pub use crate::choria::Generation;
+}

@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 use super::token::shown;
 
 /// Maximum length of a PEM text, in bytes.
-pub(crate) const MAX_PEM_TEXT: usize = 256 * 1024;
+pub const MAX_PEM_TEXT: usize = 256 * 1024;
 
 /// The label of every encrypted key, whatever its algorithm.
 const LABEL: &str = "RSA PRIVATE KEY";

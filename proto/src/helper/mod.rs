@@ -10,3 +10,7 @@ pub use needs::{
     judge_certificate, judge_reply, judge_reply_given,
 };
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::choria::chain::ServerClaimsOrder;

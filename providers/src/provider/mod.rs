@@ -21,20 +21,21 @@ mod timeouts;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use call::ProgressSink;
+pub use call::ProgressSink;
 pub use call::{CallError, CallOutcome, JsonAction, ProviderCall, ProviderReply, ProviderRequest};
 pub use confine::{MemorySize, ProviderConfine};
 pub use environment::{Inherit, ProviderEnv, check_variables};
 pub use events::{CallEnded, Load, LogLine, ProviderEvent, ProviderSink, TraceLine, TraceSink};
-pub(crate) use events::{ProcessId, ProviderSnapshot};
+pub use events::{ProcessId, ProviderSnapshot};
 pub use probe::{Probed, probe, probe_by_describe};
-pub use program::{ProgramDigest, Trust, command, digest, has_schema_digest, schema_digest};
+pub use program::{ProgramDigest, Trust, TrustError, command, digest, has_schema_digest, schema_digest};
 pub use restart::Restart;
 pub use session::{absolute_path, absolute_paths};
 pub use settings::{
-    AllowedPrograms, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat, ProviderSettings,
-    ProviderSource, SchemaProbe, StartMode, StrayStdout,
+    AllowedPrograms, DEFAULT_MAX_FRAME, HELPER_PROVIDER, HELPER_WINDOW, PinMode, PingMode, ProviderCompat,
+    ProviderSettings, ProviderSource, SchemaProbe, StartMode, StrayStdout,
 };
+pub use timeouts::Timeouts;
 
 use std::fmt;
 use std::path::Path;

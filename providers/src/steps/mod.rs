@@ -18,8 +18,9 @@ mod tests;
 pub use call::{Boxed, Providers, StepCall, StepPort};
 pub use config::{OnFailure, StepConfig, StepError, StepsConfig};
 pub use expression::{BinaryOperator, PartialValue, Scope, StepReference, StepTemplate};
-pub(crate) use ledger::UndoState;
-pub use ledger::{EntryState, Ledger, StepEntry, StepLog, UnresolvedReason, UnresolvedStep};
+pub use ledger::{
+    EntryState, Ledger, StepEntry, StepLog, UndoEntry, UndoState, Undos, UnresolvedReason, UnresolvedStep,
+};
 pub use record::LedgerRecord;
 pub use retry::StepRetry;
 pub use scope::{helper_secrets, mask, pruned};

@@ -14,7 +14,7 @@ mod tests;
 pub use account::{AccountError, SETPRIV, UnixAccount};
 pub use execute::{Execution, KILL_WAIT, RunEnding, RunError, RunLimits, execute, printable, read_some};
 pub use leader::{GroupLeader, Pipes};
-pub use orphans::{Orphans, RunMark};
+pub use orphans::{Orphans, OwnChild, RunMark};
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;

@@ -1,0 +1,25 @@
+//! The paths that earlier releases had for items that have moved or have another name.
+
+pub use quartermaster_providers::builtin;
+pub use quartermaster_runtime::{forced_endings, supervise, supervised, text};
+
+pub mod child {
+    pub use quartermaster_runtime::child::*;
+    pub use quartermaster_runtime::child::{GroupLeader as Leader, RunEnding as Ending};
+}
+
+pub mod provider {
+    pub use quartermaster_providers::provider::*;
+    pub use quartermaster_providers::provider::{
+        CallOutcome as Outcome, JsonAction as Relayed, LogLine as Said, ProgramDigest as Digest,
+        ProviderReply as Answer,
+    };
+}
+
+pub mod steps {
+    pub use quartermaster_providers::steps::*;
+    pub use quartermaster_providers::steps::{
+        StepEntry as Entry, StepsOutcome as Ended, UndoResult as Taken, UnresolvedReason as LeftWhy,
+        UnresolvedStep as Left,
+    };
+}

@@ -1,0 +1,16 @@
+//! The paths that earlier releases had for items that have moved or have another name.
+
+pub mod mesh {
+    pub use crate::bus::entries::{BucketEntry, read_entries};
+    pub use crate::error::MeshError;
+    pub use crate::operator::{
+        NewAssignment, OwnBroker, Published, Selection, Site, User, assign, assign_unchecked, bundle,
+        configuration, members, modules, needs, paths, prepare, publish_archive, register, registry_faults,
+        reports, set_config, unassign,
+    };
+    pub use crate::signer::SigningNkey;
+}
+
+pub mod near {
+    pub use quartermaster_runtime::suggest::{hint, near};
+}
