@@ -1,15 +1,34 @@
 //! Tests the two promises to users of a release: their programs keep working, and their stored data opens whole.
 #![cfg(test)]
 
+mod corpus;
 mod interface;
 mod journal;
+mod network;
 mod providers;
 mod records;
 mod runs;
+mod rust;
 mod scenarios;
 
+use quartermaster_testkit::repository;
+use regex::Regex;
+
+/// The version can't be raised before the last one is frozen. The two releases 0.1.0 are named by their commits.
 #[test]
-fn paths_of_earlier_examples_work() {
-    assert_eq!(quartermaster_proto::mesh::esc("web1.example.com"), "web1=2Eexample=2Ecom");
-    assert_eq!(quartermaster_proto::text::escape_bounded("a\nb", 10), "a\\nb");
+fn earlier_versions_are_frozen() {
+    let changelog = interface::read(&repository().join("CHANGELOG.md"));
+    let heading = Regex::new(r"(?m)^## (\d+\.\d+\.\d+)").unwrap();
+    let mut versions: Vec<_> = heading.captures_iter(&changelog).map(|found| found[1].to_owned()).collect();
+    assert!(versions.len() >= 2, "{versions:?}");
+    versions.retain(|version| version != "0.1.0" && version != env!("CARGO_PKG_VERSION"));
+
+    for version in versions {
+        for name in
+            [format!("interface/{version}"), format!("rust/{version}.txt"), format!("corpus/{version}")]
+        {
+            let path = repository().join("tests/upgrades").join(name);
+            assert!(path.exists(), "{} is missing; see \"Releases\" in CONTRIBUTING.md", path.display());
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! The run records of both releases are undone by `undo` and by `steps undo`.
+//! The run records of each release are undone by `undo` and by `steps undo`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use quartermaster_testkit::{require, samples};
 
 use crate::scenarios::site::{Ran, Site};
 
-const RELEASES: [&str; 2] = ["929d29f", "313d80b9"];
+const RELEASES: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
 const COMMANDS: [&[&str]; 2] = [&["undo"], &["steps", "undo"]];
 const RUNS: [&str; 3] = ["done", "halfway", "killed"];
 

@@ -4,3 +4,4 @@
 mod broker;
 mod machine;
 mod sample;
+mod team;

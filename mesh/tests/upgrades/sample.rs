@@ -11,7 +11,7 @@ use quartermaster_mesh::bus::Bus;
 use quartermaster_mesh::operator::Site;
 use quartermaster_mesh::wire::accounts::Account;
 use quartermaster_testkit::samples;
-use redb::{Database, ReadableTable as _, TableDefinition, WriteTransaction};
+use redb::{Database, ReadableTable as _, TableDefinition, TableHandle as _, WriteTransaction};
 use rustix::process::{getegid, geteuid};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -21,14 +21,16 @@ use crate::support::engine::eventually_blocking;
 
 pub const FIRST: &str = "929d29f";
 pub const SECOND: &str = "313d80b9";
-pub const RELEASES: [&str; 2] = [FIRST, SECOND];
+pub const THIRD: &str = "0152f7e9";
+pub const RELEASES: [&str; 3] = [FIRST, SECOND, THIRD];
 
 pub const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 pub const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
 pub const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
 const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
+const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster-mesh");
+pub const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster-mesh");
 /// Where the samples were made.
 const ORIGIN: &str = "/tmp/qm-sample/mesh";
 
@@ -39,6 +41,41 @@ impl Drop for Running {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+/// Changes the paths in an engine's ledger, and makes this user the owner of the files.
+pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> String) {
+    let owner = format!(r#""user":{},"group":{}"#, geteuid().as_raw(), getegid().as_raw());
+    let mut files = transaction.open_table(FILES).unwrap();
+    let rows = files.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+    let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), row.value().to_owned())).collect();
+    for (path, row) in rows {
+        files.insert(path.as_str(), row.replace(r#""user":0,"group":0"#, &owner).as_str()).unwrap();
+    }
+
+    let mut folders = transaction.open_table(FOLDERS).unwrap();
+    let rows = folders.extract_if(|_, ()| true).unwrap().map(|row| moved(row.unwrap().0.value()));
+    for path in rows.collect::<Vec<_>>() {
+        folders.insert(path.as_str(), ()).unwrap();
+    }
+
+    let mut owed = transaction.open_table(OWED).unwrap();
+    let rows = owed.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+    let rows = rows.map(|(key, count)| (key.value().0.to_owned(), moved(key.value().1), count.value()));
+    for (module, action, count) in rows.collect::<Vec<_>>() {
+        owed.insert((module.as_str(), action.as_str()), count).unwrap();
+    }
+
+    // Opening the table would add it to ledgers of earlier formats.
+    let has_old_values = transaction.list_tables().unwrap().any(|table| table.name() == TAKEN.name());
+    if has_old_values {
+        let mut taken = transaction.open_table(TAKEN).unwrap();
+        let rows = taken.extract_if(|_, _| true).unwrap().map(Result::unwrap);
+        let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), row.value().to_vec())).collect();
+        for (path, row) in rows {
+            taken.insert(path.as_str(), row.as_slice()).unwrap();
+        }
     }
 }
 
@@ -59,7 +96,7 @@ impl Sample {
         fs::rename(folder.path().join("mesh"), moved).unwrap();
         let sample = Self { release, broker: None, prefix, _folder: folder };
         fs::write(sample.at("commands/fail"), sample.moved(&sample.read("commands/fail"))).unwrap();
-        sample.edit("web1/engine/ledger", |transaction| sample.move_ledger(transaction));
+        sample.edit("web1/engine/ledger", |transaction| move_ledger(transaction, |text| sample.moved(text)));
         sample
     }
 
@@ -75,27 +112,6 @@ impl Sample {
     /// Puts the prefix in front of the sample's paths in a text.
     pub fn moved(&self, text: &str) -> String {
         text.replace(ORIGIN, &format!("{}{ORIGIN}", self.prefix))
-    }
-
-    fn move_ledger(&self, transaction: &WriteTransaction) {
-        let owner = format!(r#""user":{},"group":{}"#, geteuid().as_raw(), getegid().as_raw());
-        let mut files = transaction.open_table(FILES).unwrap();
-        let rows = files.extract_if(|_, _| true).unwrap().map(Result::unwrap);
-        let rows: Vec<_> =
-            rows.map(|(path, row)| (self.moved(path.value()), row.value().to_owned())).collect();
-        for (path, row) in rows {
-            files.insert(path.as_str(), row.replace(r#""user":0,"group":0"#, &owner).as_str()).unwrap();
-        }
-        let mut folders = transaction.open_table(FOLDERS).unwrap();
-        let rows = folders.extract_if(|_, ()| true).unwrap().map(|row| self.moved(row.unwrap().0.value()));
-        for path in rows.collect::<Vec<_>>() {
-            folders.insert(path.as_str(), ()).unwrap();
-        }
-        let mut owed = transaction.open_table(OWED).unwrap();
-        let (key, number) = owed.pop_first().unwrap().unwrap();
-        let (module, action, count) = (key.value().0.to_owned(), self.moved(key.value().1), number.value());
-        drop((key, number));
-        owed.insert((module.as_str(), action.as_str()), count).unwrap();
     }
 
     /// Changes one of the sample's databases.

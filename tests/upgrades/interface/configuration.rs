@@ -98,6 +98,14 @@ fn choria_keys_hold() {
     let config = active_configuration(&site, "", &file(&keys), "");
     known.extend(members(&config["choria_config"]).map(|(key, _)| key.clone()));
 
+    // This is a key of the broker's file, which `init` writes.
+    let password = "plugin.choria.network.provisioning.client_password";
+    let network = Site::new();
+    network.stdout("quartermaster init --broker localhost --names '*.example.net'");
+    if network.read("broker/broker.conf").contains(&format!("\n{password} = ")) {
+        known.insert(password.to_owned());
+    }
+
     assert!(!known.contains("plugin.nothing"));
     for key in known {
         facts.note("config-keys", format!("choria.cfg {key}"));

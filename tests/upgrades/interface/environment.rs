@@ -1,5 +1,7 @@
 //! Environment variables. One counts if the help names it, if setting it has its effect, or if a provider gets it.
 
+use std::process::Command;
+
 use super::commands::note_help;
 use super::configuration::active_configuration;
 use super::facts::{Facts, Part};
@@ -64,6 +66,11 @@ fn read_by_commands(site: &Site) -> Vec<(&'static str, bool)> {
             names(&format!("QM_MESH_SERVERS={closed} quartermaster-mesh show"), &closed.to_string()),
         ),
         (
+            "QM_OLD_COMMAND",
+            names("QM_OLD_COMMAND=1 quartermaster-mesh node status --state-dir none", "`quartermaster node`")
+                && !names("quartermaster-mesh node status --state-dir none", "`quartermaster node`"),
+        ),
+        (
             "QM_VAR_",
             site.succeeds("QM_VAR_needed=x quartermaster plan s.hcl")
                 && !site.succeeds("quartermaster plan s.hcl"),
@@ -89,6 +96,21 @@ fn read_by_instance(site: &Site) -> Vec<(&'static str, bool)> {
     ]
 }
 
+/// The variable with which the test kit makes tests larger.
+fn read_by_tests() -> Vec<(&'static str, bool)> {
+    let mut child = Command::new(std::env::current_exe().unwrap());
+    child.args(["--ignored", "--nocapture", "process_that_prints_its_size"]).env("QM_LONG", "1");
+    let output = child.output().unwrap();
+
+    vec![("QM_LONG", String::from_utf8_lossy(&output.stdout).contains("size: long"))]
+}
+
+#[test]
+#[ignore = "child process"]
+fn process_that_prints_its_size() {
+    println!("size: {}", quartermaster_testkit::sized("short", "long"));
+}
+
 #[test]
 fn variables_hold() {
     let (site, mut facts) = (Site::new(), Facts::of(Part::Environment));
@@ -96,7 +118,8 @@ fn variables_hold() {
     for program in ["quartermaster", "quartermaster-mesh", "quartermaster-lab"] {
         note_help(&site, &mut facts, program);
     }
-    for (variable, has_effect) in [read_by_commands(&site), read_by_instance(&site)].concat() {
+    for (variable, has_effect) in [read_by_commands(&site), read_by_instance(&site), read_by_tests()].concat()
+    {
         if has_effect {
             facts.note("environment", variable);
         }

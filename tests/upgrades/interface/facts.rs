@@ -182,7 +182,8 @@ pub fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn version() -> String {
+/// The version of the programs that are tested.
+pub fn version() -> String {
     Site::new().stdout("quartermaster --version").split_whitespace().last().unwrap().to_owned()
 }
 
@@ -229,11 +230,4 @@ fn comparison_reports_losses_and_unused_exceptions() {
 #[should_panic(expected = "have no reason")]
 fn exception_needs_a_reason() {
     exceptions("# Reason.\n1/routes: a\n\n1/routes: b");
-}
-
-#[test]
-fn current_version_has_lists() {
-    let version = version();
-    let is_written = std::env::var_os("UPDATE_INTERFACE").is_some() || lists().join(&version).is_dir();
-    assert!(is_written, "there are no lists for {version}; run these tests with UPDATE_INTERFACE=1");
 }

@@ -20,3 +20,7 @@ mod network;
 mod packaged;
 mod site;
 mod tools;
+
+pub use facts::{read, version};
+pub use json::{items, members};
+pub use site::{Site, poll};

@@ -66,7 +66,11 @@ pub struct Site {
 
 impl Site {
     pub fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap(), started: RefCell::default(), broker: Port::reserve() }
+        Self::in_folder(tempfile::tempdir().unwrap())
+    }
+
+    pub fn in_folder(folder: TempDir) -> Self {
+        Self { folder, started: RefCell::default(), broker: Port::reserve() }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -138,9 +142,21 @@ impl Site {
 
     /// Starts a program that runs as long as the site exists.
     pub fn start(&self, line: &str) {
+        self.spawn(&mut self.command(line));
+    }
+
+    /// Like [`Self::start`], for a command that was changed.
+    pub fn spawn(&self, command: &mut Command) {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
-        let child = self.command(line).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+        let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         self.started.borrow_mut().push(child);
+    }
+
+    /// Kills the program that was started last.
+    pub fn kill_last(&self) {
+        let mut child = self.started.borrow_mut().pop().unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
     }
 
     /// Waits for a condition, and fails with the log of the started programs.

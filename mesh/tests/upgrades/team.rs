@@ -1,0 +1,192 @@
+//! The stored mesh with its own broker. It opens without `init`.
+
+use std::fs::{self, File};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::wait::eventually_blocking;
+use quartermaster_testkit::{require, samples};
+use redb::Database;
+use rustix::process::geteuid;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::sample::{PROGRAM, Running, THIRD, move_ledger};
+
+const MEMBERS: [&str; 3] = ["web1", "web2", "web3"];
+
+struct Team {
+    programs: Vec<Running>,
+    server: String,
+    root: PathBuf,
+    _folder: TempDir,
+}
+
+impl Team {
+    /// Moves the sample to a new folder and a free port, and starts its broker.
+    fn open() -> Self {
+        let folder = samples::unpack(THIRD, "team");
+        let root = fs::canonicalize(&folder).unwrap().join("team");
+        let server = format!("127.0.0.1:{}", free_port());
+        let mut team = Self { programs: Vec::new(), server, root, _folder: folder };
+
+        for file in ["keys/nats.conf", "keys/site.json", "keys/service.json", "serve/service.json"] {
+            fs::write(team.root.join(file), team.moved(&team.read(file))).unwrap();
+        }
+        for machine in MEMBERS {
+            let ledger = Database::open(team.root.join(format!("machines/{machine}/engine/ledger"))).unwrap();
+            let transaction = ledger.begin_write().unwrap();
+            move_ledger(&transaction, |text| team.moved(text));
+            transaction.commit().unwrap();
+        }
+
+        // The signature of an invitation doesn't cover the broker's address.
+        let invitation = URL_SAFE_NO_PAD.decode(team.read("invitation-web5").trim()).unwrap();
+        let invitation = team.moved(&String::from_utf8(invitation).unwrap());
+        fs::write(team.root.join("invitation-web5"), URL_SAFE_NO_PAD.encode(invitation)).unwrap();
+
+        let mut broker = Command::new(require::nats_server());
+        broker.arg("-c").arg(team.root.join("keys/nats.conf")).stderr(Stdio::null());
+        team.programs.push(Running(broker.spawn().unwrap()));
+        eventually_blocking("the broker listens", || TcpStream::connect(&team.server).is_ok());
+        team
+    }
+
+    fn moved(&self, text: &str) -> String {
+        text.replace("/tmp/qm-sample/team", self.root.to_str().unwrap())
+            .replace("127.0.0.1:4222", &self.server)
+    }
+
+    /// The content of a file; empty if it doesn't exist.
+    fn read(&self, path: &str) -> String {
+        fs::read_to_string(self.root.join(path)).unwrap_or_default()
+    }
+
+    fn file(&self, machine: &str, name: &str) -> String {
+        self.read(&format!("machines/{machine}/root/etc/{name}"))
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(PROGRAM);
+        command.args(line.split(' ')).current_dir(&self.root).stdin(Stdio::null());
+        command.env_clear().env("QM_MESH_SITE", "keys");
+        command
+    }
+
+    fn output(&self, line: &str) -> Vec<u8> {
+        let output = self.command(line).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        output.stdout
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_slice(&self.output(&format!("{line} --json"))).unwrap()
+    }
+
+    fn start(&mut self, line: &str) {
+        self.programs.push(Running(self.command(line).spawn().unwrap()));
+    }
+
+    /// In another folder it counts as another vault, so it stands by until the stored lease has expired. It may
+    /// answer before it has seen that lease.
+    fn start_vault(&mut self) {
+        let log = File::create(self.root.join("vault.log")).unwrap();
+        self.programs.push(Running(self.command("vault").stderr(log).spawn().unwrap()));
+
+        eventually_blocking("the vault takes over", || self.read("vault.log").contains("has taken over"));
+        eventually_blocking("the vault responds", || {
+            self.command("vault list").output().unwrap().status.success()
+        });
+    }
+
+    fn boot(&mut self, machine: &str) {
+        let folder = format!("machines/{machine}");
+        let settings = self.read(&format!("{folder}/mesh.env"));
+        let pin = settings.lines().find_map(|line| line.strip_prefix("PIN=")).unwrap();
+        let common = format!("--node {machine} --socket {machine}.sock --server {} --pin {pin}", self.server);
+
+        let files = self.root.join(&folder).join("root");
+        fs::create_dir_all(&files).unwrap();
+        let mut engine = self
+            .command(&format!("engine {common} --state-dir {folder}/engine --creds {folder}/engine.creds"));
+        engine.arg("--root").arg(&files).arg("--prefix").arg(&files);
+        engine.arg("--client").arg(geteuid().as_raw().to_string());
+        self.programs.push(Running(engine.spawn().unwrap()));
+
+        self.start(&format!(
+            "node {common} --allow-root --state-dir {folder}/client --creds {folder}/provisioner-broker"
+        ));
+    }
+
+    /// Compares these members of each row with what the release printed.
+    fn assert_as_seen(&self, command: &str, members: &[&str]) {
+        let rows = |output: Value| -> Vec<Vec<Value>> {
+            let rows = output.as_array().cloned().unwrap_or_else(|| vec![output]);
+            rows.iter()
+                .map(|row| members.iter().map(|name| row.get(name).unwrap().clone()).collect())
+                .collect()
+        };
+
+        let seen = self.read(&format!("seen/{}.json", command.replace(' ', "-")));
+        assert_eq!(rows(self.json(command)), rows(serde_json::from_str(&seen).unwrap()), "{command}");
+    }
+
+    fn wait_for_title(&self, machine: &str, title: &str) {
+        let expected = format!("{title} test-key welcome\nserver a.example.net\nserver b.example.net\n");
+        eventually_blocking(&format!("{machine} has the title {title}"), || {
+            self.file(machine, "app.conf") == expected
+        });
+    }
+}
+
+#[test]
+fn declaration_members_and_secrets_are_kept() {
+    let mut team = Team::open();
+    team.assert_as_seen("group list", &["group", "priority", "machines", "modules"]);
+    team.assert_as_seen("machine list", &["node", "state", "groups", "key", "ephemeral"]);
+    team.assert_as_seen("config list", &["target", "module", "key", "value"]);
+    team.assert_as_seen("rollout status", &["id", "module", "state", "max_parallel", "failures"]);
+
+    team.start_vault();
+    team.assert_as_seen("vault list", &["name", "version"]);
+    team.assert_as_seen("vault keys", &["account", "key"]);
+    for folder in ["site", "seen/export"] {
+        assert_eq!(team.json(&format!("diff {folder} --prune"))["changes"], json!([]), "{folder}");
+    }
+}
+
+#[test]
+fn machines_rollout_and_invitation_continue() {
+    let mut team = Team::open();
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_vault();
+
+    for machine in MEMBERS {
+        fs::remove_file(team.root.join(format!("machines/{machine}/root/etc/app.conf"))).unwrap();
+        team.boot(machine);
+    }
+    for (machine, title) in MEMBERS.into_iter().zip(["own", "second", "first"]) {
+        team.wait_for_title(machine, title);
+    }
+
+    team.output("rollout resume app");
+    team.wait_for_title("web3", "second");
+
+    let mut join = team.command("join --dir machines/web5 --timeout 1m");
+    let joined = join.stdin(File::open(team.root.join("invitation-web5")).unwrap()).output().unwrap();
+    assert!(joined.status.success(), "{joined:?}");
+    team.boot("web5");
+    team.wait_for_title("web5", "second");
+    assert_eq!(team.json("machine list")[3]["state"], "removed");
+
+    assert!(team.file("web1", "my.cnf").contains("test#password"));
+    team.output("unassign web1 db");
+    for name in ["my.cnf", "db.yaml"] {
+        let before = team.read(&format!("seen/etc-before/{name}"));
+        eventually_blocking("the old values return", || team.file("web1", name) == before);
+    }
+}

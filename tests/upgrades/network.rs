@@ -1,0 +1,91 @@
+//! The folder that `init` of 0152f7e9 made, with the journal of an instance that provisioned real Choria servers.
+
+use std::sync::Arc;
+
+use quartermaster_actors::admission::{AdmissionSettings, Admissions};
+use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
+use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::HostState;
+use quartermaster_actors::rollout::Rollout;
+use quartermaster_kit::time::WallClock;
+use quartermaster_proto::choria::Identity;
+use quartermaster_testkit::samples;
+use serde_json::{Value, json};
+
+use crate::corpus::differences;
+use crate::interface::Site;
+
+/// About when the instance was killed, in seconds since 1970.
+const KILLED_AT: i64 = 1_798_493_350;
+
+fn sample() -> Site {
+    Site::in_folder(samples::unpack("0152f7e9", "network"))
+}
+
+fn seen(site: &Site, name: &str) -> Value {
+    let mut output: Value = serde_json::from_str(&site.read(&format!("network/seen/{name}.json"))).unwrap();
+    output["answers"][0].take()
+}
+
+#[track_caller]
+fn assert_kept(what: &str, seen: &Value, found: &Value) {
+    assert_eq!(differences(what, seen, found), [""; 0]);
+}
+
+#[test]
+fn journal_opens_whole() {
+    let site = sample();
+    let state = site.path("network/provisioner/state");
+    let (journal, _) = JournalHandle::open(&state, HistoryLimits::STANDARD, KILLED_AT * 1000).unwrap();
+
+    let recorder = Recorder::new("test").unwrap();
+    let records = Rollout::for_tests(&journal, &recorder);
+    let clock = Arc::new(|| WallClock::from_seconds(KILLED_AT));
+    let admissions = Admissions::new(AdmissionSettings::default(), None, journal.clone(), recorder, clock);
+
+    assert_kept("invitations", &seen(&site, "invitations")["invitations"], &json!(admissions.invitations()));
+    for member in ["known", "next_expiry"] {
+        let expected = &seen(&site, "status")["rollout"]["credentials"][member];
+        assert!(expected.is_number(), "{member}");
+        assert_kept(member, expected, &json!(records.view())["credentials"][member]);
+    }
+
+    for name in ["web1", "web2", "db1", "db2"] {
+        let host = Identity::parse(&format!("{name}.example.net")).unwrap();
+        let shown = seen(&site, &format!("host-{name}"));
+        let is_serving = records.state(&host) == Some(HostState::Serving);
+        assert_eq!(is_serving, shown["now"]["state"] == "serving", "{name}");
+
+        let binding = admissions.binding(&host);
+        assert_eq!(json!(binding.key), shown["now"]["machine"]["key"], "{name}");
+        assert_eq!(json!(binding.labels), shown["now"]["machine"]["labels"], "{name}");
+        assert_kept(name, &shown["details"], &json!(journal.details(&host)));
+        assert_kept(name, &shown["history"], &json!(journal.history(&host)));
+    }
+}
+
+#[test]
+fn folder_gives_servers_the_same_files() {
+    let site = sample();
+    for file in ["network/provisioner/provisioner.yaml", "network/provisioner/choria.cfg"] {
+        site.write(file, &site.read(file).replace("/tmp/qm-sample", "$T"));
+    }
+    let config = "--config network/provisioner/provisioner.yaml";
+    site.stdout(&format!("quartermaster check {config}"));
+
+    let report =
+        site.json(&format!("quartermaster helper test {config} --identity web1.example.net --show-secrets"));
+    let reply = &report["stdout"];
+    let server = "network/servers/web1.example.net";
+    for policy in ["default.policy", "choria_provision.policy"] {
+        assert_eq!(reply["action_policies"][policy], site.read(&format!("{server}/policies/{policy}")));
+    }
+
+    let written = site
+        .read(&format!("{server}/server.cfg"))
+        .replace(&format!("/tmp/qm-sample/{server}"), "/etc/choria");
+    let settings =
+        written.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
+    let settings: Value = settings.map(|(key, value)| (key.trim(), value.trim())).collect();
+    assert_eq!(reply["configuration"], settings);
+}
