@@ -1,4 +1,4 @@
-//! Tests a cluster during its upgrade, with the real program of the last release beside today's.
+//! Tests a cluster during its upgrade, with the real program of an earlier release beside today's.
 
 use std::process::Command;
 use std::time::Duration;
@@ -14,15 +14,18 @@ use crate::cluster::site::{Member, members};
 use crate::support::site::Site;
 use crate::support::{eventually, eventually_within};
 
-/// Two instances that share the work. The one at position `old` runs the last release. The first one renews.
-async fn mixed(old: usize, yaml: &str) -> (Vec<Member>, Site, TempDir) {
-    let release =
-        require::success("313d80b9", Command::new(repository().join("tools/get-release")).arg("313d80b9"));
+/// The releases that can share a cluster with this version.
+const RELEASES: [&str; 2] = ["313d80b9", "0152f7e9"];
+
+/// Two instances that share the work. The one at position `old` runs the release. The first one renews.
+async fn mixed(release: &str, old: usize, yaml: &str) -> (Vec<Member>, Site, TempDir) {
+    let program =
+        require::success(release, Command::new(repository().join("tools/get-release")).arg(release));
     let (site, dir) = site();
     set_broker(&site, &format!("[ -e {} ] && {DEAD_BROKER}", site.path("bad").display()));
     let shared = "cluster: {mode: shared, ttl: 6s}\nstate_dir: OWN.state\nretry: {first: 1s, cap: 2s}";
     let mut members = members(&site, &dir, 2, &format!("{shared}\n{FLEET_LOGIN}\n{yaml}"));
-    members[old].start_program(&release, ":");
+    members[old].start_program(&program, ":");
     members[1 - old].start();
     wait_until_sharing(&mut members).await;
     (members, site, dir)
@@ -43,9 +46,9 @@ fn knows_dates(member: &mut Member, fleet: &Fleet) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "long"]
 async fn old_and_new_instance_provision_and_renew() {
-    for old in [0, 1] {
+    for (release, old) in RELEASES.into_iter().flat_map(|release| [(release, 0), (release, 1)]) {
         let renewal = "server_jwt_validity: 20m\nrenewal: {enabled: true, between: [2%, 3%], rate: 600}";
-        let (mut members, site, _dir) = mixed(old, renewal).await;
+        let (mut members, site, _dir) = mixed(release, old, renewal).await;
         let fleet =
             site.servers("web", 40, |settings| settings.restart_delay = Some(Duration::from_secs(1))).await;
         let stats = fleet.wait_until_all_provisioned(FLEET_PATIENCE).await;
@@ -77,7 +80,13 @@ async fn old_and_new_instance_provision_and_renew() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 #[ignore = "long"]
 async fn old_and_new_instance_share_limit_and_pause() {
-    let (mut members, site, _dir) = mixed(0, "staging: {confirm_within: 4s}").await;
+    for release in RELEASES {
+        share_limit_and_pause(release).await;
+    }
+}
+
+async fn share_limit_and_pause(release: &str) {
+    let (mut members, site, _dir) = mixed(release, 0, "staging: {confirm_within: 4s}").await;
     std::fs::write(site.path("bad"), "").unwrap();
     let fleet = site.servers("web", 40, |_| ()).await;
     for member in &members {
