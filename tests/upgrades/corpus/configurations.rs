@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{Case, Corpus, portable};
+use super::{Case, Corpus, PROVISIONER, portable};
 use crate::interface::{Site, items};
 
 #[test]
@@ -31,7 +31,7 @@ fn settings(site: &Site, case: &Case) -> Value {
         return json!({"refused": errors.map(|fault| fault["key"].as_str()).collect::<BTreeSet<_>>()});
     }
 
-    site.start(&format!("quartermaster run {files}"));
+    site.start(&format!("{PROVISIONER} run {files}"));
     let mut reply = Value::Null;
     site.wait(&format!("the instance of {name} answers"), || {
         let output = site.run(&format!("quartermaster config --json --server nats://{}", site.broker));

@@ -20,6 +20,9 @@ use serde_json::{Value, json};
 use self::cases::Case;
 use crate::interface::{Site, members, read, version};
 
+/// Without the variable, the name of an instance in a plain network depends on the user who runs the tests.
+const PROVISIONER: &str = "MCOLLECTIVE_CERTNAME=provisioner.example.net quartermaster";
+
 /// The cases of one kind and one release.
 struct Corpus {
     cases: Vec<Case>,

@@ -6,7 +6,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Case, Corpus, portable};
+use super::{Case, Corpus, PROVISIONER, portable};
 use crate::interface::{Site, items, members};
 
 #[test]
@@ -38,7 +38,7 @@ fn decisions(site: &Site, case: &Case) -> Value {
         site.write("input.json", &input(name, &serde_json::from_str(facts).unwrap()).to_string());
 
         let output =
-            site.run(&format!("quartermaster helper test {files} --server input.json --show-secrets --json"));
+            site.run(&format!("{PROVISIONER} helper test {files} --server input.json --show-secrets --json"));
         results[name] = if output.status.success() {
             decision(&serde_json::from_slice(&output.stdout).unwrap())
         } else {

@@ -32,6 +32,7 @@ BREAKS = [
     ("pub use store::State;", ""),
     ("pub use store::State;", "pub enum State {}"),
     ("pub use store::State;", "pub use store::*; use store::State;"),
+    ("pub mod store {", "pub use other::store; mod other { pub fn store() {} use super::inner as store; } mod inner {"),
     ("pub size", "pub(crate) size"),
     ("size: usize", "size: u32"),
     ("Key(pub u8)", "Key(u8)"),

@@ -88,7 +88,7 @@ class Workspace:
             # A private name also hides what a public glob imports.
             is_hidden = only_public and not is_public
             if isinstance(target, list):
-                target = self.resolve(module, target, namespace, seen)
+                target = self.resolve(module, target, namespace, seen, only_public=only_public and is_public)
             if isinstance(target, str):
                 foreign = foreign if is_hidden else target
             elif target and NAMESPACES[target.kind] == namespace:
@@ -106,8 +106,8 @@ class Workspace:
         paths = [path for is_public, path in module.globs if is_public or not only_public]
         return [other for path in paths if isinstance(other := self.resolve(module, path, "type", seen), Item)]
 
-    def resolve(self, module, path, namespace="type", seen=()):
-        """Like `lookup`, for a path."""
+    def resolve(self, module, path, namespace="type", seen=(), only_public=False):
+        """Like `lookup`, for a path. `only_public` applies to its last name."""
         *front, name = path
         if front:
             module = self.resolve(module, front, "type", seen)
@@ -119,7 +119,7 @@ class Workspace:
             special |= self.libraries
         if name in special:
             return special[name] if namespace == "type" else None
-        return self.lookup(module, name, namespace, seen=seen) or (None if front else name)
+        return self.lookup(module, name, namespace, only_public, seen) or (None if front else name)
 
     def exports(self, module):
         """Yields name, namespace and target of everything that other packages can name in a module."""
