@@ -239,9 +239,10 @@ fn send_to_other_network(kind: Kind) {
         yaml.replace(&signer_of(&first), &signer_of(&production)) + "strict: true\nhelper_timeout: 1m\n"
     });
     first.start_server(NAME);
-    let _provisioner = Provisioner::start_with(&first, "strict.yaml");
+    let mut provisioner = Provisioner::start_with(&first, "strict.yaml");
 
     production.tap().startup(NAME, "server", 1);
+    provisioner.says(&[NAME, "this may be why"]);
     assert_eq!(objections(&first, "strict.yaml", NAME), Vec::<Value>::new());
 }
 

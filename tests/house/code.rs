@@ -29,9 +29,9 @@ fn skipped(text: &str) -> Vec<Range<usize>> {
     let bytes = text.as_bytes();
     let mut at = 0;
 
-    while at < bytes.len() {
+    while let Some(rest) = bytes.get(at..) {
         let may_begin_here =
-            matches!(bytes[at..], [b'/' | b'"' | b'\'', ..] | [b'r', b'#' | b'"', ..] | [b'b', b'r', ..]);
+            matches!(rest, [b'/' | b'"' | b'\'', ..] | [b'r', b'#' | b'"', ..] | [b'b', b'r', ..]);
         if !may_begin_here {
             at += 1;
             continue;

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{
-    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given,
+    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply, judge_reply_given,
 };
 
 use crate::model::CycleError;
@@ -44,6 +44,14 @@ impl ReplyCheck {
         let joins_network = self.network.is_destination_of(reply);
         let certain = ServerCertainties { joins_network, provisions_by_default };
         let problem = judge_reply_given(reply, server, &network, certain, now).errors.into_iter().next();
+
+        // The brokers may be ours under another name. If the server then stays away, the log has the cause.
+        if problem.is_none()
+            && certain != ServerCertainties::ALL
+            && let Some(doubt) = judge_reply(reply, server, &network, now).errors.first()
+        {
+            tracing::info!(host = %server.identity, "if it does not come into service, this may be why: {doubt}");
+        }
 
         let mut unfit = self.unfit.lock().unwrap_or_else(PoisonError::into_inner);
         match problem {
