@@ -25,6 +25,11 @@ fn only_harmful_line_breaks_go() {
 }
 
 #[test]
+fn lone_newline_is_no_empty_password() {
+    assert!(fill_secret("json", r#"{"pw": "${secret:v}"}"#, b"\n").is_err());
+}
+
+#[test]
 fn many_secrets_lose_their_line_breaks() {
     let text = fill_secret("lines", &"pw ${secret:v};\n".repeat(40), b"abc\n");
     assert_eq!(text, Ok("pw abc;\n".repeat(40).into_bytes()));

@@ -53,6 +53,11 @@ impl Filling<'_> {
         }
         let Some(line) = chomped(value.written.as_bytes()) else { return false };
 
+        // This is what `echo "$UNSET"` writes, and nobody wants an empty password by accident.
+        if line.is_empty() && *kind == Kind::Secret {
+            return false;
+        }
+
         let line = Value::bytes(line.to_vec().into());
         *value = Inserted { meant: line.clone(), written: line, ..Inserted::default() };
         true

@@ -1,5 +1,7 @@
 //! Signs of how a file of plain `ini` is meant, where its syntax allows several readings.
 
+use std::collections::BTreeSet;
+
 use crate::managed::node::TextNode;
 use crate::managed::text::{BLANKS, Spans as _};
 use crate::wire::plan::Format;
@@ -129,8 +131,25 @@ pub(super) fn is_split(section: &TextNode) -> bool {
         && section.members().iter().all(|key| key.children().len() == 1)
 }
 
-/// Whether each key that the fragment has in this section is in just one of the section's parts.
-pub(super) fn has_each_key_once(section: &TextNode, fragment: &TextNode) -> bool {
-    let mut wanted = fragment.member(&section.id).into_iter().flat_map(TextNode::members);
-    wanted.all(|key| section.member(&key.id).is_some_and(|found| found.children().len() == 1))
+/// Whether the keys that the fragment has in this section are all in the same one of its parts, and in no other.
+pub(super) fn has_keys_in_one_part(section: &TextNode, fragment: &TextNode) -> bool {
+    let part_of = |key: &TextNode| {
+        let [only] = section.member(&key.id)?.children() else { return None };
+        section.pieces.iter().rposition(|part| part.start <= only.key.start)
+    };
+
+    let wanted = fragment.member(&section.id).into_iter().flat_map(TextNode::members);
+    let parts: Option<BTreeSet<usize>> = wanted.map(part_of).collect();
+    parts.is_some_and(|parts| parts.len() <= 1)
+}
+
+/// Whether the text begins with a lookup table or a socket of Postfix, such as `hash:/etc/aliases`.
+pub(super) fn is_postfix_table(text: &str) -> bool {
+    const TYPES: &str = "btree cdb cidr dbm environ fail hash inet inline ldap lmdb memcache mongodb mysql nis nisplus \
+                         pcre pgsql pipemap proxy randmap regexp sdbm socketmap sqlite static tcp texthash unionmap unix";
+
+    TYPES
+        .split(' ')
+        .filter_map(|kind| text.strip_prefix(kind)?.strip_prefix(':'))
+        .any(|name| !name.starts_with(BLANKS))
 }

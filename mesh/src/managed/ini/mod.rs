@@ -225,7 +225,7 @@ fn check_repeated_sections(format: Format, target: &str, fragment: &str) -> Resu
     {
         let root = read(whose, text);
         let is_clear = |section: &TextNode| {
-            let has_keys = whose == MergeInput::Target && hints::has_each_key_once(section, &wanted);
+            let has_keys = whose == MergeInput::Target && hints::has_keys_in_one_part(section, &wanted);
             format == Format::Ini && (has_keys || hints::is_split(section))
         };
         let mut unclear =

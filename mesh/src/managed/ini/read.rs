@@ -259,8 +259,8 @@ impl IniReader<'_> {
         let key = at..at + name.len();
 
         // A line such as `hash:/etc/aliases` is more likely to continue the value above.
-        let is_table = text.after(key.end).strip_prefix(':').is_some_and(|rest| !rest.starts_with(BLANKS));
-        if self.is_guess && is_deeper && is_table {
+        let is_address = text.after(key.end).starts_with("://");
+        if self.is_guess && is_deeper && (is_address || super::hints::is_postfix_table(text.after(at))) {
             return Err(self.source.refuse(NO_KEY, at));
         }
 

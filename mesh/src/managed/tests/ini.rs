@@ -102,6 +102,7 @@ fn plain_ini_edits_other_dialects() {
         ("maps = hash:/a,\n  hash:/b\nhost = x\n", "maps = new", "hash:/a,\n  hash:/b"),
         ("# Samba\n[global]\nworkgroup = old\n   log file = x\n", "[global]\nworkgroup = new", "old"),
         ("# Samba\n[global]\nworkgroup = x\n   log file = old\n", "[global]\nlog file = new", "old"),
+        ("app.name = old\n  app.port:8080\n", "app.name = new", "old"),
         ("top = 1\n[a]\nk = old\n[[b]]\nk = 1\n", "[a]\nk = new", "old"),
         ("top=1\n[a]\nk=1\n[a][b]\nk=old\n", "[a][b]\nk=new", "old"),
         ("[a]\nk = old\n[b] // other\nk = 1\n", "[a]\nk = new", "old"),
@@ -121,6 +122,12 @@ fn sections_that_stand_for_several_things_are_refused() {
     check_damaged(Format::Ini, "", routes, "the new content has a managed section twice");
     check(Format::Systemd, routes, "[Link]\nMTU=3\n", &format!("{routes}\n[Link]\nMTU=3\n"));
     check_damaged(Format::Php, "[PHP]\nmemory_limit = 1\n", "memory_limit = 2\n", "another section (line 2)");
+}
+
+#[test]
+fn one_section_is_not_spread_over_peers() {
+    let peers = "[Peer]\nKey = a\nShared = old\n[Peer]\nKey = b\nEndpoint = old\n";
+    check_damaged(Format::Ini, peers, "[Peer]\nShared = new\nEndpoint = new\n", "a managed section twice");
 }
 
 #[test]
