@@ -1,6 +1,7 @@
 //! Files with keys and other private data.
 
 use std::{
+    fs,
     io::{self, Write as _},
     path::Path,
 };
@@ -20,6 +21,15 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(path).map(drop).map_err(|error| error.error)
+}
+
+/// Writes a file of the user. One that exists keeps its mode, and also its content if the disk is full.
+pub(crate) fn write_keeping_mode(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let Ok(existing) = fs::canonicalize(path) else { return fs::write(path, bytes) };
+    let permissions = fs::metadata(&existing)?.permissions();
+
+    replace(&existing, bytes)?;
+    fs::set_permissions(&existing, permissions)
 }
 
 /// Returns true if only the owner can access a key file with these permission bits, or if it is a systemd credential of this

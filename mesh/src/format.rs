@@ -63,10 +63,19 @@ pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, remed
     }
     check_file_up_to(known, file, MEMBER).map_err(io::Error::other)?;
 
-    let text = fs::read(file)?;
+    let text = read_store(file)?;
     serde_json::from_slice::<T>(&text).map(drop).map_err(|error| {
         let message = format!("line {} of {} is damaged: {remedy}", error.line(), file.display());
         io::Error::new(io::ErrorKind::InvalidData, message)
+    })
+}
+
+/// Reads a file of a store. A command that was run with `sudo` may have left it to root.
+pub(crate) fn read_store(file: &Path) -> io::Result<Vec<u8>> {
+    fs::read(file).map_err(|error| {
+        let message =
+            format!("{}: {error}; check that it belongs to the owner of its folder", file.display());
+        io::Error::new(error.kind(), message)
     })
 }
 

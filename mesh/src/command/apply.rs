@@ -389,7 +389,7 @@ pub(super) async fn export(
     files.insert(MemberRoll::FILE.into(), operator.export_members(&earlier).await?);
     for (path, content) in files.iter().map(|(path, content)| (dir.join(path), content)) {
         let written = std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))
-            .and_then(|()| std::fs::write(&path, content));
+            .and_then(|()| crate::files::write_keeping_mode(&path, content));
         written.map_err(MeshError::write(&path))?;
     }
     out.text(&format!("wrote {} into {}\n", counted(files.len(), "file"), dir.display()));

@@ -99,7 +99,9 @@ fn remember(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<bool, 
         || args.replace_controller_key
         || args.retire_controller_key
     {
-        return Err(MeshError::NoOwnBroker);
+        return Err(MeshError::refused(
+            "these options need a mesh with its own broker: for a new mesh, add --broker HOST:PORT",
+        ));
     } else {
         settings.servers = site_args.servers.clone().or(settings.servers);
     }

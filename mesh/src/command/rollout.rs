@@ -75,7 +75,13 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
         // The service may not have noticed a secret that was just set. It retries if this fails.
         let _ = start_staged_secrets(&operator.connections, store).await;
     } else if has_service {
-        let _ = tokio::time::timeout(NOTICE_TIMEOUT, wait_until_noticed(&operator, None)).await;
+        let noticed = tokio::time::timeout(NOTICE_TIMEOUT, wait_until_noticed(&operator, None)).await;
+        if noticed.is_err() {
+            tracing::warn!(
+                component = "mesh",
+                "`serve` or the vault is slow to respond, so the rollout of a new secret may be missing here"
+            );
+        }
     }
     match command {
         Status { module: Some(module), id, watch, json } => {

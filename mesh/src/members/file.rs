@@ -78,8 +78,10 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
             continue;
         }
 
-        // The first line is never appended.
-        let is_interrupted = writer == Writer::Service && number > 1 && !line.ends_with('\n');
+        // The first line is never appended. A power cut can leave zeros, but only after the last revocation,
+        // because each of those is synced.
+        let is_incomplete = !line.ends_with('\n') || line.contains('\0');
+        let is_interrupted = writer == Writer::Service && number > 1 && is_incomplete;
         if !is_interrupted {
             let why = if error.is_data() { "it is not a known record" } else { "it is not valid JSON" };
             return Err(writer.unreadable(number, why));
@@ -88,7 +90,7 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
             component = "mesh",
             file = %path.display(),
             line = number,
-            "the last line was not written completely; its record is read from the broker again"
+            "a line was not written completely; its record is read from the broker again"
         );
     }
     Ok(records)

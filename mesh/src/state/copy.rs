@@ -67,7 +67,7 @@ impl StateCopy {
         for entry in fs::read_dir(self.dir.join(PROGRESS)).into_iter().flatten() {
             let entry = entry?;
             let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
-            if !is_temporary && unpack::<Progress>(&fs::read(entry.path())?, PROGRESS).is_err() {
+            if !is_temporary && unpack::<Progress>(&format::read_store(&entry.path())?, PROGRESS).is_err() {
                 let message = format!("{} is damaged: {REMEDY}", entry.path().display());
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }

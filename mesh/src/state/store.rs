@@ -204,7 +204,7 @@ impl StateStore {
         if age_of(known.as_ref()) > age_of(found.as_ref().ok().and_then(Option::as_ref))
             && let Some((head, declaration)) = known
         {
-            let kept = self.complete(head, declaration, revision, &latest).await?;
+            let mut kept = self.complete(head, declaration, revision, &latest).await?;
             if self.copy.is_read_only() {
                 let has_warned = latest.exists() && latest.revision == revision;
                 if !has_warned {
@@ -212,6 +212,11 @@ impl StateStore {
                         component = "mesh",
                         "the broker has lost the newest declaration, so a copy is shown: start `quartermaster-mesh serve`"
                     );
+                }
+
+                // With this, `export` waits for `serve`, which has the members.
+                if let Some(head) = &mut kept.head {
+                    head.restored = serial_after(head.restored);
                 }
                 return Ok(self.remember(kept));
             }

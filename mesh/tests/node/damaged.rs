@@ -106,10 +106,23 @@ async fn damaged_stores_stop_services() {
 #[tokio::test]
 async fn serve_survives_an_interrupted_append() {
     let mut team = sample("next");
-    team.sh("printf '{\"member\":{' >> mesh/copy/members.jsonl");
+    team.sh("printf '\\0\\0}}\\n{\"member\":{' >> mesh/copy/members.jsonl");
     team.start_brokers();
     team.start("serve", "serve");
 
     team.logged("serve", "was not written completely").await;
     team.logged("serve", "machines can join").await;
+}
+
+#[tokio::test]
+async fn failed_export_keeps_the_members() {
+    let (team, _) = after_a_loss().await;
+    check_restores(&team, MEMBERS).await;
+    let before = fs::read(team.at("site/members.jsonl")).unwrap();
+
+    let mesh = env!("CARGO_BIN_EXE_quartermaster-mesh");
+    team.sh(&format!(
+        "trap '' XFSZ; ulimit -f 1; '{mesh}' export site --members --site mesh 2>&1 | grep 'too large'"
+    ));
+    assert_eq!(fs::read(team.at("site/members.jsonl")).unwrap(), before);
 }
