@@ -86,6 +86,7 @@ impl Operator {
                 stored => break stored.map(|_| (change, modules))?,
             }
         };
+        self.wait_for_copy().await;
         keep_archives(&self.connections.mesh, &self.store).await;
         let mut done = Declared { after: change.after, ..Declared::default() };
         for (name, module) in modules.into_iter().filter(|(_, module)| !module.named.is_empty()) {

@@ -26,6 +26,7 @@ pub(crate) struct Operator {
     pub broker: OwnBroker,
     pub connections: Connections,
     pub store: StateStore,
+    has_met_serve: Cell<bool>,
     has_missed_serve: Cell<bool>,
 }
 
@@ -34,7 +35,13 @@ impl Operator {
     pub async fn connect(mut broker: OwnBroker) -> Result<Self, MeshError> {
         let connections = broker.connect().await?;
         let store = StateStore::new(connections.state.clone(), broker.controller.public(), broker.copy());
-        let mut operator = Self { broker, connections, store, has_missed_serve: Cell::new(false) };
+        let mut operator = Self {
+            broker,
+            connections,
+            store,
+            has_met_serve: Cell::new(false),
+            has_missed_serve: Cell::new(false),
+        };
         operator.sign_with_new_key().await?;
         if !operator.store.load().await?.exists() {
             operator.connections.has_service().await;
@@ -72,7 +79,8 @@ impl Operator {
             // A broker that has lost everything doesn't know that there is a `serve`.
             let is_restored =
                 serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY);
-            if self.connections.has_service().await
+            self.has_met_serve.set(self.connections.has_service().await);
+            if self.has_met_serve.get()
                 || (!is_restored && get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none())
             {
                 return self.revoke_leftovers().await;
@@ -89,6 +97,16 @@ impl Operator {
             );
         }
         self.revoke_leftovers().await
+    }
+
+    /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at any time.
+    pub async fn wait_for_copy(&self) {
+        if self.has_met_serve.get() && !self.connections.has_service().await {
+            tracing::warn!(
+                component = "mesh",
+                "`serve` does not respond, so it may have no copy of this change; check that it runs"
+            );
+        }
     }
 
     /// Whether the brokers may have lost a later state than this one. Call it after [`Self::catch_up`].

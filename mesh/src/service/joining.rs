@@ -131,9 +131,10 @@ impl Service {
     }
 
     async fn renew(&self, RenewRequest { node, provider }: RenewRequest) -> Result<JoinReply, MeshError> {
-        // A command asks before it changes something, and must wait until our copy is written back. It reports a lasting fault itself.
+        // A command asks before a change, to have our copy written back, and afterwards, to have the change copied.
+        // It reports a lasting fault itself.
         if node.is_empty()
-            && let Err(error) = self.store.load().await
+            && let Err(error) = self.update_copy().await
             && error.is_transient()
         {
             return Err(error);

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use async_nats::Message;
+use futures::StreamExt as _;
 use tokio::time::{Instant, sleep};
 
 use super::{Complaint, Service, TICK};
@@ -10,12 +12,16 @@ use crate::bus::entries::read_entries;
 use crate::error::MeshError;
 use crate::operator::{keep_archives, prepare_service, restore_kept};
 use crate::state::{ModuleVersion, Scope, deliver};
-use crate::wire::key::DECLARED;
+use crate::wire::join::RenewRequest;
+use crate::wire::key::{DECLARED, RENEW};
+use crate::wire::message::decode;
 
 /// How often everything is compared.
 const FULL_ROUND: Duration = Duration::from_mins(1);
 /// How long the command that has changed a module has to write its entries itself.
 const HEAD_START: Duration = Duration::from_secs(2);
+/// Up to this many waiting requests cause only one update of the copy.
+const MAX_BATCH: usize = 1_024;
 
 /// What was done on one connection to the broker.
 #[derive(Default)]
@@ -36,6 +42,32 @@ impl Service {
             }
             sleep(TICK).await;
         }
+    }
+
+    /// Copies the broker's state and its templates, or writes the state back if the broker has an older one.
+    pub(super) async fn update_copy(&self) -> Result<(), MeshError> {
+        self.store.load().await?;
+        keep_archives(&self.connections.mesh, &self.store).await;
+        Ok(())
+    }
+
+    /// Only one `serve` answers a command that asks for [`Self::update_copy`]. The others listen in and do the same,
+    /// because any of them may be the first to repair the brokers.
+    pub(super) async fn follow_commands(&self) -> Result<(), String> {
+        let requests =
+            self.connections.mesh.client().subscribe(RENEW).await.map_err(|error| error.to_string())?;
+        let is_from_command = |request: &Message| {
+            decode::<RenewRequest>(&request.payload).is_ok_and(|asked| asked.node.is_empty())
+        };
+
+        let mut batches = requests.ready_chunks(MAX_BATCH);
+        while let Some(batch) = batches.next().await {
+            if batch.iter().any(is_from_command) {
+                // `keep_state` reports a failure and tries again.
+                let _ = self.update_copy().await;
+            }
+        }
+        Err("the subscription ended".to_owned())
     }
 
     async fn keep_once(&self, round: &mut Round) -> Result<(), MeshError> {

@@ -111,6 +111,7 @@ pub(crate) async fn run(
     });
     let mut tasks = Tasks::default();
     tasks.add("state", &service, async |service| service.keep_state().await);
+    tasks.add("copy", &service, async |service| service.follow_commands().await);
     tasks.add("members", &service, async |service| Box::pin(service.keep_members()).await);
     tasks.add("feed", &service, async |service| service.keep_feed().await);
     tasks.add("joining", &service, async |service| service.let_machines_join().await);
