@@ -111,6 +111,7 @@ pub(super) async fn rollout(site_args: &SiteArgs, command: &RolloutCommand, out:
                     control(command, &args.module, rollouts, module)
                 })
                 .await?;
+            operator.wait_for_copy().await;
             out.text(
                 &RolloutView::load(store, &snapshot, &args.module, None)
                     .await?
