@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quartermaster_runtime::clock::now;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::bus::request::{failed, stream};
+use crate::bus::request::{failed, repeat_if_lost, stream};
 use crate::bus::{Bus, ConsumerError, DeliverPolicy, StreamEntry, StreamFilter, read_all};
 use crate::error::MeshError;
 use crate::format;
@@ -106,6 +106,10 @@ pub(crate) async fn get(bus: &Bus, bucket: &str, key: &str) -> Result<(Option<Ve
 
 /// Reads an entry from the leader of its bucket, so it is never out of date.
 pub(crate) async fn get_entry(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, MeshError> {
+    repeat_if_lost(bus, || get_entry_once(bus, bucket, key)).await
+}
+
+async fn get_entry_once(bus: &Bus, bucket: &str, key: &str) -> Result<Option<BucketEntry>, MeshError> {
     let subject = key::kv_subject(bucket, key);
     match stream(bus, &kv_stream(bucket)).await?.get_last_raw_message_by_subject(&subject).await {
         Ok(entry) => {

@@ -13,6 +13,8 @@ use crate::error::MeshError;
 use crate::wire::message::{decode, encode};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a lost request is repeated. A broker may have said at once that nobody responds.
+const REPEAT_DELAY: Duration = Duration::from_millis(250);
 
 /// Sends a request and decodes its reply.
 pub(crate) async fn request<T: DeserializeOwned>(
@@ -33,6 +35,22 @@ pub(crate) fn failed(what: String, refusal: Option<jetstream::Error>) -> MeshErr
     }
 }
 
+/// Sends a request again if it gets no answer although the connection holds. NATS delivers at most once, so even a
+/// healthy cluster can lose a request. It must do no harm if both arrive.
+pub(super) async fn repeat_if_lost<T, F>(bus: &Bus, send: impl Fn() -> F) -> Result<T, MeshError>
+where
+    F: Future<Output = Result<T, MeshError>>,
+{
+    let connection = bus.connection_number();
+    match send().await {
+        Err(MeshError::NoAnswer(_)) if bus.is_connected() && bus.connection_number() == connection => {}
+        answered => return answered,
+    }
+
+    tokio::time::sleep(REPEAT_DELAY).await;
+    send().await
+}
+
 /// A handle to a stream. Sends nothing.
 pub(crate) async fn stream(bus: &Bus, name: &str) -> Result<Stream<()>, MeshError> {
     let stream = bus.jetstream().get_stream_no_info(name).await;
@@ -41,6 +59,10 @@ pub(crate) async fn stream(bus: &Bus, name: &str) -> Result<Stream<()>, MeshErro
 
 /// Returns `None` if the stream doesn't exist.
 pub(crate) async fn stream_config(bus: &Bus, name: &str) -> Result<Option<stream::Config>, MeshError> {
+    repeat_if_lost(bus, || stream_config_once(bus, name)).await
+}
+
+async fn stream_config_once(bus: &Bus, name: &str) -> Result<Option<stream::Config>, MeshError> {
     match bus.jetstream().get_stream(name).await {
         Ok(stream) => Ok(Some(stream.cached_info().config.clone())),
         Err(error) => match error.kind() {
@@ -53,6 +75,10 @@ pub(crate) async fn stream_config(bus: &Bus, name: &str) -> Result<Option<stream
 
 /// Deletes the messages whose subjects match the filter, if the stream exists.
 pub(crate) async fn purge(bus: &Bus, name: &str, filter: String) -> Result<(), MeshError> {
+    repeat_if_lost(bus, || purge_once(bus, name, &filter)).await
+}
+
+async fn purge_once(bus: &Bus, name: &str, filter: &str) -> Result<(), MeshError> {
     let Err(error) = stream(bus, name).await?.purge().filter(filter).await else { return Ok(()) };
     match error.kind() {
         PurgeErrorKind::JetStream(why) if why.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(()),

@@ -17,6 +17,7 @@ mod joining;
 mod kept_elsewhere;
 mod keys;
 mod killed;
+mod lossy;
 mod missing;
 mod month;
 mod numbers;
