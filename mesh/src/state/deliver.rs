@@ -113,7 +113,11 @@ pub(crate) async fn deliver(
             progress.follow(active, revisions);
         }
         let state = rollouts.last.map_or(ModuleRolloutState::Done, |last| last.state);
-        let side = |node: &str| (!removed.contains(node)).then(|| progress.side(state, node));
+        let side = |node: &str| {
+            // Only the rollout's worker makes a machine wait until it has the whole revision.
+            let is_left_to_worker = progress.has_turn(state, node) && !scope.is_forced;
+            (!removed.contains(node) && !is_left_to_worker).then(|| progress.side(state, node))
+        };
         match write_differences(&connections.mesh, (&snapshot, store.pin), module, scope, &found, side).await
         {
             Err(MeshError::Changed(_)) => continue,

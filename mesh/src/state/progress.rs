@@ -188,6 +188,17 @@ impl Progress {
         }
     }
 
+    /// Whether the worker is moving this machine from one revision to the other.
+    pub fn has_turn(&self, state: ModuleRolloutState, node: &str) -> bool {
+        let is_moving =
+            matches!(state.phase(), ModuleRolloutState::Running | ModuleRolloutState::RollingBack);
+        is_moving
+            && self
+                .machines
+                .get(node)
+                .is_some_and(|one| one.is_restoring || one.state == MachineState::Changing)
+    }
+
     pub fn count(&self, state: MachineState) -> usize {
         self.machines.values().filter(|one| one.state == state).count()
     }
