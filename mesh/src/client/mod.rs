@@ -126,9 +126,10 @@ impl ModuleSignals {
     /// Waits until no rollout holds the module back.
     async fn released(&self) {
         let mut held = self.held_until.subscribe();
-        let until = *held.borrow();
-        if let Some(until) = until {
-            let _ = tokio::time::timeout_at(until, held.wait_for(Option::is_none)).await;
+        loop {
+            let until = *held.borrow_and_update();
+            let Some(until) = until.filter(|until| *until > Instant::now()) else { return };
+            let _ = tokio::time::timeout_at(until, held.changed()).await;
         }
     }
 

@@ -149,6 +149,8 @@ impl Module {
             }
         };
         let templates = self.templates(&plan.templates).await;
+        // A rollback may have begun while the templates were loading.
+        self.signals.released().await;
         let prepared = self.check(plan, &templates)?;
         let (registry, found) = self.node.read(&self.name, assigned.revision, &prepared.wants);
         let values = Values { plan, registry, found };

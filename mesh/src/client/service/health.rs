@@ -22,7 +22,8 @@ use crate::wire::rollout::{
 };
 use crate::wire::{esc, key};
 
-/// How long a module waits for the rest of a change before it uses what it has.
+/// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
+/// it has.
 const HOLD_LIMIT: Duration = Duration::from_secs(30);
 const NOT_PROCESSED: &str = "the client has not received or processed the change";
 
@@ -87,6 +88,12 @@ fn health(node: &Node, HealthRequest { module, expected, hold, .. }: &HealthRequ
         }
     };
     if !expected.iter().all(has) {
+        // After a failover, entries can arrive minutes later than secrets. The module waits as long as the rollout does.
+        let now = Instant::now();
+        let is_held = reader.signals.held_until.borrow().is_some_and(|until| until > now);
+        if is_held {
+            reader.signals.held_until.send_replace(Some(now + HOLD_LIMIT));
+        }
         return pending(NOT_PROCESSED);
     }
     if !expected.is_empty() {
