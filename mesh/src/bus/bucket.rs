@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
+use super::entries::MARK;
 use super::seen::Seen;
 use crate::bus::{Bus, StreamEntry, StreamEvent, StreamFilter, watch};
 use crate::format;
@@ -165,9 +166,7 @@ impl Entries {
     fn entry(&mut self, entry: StreamEntry, is_misdirected: bool) -> Option<BucketEvent> {
         let key = entry.subject.strip_prefix(&self.prefix)?.to_owned();
         let revision = entry.revision;
-        let is_outdated = !is_misdirected
-            && !self.is_signed
-            && self.seen.is_outdated(&self.bucket, &key, revision, entry.time);
+        let is_outdated = !is_misdirected && !self.is_signed && self.is_outdated(&key, &entry);
         let mut hasher = DefaultHasher::new();
         entry.body.hash(&mut hasher);
         let version = (revision, hasher.finish());
@@ -205,6 +204,17 @@ impl Entries {
             Ok(entry)
         };
         Some(BucketEvent::Put { key, revision, entry })
+    }
+
+    fn is_outdated(&self, key: &str, entry: &StreamEntry) -> bool {
+        // Revisions start again after a total loss, so a backup from before it can have higher ones. The time alone
+        // only decides about declared values: if a broker's clock was wrong, `serve` writes those again.
+        let may_be_from_backup = self.snapshot.is_some() && entry.headers.get(MARK).is_some();
+        if may_be_from_backup && self.seen.last_time(&self.bucket, key) > Some(entry.time) {
+            return true;
+        }
+
+        self.seen.is_outdated(&self.bucket, key, entry.revision, entry.time)
     }
 
     fn finish_snapshot(&mut self, now: Duration, snapshot: Snapshot, changes: &mut Vec<BucketEvent>) {

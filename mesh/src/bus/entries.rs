@@ -27,7 +27,7 @@ const MAX_READ: usize = 1024 * 1024 * 1024;
 /// Largest record that is unpacked, in bytes.
 const MAX_UNPACKED: u64 = 256 * 1024 * 1024;
 /// The header of [`EntryWrite::mark`].
-const MARK: &str = "Mesh-Declared";
+pub(super) const MARK: &str = "Mesh-Declared";
 
 /// An entry of a bucket. A deleted key has a marker without a value.
 #[derive(Debug, Clone)]

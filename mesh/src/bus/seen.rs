@@ -196,6 +196,11 @@ impl Seen {
         false
     }
 
+    /// When the broker stored the last entry that was seen of a key.
+    pub(super) fn last_time(&self, bucket: &str, key: &str) -> Option<u64> {
+        lock(&self.state).buckets.get(bucket)?.entries.get(key).map(|(_, time)| *time)
+    }
+
     /// Verifies a signed entry, including deletions: its signature must be valid, and it must not be older than the last one of
     /// its key.
     pub(crate) fn verify_entry(
