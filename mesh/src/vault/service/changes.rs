@@ -94,7 +94,7 @@ async fn detect_restored_store(service: &VaultService, bus: &Bus) {
         tracing::error!(
             from,
             to,
-            "the vault's store was restored from a backup: set every value again that was changed between these times"
+            "the vault's store was restored from a backup: set every value again that was changed between these times, and then restart the vault"
         );
         service.is_restored.store(true, Ordering::Relaxed);
     }
