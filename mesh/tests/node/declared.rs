@@ -4,7 +4,7 @@ use futures::future::join_all;
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
-use crate::support::{Fleet, Team};
+use crate::support::{Fleet, Ready, Team};
 
 #[tokio::test]
 async fn apply_makes_the_mesh_equal_to_the_folder() {
@@ -109,7 +109,8 @@ async fn an_export_and_the_keys_are_enough_after_a_total_loss() {
     team.kill("");
     team.sh("rm -rf serve mesh/broker mesh/copy mesh/vault; cp before.json mesh/site.json");
     team.start_brokers();
-    team.until("apply exported").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("apply exported").await;
     team.start("serve", "serve --state-dir serve");
     team.ok("config set @web app title second").await;
     Fleet::until(["second", "own"].map(str::to_owned).to_vec(), async || machines.files()[..2].to_vec())
@@ -132,12 +133,13 @@ async fn an_older_copy_waits_for_serve_after_a_total_loss() {
     team.copy_keys("other");
     team.ok("config list --site other").await;
     team.ok("config set web1 app title second").await;
-    team.until("status --fail-on services").await;
+    team.wait_for(Ready::Services).await;
 
     team.kill("");
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
-    team.until("config list --site other").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("config list --site other").await;
     let changes = ["one", "two"].map(|key| team.run(&format!("config set web1 app {key} x --site other")));
     let start = async {
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
@@ -169,7 +171,8 @@ async fn an_older_copy_does_not_undo_a_rollback() {
     team.kill("");
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
-    team.until("config list --site other").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("config list --site other").await;
     team.start("serve", "serve --state-dir serve");
     team.ok("config set @web app other x --now --site other").await;
     assert_eq!(team.ok("config get @web app title --raw --site other").await, "first");
@@ -197,14 +200,15 @@ async fn rollout_status_does_not_change_an_older_copy() {
     // The secret stays staged while the only machine is off.
     drop(machine);
     team.ok("vault set own/app/key < bad").await;
-    team.until("status --fail-on services").await;
+    team.wait_for(Ready::Services).await;
 
     team.kill("");
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
-    team.until("config list --site other").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("config list --site other").await;
     team.start("vault", "vault");
-    team.until("vault list --site other").await;
+    team.wait_for(Ready::Vault).await;
     let watched = team.run("rollout status app --watch --site other");
     team.ok("rollout status --site other").await;
     team.start("serve", "serve --state-dir serve");
@@ -280,7 +284,8 @@ async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_
     team.kill("");
     team.sh("rm -rf mesh/broker mesh/copy serve/head.json; cp earlier.json machines/web2/client/seen.json");
     team.start_brokers();
-    team.until("config list --site other").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("config list --site other").await;
     team.start("serve", "serve --state-dir serve");
     let machines = team.machines_in("machines", "web[1-2]", "").await;
     for reason in ["web1: the plan cannot be read", "web2: its engine has another version of the plan"] {
@@ -307,7 +312,8 @@ async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     team.sh("rm -rf mesh/broker");
     team.start_brokers();
     // This creates the buckets, and leaves the registry empty.
-    team.until("group list").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("group list").await;
     let machine = team.machines_in("machines", "web1", "").await;
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     team.start("serve", "serve --state-dir serve");

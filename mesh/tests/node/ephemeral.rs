@@ -82,7 +82,7 @@ async fn ranges_are_removed_and_revocations_never_outgrow_the_account() {
         team.write("mesh/site.json", site.to_string());
         team.ok("init").await;
     }
-    team.until("remove web3").await;
+    team.ok("remove web3").await;
     team.ok("config set @web app title second").await;
     Fleet::until("second good".to_owned(), async || machines.files().remove(3)).await;
     for name in ["web1", "web2", "web3"] {

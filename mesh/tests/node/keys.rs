@@ -1,17 +1,25 @@
 //! Changes to the keys and brokers of a running mesh.
 
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_mesh::wire::rollout::{HealthRequest, MachineAnswer};
 use quartermaster_testkit::authority::Authority;
 use serde_json::Value;
 
-use crate::support::{Fleet, Team};
+use crate::support::{Fleet, Ready, Team};
 
 async fn with_app(team: &Team) -> EmulatedMachines {
     team.write_app("site", "${config:title} ${secret:key}", Value::Null);
     team.write_site("web[1-4]", "first");
     team.write("key", "one");
-    team.until("apply site --secret own/app/key=key").await;
+    team.ok("apply site --secret own/app/key=key").await;
     team.machines("web[1-2]", "first one").await
+}
+
+/// The number of controller's keys that a machine trusts, if it answers.
+async fn trusted_keys(team: &Team, name: &str) -> Option<usize> {
+    let survey = HealthRequest { survey: true, ..HealthRequest::default() };
+    let answer: MachineAnswer = serde_json::from_slice(&team.ask_machine(name, &survey).await?).ok()?;
+    Some(answer.pins.len())
 }
 
 #[tokio::test]
@@ -26,15 +34,20 @@ async fn the_controllers_key_is_replaced_without_touching_machines() {
     team.ok("init --replace-controller-key").await;
     team.fails("init --retire-controller-key", "web3").await;
     let web3 = start(&team, "web3");
-    team.until("init --retire-controller-key").await;
+    for name in ["web1", "web2", "web3"] {
+        Fleet::until(Some(2), async || trusted_keys(&team, name).await).await;
+    }
+    team.ok("init --retire-controller-key").await;
     drop(web3);
     team.kill("");
     team.start_brokers();
-    team.until("init").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("init").await;
     team.start("serve", "serve --state-dir serve");
     team.start("vault", "vault");
     team.ok("config set @web app title second").await;
-    team.until("vault set own/app/key < two").await;
+    team.wait_for(Ready::Vault).await;
+    team.ok("vault set own/app/key < two").await;
     Fleet::all_have(&machines, "second two").await;
     // This one starts with the settings from its installation.
     Fleet::all_have(&start(&team, "web3"), "second two").await;
@@ -59,7 +72,8 @@ async fn tls_can_be_added_later() {
     team.start_brokers();
     team.start("serve", "serve --state-dir serve");
     team.start("vault", "vault");
-    team.until("config set @web app title second").await;
+    team.wait_for(Ready::Services).await;
+    team.ok("config set @web app title second").await;
     Fleet::all_have(&machines, "second one").await;
     team.ok(&format!("join --dir web3 < {}", team.ok("invite web3").await)).await;
     assert!(std::fs::read_to_string(team.at("web3/mesh.env")).unwrap().contains("tls://"));
@@ -73,14 +87,17 @@ async fn a_removed_machine_stays_out_on_every_broker() {
     team.start_brokers();
     team.start("serve", "serve");
     team.start("vault", "vault");
+    team.wait_for(Ready::Vault).await;
+    team.wait_for(Ready::Services).await;
     let machines = with_app(&team).await;
     team.kill("broker2");
-    team.until("remove web1").await;
+    team.wait_for(Ready::FailedOver).await;
+    team.ok("remove web1").await;
     team.kill("broker2");
     team.sh("rm -rf mesh/broker-2");
     team.start_broker(2);
     for round in 0..20 {
-        team.until(&format!("config set @web app title round{round}")).await;
+        team.ok(&format!("config set @web app title round{round}")).await;
         assert_eq!(machines.files()[0], "first one");
     }
     Fleet::until(vec![true; 3], async || team.may_log_in("web2", "machines").await).await;
@@ -99,8 +116,8 @@ async fn a_removed_machine_that_joins_an_empty_broker_is_cut_off_again() {
     team.start_brokers();
     team.start("serve", "serve --state-dir serve");
     team.start("vault", "vault");
-    team.until(&format!("join --dir again/web1 < {}", team.ok("invite web1").await)).await;
-    team.until("apply exported").await;
+    team.ok(&format!("join --dir again/web1 < {}", team.ok("invite web1").await)).await;
+    team.ok("apply exported").await;
     assert_eq!(team.may_log_in("web1", "again").await, [false]);
     let accounts =
         async || team.ok("vault keys").await.lines().map(|line| line[..16].to_owned()).collect::<Vec<_>>();

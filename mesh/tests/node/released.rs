@@ -1,6 +1,6 @@
 //! Meshes with their own broker that earlier versions have stored. `tests/upgrades/stored` describes them.
 
-use crate::support::{Fleet, Team, file_of};
+use crate::support::{Fleet, Ready, Team, file_of};
 
 /// Unpacks a sample, and moves it to the test's folder and port.
 fn sample(version: &str) -> Team {
@@ -21,7 +21,8 @@ async fn goes_on(version: &str) {
     let seen = |name: &str| std::fs::read_to_string(team.at("seen").join(name)).unwrap();
     let (groups, members) = (seen("groups.txt"), seen("machines.txt"));
     team.start_brokers();
-    team.until("init").await;
+    team.wait_for(Ready::Brokers).await;
+    team.ok("init").await;
     assert_eq!(team.ok("group list").await, groups.trim_end());
     let columns = |text: &str| {
         text.lines()

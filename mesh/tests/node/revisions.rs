@@ -2,9 +2,13 @@
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use quartermaster_mesh::wire::accounts::kv_stream;
+use quartermaster_mesh::wire::key::CONFIG;
+use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_mesh::wire::rollout::{ExpectedInput, HealthRequest};
 use serde_json::json;
 
-use crate::support::{Fleet, Team};
+use crate::support::{Fleet, Ready, Team};
 
 /// Four machines with `app`, which change one at a time.
 async fn four(team: &Team, healthy: &str) -> EmulatedMachines {
@@ -12,7 +16,7 @@ async fn four(team: &Team, healthy: &str) -> EmulatedMachines {
     team.write_app("site", "${config:title} ${secret:cert} ${secret:key}", policy);
     team.write_site("web[1-40]", "first");
     team.write("one", "one");
-    team.until("apply site --secret own/app/cert=one --secret own/app/key=one").await;
+    team.ok("apply site --secret own/app/cert=one --secret own/app/key=one").await;
     team.machines("web[1-4]", "first one one").await
 }
 
@@ -89,7 +93,8 @@ async fn waiting_survives_a_failover_and_machines_that_are_off() {
     team.start_brokers();
     team.start("serve", "serve");
     team.start("vault", "vault");
-    team.until("vault list").await;
+    team.wait_for(Ready::Vault).await;
+    team.wait_for(Ready::Services).await;
     let machines = four(&team, "2s").await;
     drop(team.machines("web5", "first one one").await);
     let waiting = team.run("config set @web app title second --wait");
@@ -105,7 +110,7 @@ async fn waiting_survives_a_failover_and_machines_that_are_off() {
         })
         .await;
         team.start_broker(number);
-        team.until("status --fail-on services").await;
+        team.wait_for(Ready::Services).await;
     }
     let ran = waiting.await;
     assert_eq!((ran.code, machines.count("second one one")), (Some(0), 4), "{ran:?}");
@@ -172,4 +177,58 @@ async fn a_rollback_brings_back_a_group_that_was_pruned() {
     team.ok("export exported").await;
     assert_eq!(team.ok("apply exported --prune --wait").await, "no changes");
     assert_eq!(machines.count("first one one"), 4);
+}
+
+#[tokio::test]
+async fn values_do_not_overtake_their_secret() {
+    let mut team = Team::running("").await;
+    let machines = four(&team, "0s").await;
+    team.kill("serve");
+    team.write_site("web[1-40]", "second");
+    team.write("two", "two");
+    team.ok("apply site --secret own/app/key=two").await;
+
+    // It is the turn of web1, but its secret isn't available. `apply` writes the entries that it finds missing.
+    team.kill("vault");
+    team.start("serve", "serve --state-dir serve");
+    team.logged("serve", "could not change a machine, will retry machine=web1").await;
+    team.ok("apply site").await;
+
+    let connections = team.broker().service().connect(false).await.unwrap();
+    let jetstream = async_nats::jetstream::new(connections.mesh.client().clone());
+    let values = jetstream.get_stream(kv_stream(CONFIG)).await.unwrap();
+    let title =
+        values.get_last_raw_message_by_subject(&format!("$KV.{CONFIG}.web1.app.title")).await.unwrap();
+    assert_eq!(title.payload, r#""first""#);
+
+    team.start("vault", "vault");
+    Fleet::all_have(&machines, "second one two").await;
+}
+
+/// The test plays a rollout whose entry arrives later than the 30 seconds for which a machine waits unasked.
+#[tokio::test]
+async fn secret_waits_for_a_late_value() {
+    let team = Team::running("").await;
+    let machines = four(&team, "0s").await;
+    let request = HealthRequest { module: "app".to_owned(), ..HealthRequest::default() };
+    team.ask_machine("web1", &HealthRequest { hold: true, ..request.clone() }).await.unwrap();
+    team.ok("vault set own/app/key --now < two").await;
+
+    let title = ExpectedInput::Entry {
+        config: Some("title".to_owned()),
+        sha256: Some(Digest::of(br#""second""#).hex()),
+    };
+    let request = HealthRequest { expected: vec![title], ..request };
+    for _ in 0..35 {
+        team.ask_machine("web1", &request).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        assert_eq!(machines.files()[0], "first one one");
+    }
+
+    team.ok("config set @web app title second --now").await;
+    Fleet::until(4, async || {
+        team.ask_machine("web1", &request).await;
+        machines.count("second one two")
+    })
+    .await;
 }

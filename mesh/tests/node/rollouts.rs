@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use crate::support::{Fleet, never, sized};
+use crate::support::{Fleet, never, sized, vault_problem};
 
 const WATCH: &str = "rollout status app --watch";
 
@@ -151,7 +151,8 @@ async fn the_limit_and_the_result_hold_while_workers_vault_and_broker_are_killed
     ] {
         let began = SystemTime::now();
         // The vault may still be loading the assignments.
-        Fleet::until(true, async || fleet.mesh.run(change).await.is_ok()).await;
+        Fleet::until(None, async || vault_problem(&fleet.broker()).await).await;
+        fleet.run(change).await;
         Fleet::until(false, async || machines.written_after(began).is_empty()).await;
         for (name, line) in victims.by_ref().take(kills) {
             tokio::time::sleep(Duration::from_millis(random.random_range(0..sized(1_000, 3_000)))).await;

@@ -8,7 +8,7 @@ use quartermaster_testkit::require;
 use quartermaster_testkit::wait::eventually_blocking;
 use serde_json::{Value, json};
 
-use crate::support::{Fleet, Options, Site, Team, eventually};
+use crate::support::{Fleet, Options, Ready, Site, Team, eventually};
 
 #[tokio::test]
 async fn a_second_folder_keeps_revoked_and_replaced_keys() {
@@ -128,13 +128,13 @@ async fn commands_work_at_the_first_try_after_a_failover() {
     team.start("serve", "serve");
     team.write_app("site", "${config:title}", Value::Null);
     team.write_site("web1", "first");
-    team.until("apply site").await;
+    team.wait_for(Ready::Services).await;
+    team.ok("apply site").await;
     let machine = team.machines("web1", "first").await;
-    team.until("status --fail-on services").await;
+    team.wait_for(Ready::Services).await;
     team.kill("broker3");
-    // These wait for the elections.
-    team.until("config set @web app title second").await;
-    Fleet::until(true, async || team.run("status").await.out.contains("does not keep up")).await;
+    team.wait_for(Ready::FailedOver).await;
+    team.ok("config set @web app title second").await;
     for number in 1..=4 {
         team.ok(&format!("config set @web app title number{number}")).await;
         team.fails("status --fail-on services", "mesh-3 does not keep up").await;
@@ -156,11 +156,13 @@ async fn the_oldest_broker_in_the_manual_runs_a_mesh() {
     team.write_app("site", "${config:title} ${secret:key}", json!({"min_healthy_time": "1s"}));
     team.write_site("web[1-2]", "first");
     team.write("key", "good");
-    team.until("apply site --secret own/app/key=key").await;
+    team.wait_for(Ready::Vault).await;
+    team.wait_for(Ready::Services).await;
+    team.ok("apply site --secret own/app/key=key").await;
     let machines = team.machines("web[1-2]", "first good").await;
-    team.until("remove web2").await;
+    team.ok("remove web2").await;
     team.write_site("web[1-2]", "second");
-    team.until("apply site --wait").await;
+    team.ok("apply site --wait").await;
     assert_eq!(machines.files(), ["second good", "first good"]);
 }
 

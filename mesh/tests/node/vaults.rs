@@ -4,7 +4,7 @@ use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_testkit::kv_lab::{KvLab, MOUNT, private};
 use serde_json::json;
 
-use crate::support::{Fleet, Team};
+use crate::support::{Fleet, Ready, Team};
 
 async fn three(team: &Team) -> EmulatedMachines {
     team.write_app(
@@ -14,7 +14,8 @@ async fn three(team: &Team) -> EmulatedMachines {
     );
     team.write_site("web[1-3]", "first");
     team.write("key", "one");
-    team.until("apply site --secret own/app/key=key").await;
+    team.wait_for(Ready::Vault).await;
+    team.ok("apply site --secret own/app/key=key").await;
     team.machines("web[1-3]", "first one").await
 }
 
@@ -50,12 +51,13 @@ async fn a_second_vault_with_a_local_store_waits() {
         team.run("vault list --socket second/admin.sock").await.err.contains("standby")
     })
     .await;
-    team.until("status --fail-on any").await;
+    team.wait_for(Ready::Everything).await;
     team.kill("vault");
     team.kill("second");
     team.sh("cp mesh/vault/store second");
     team.start("second", &line);
-    team.until("vault set own/app/key --wait < three").await;
+    team.wait_for(Ready::Vault).await;
+    team.ok("vault set own/app/key --wait < three").await;
     assert_eq!(machines.count("first three"), 3);
 }
 
@@ -67,7 +69,8 @@ async fn a_new_vault_accepts_all_members_by_itself() {
     team.kill("vault");
     team.sh("rm mesh/vault/store*");
     team.start("vault", "vault");
-    team.until("vault set own/app/key --now < two").await;
+    team.wait_for(Ready::Vault).await;
+    team.ok("vault set own/app/key --now < two").await;
     Fleet::until(["first two", "first two", "first one"].map(str::to_owned).to_vec(), async || {
         machines.files()
     })

@@ -9,13 +9,15 @@ use std::process::{Command, Stdio};
 
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use quartermaster_mesh::wire::join::NamePattern;
+use quartermaster_mesh::wire::key::HEALTH_INBOX;
+use quartermaster_mesh::wire::rollout::HealthRequest;
 use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 
-use super::{Fleet, Program};
+use super::{Fleet, Program, Ready};
 
 /// The result of a command.
 #[derive(Debug)]
@@ -80,7 +82,7 @@ impl Team {
         team.start_brokers();
         team.start("serve", format!("serve --state-dir serve {serve}").trim());
         team.start("vault", "vault");
-        team.until("vault list").await;
+        team.wait_for(Ready::Vault).await;
         team.logged("serve", "machines can join").await;
         team
     }
@@ -215,14 +217,6 @@ impl Team {
         assert!(code == Some(1) && format!("{out}{err}").contains(says), "{line}: {code:?} {out}{err}");
     }
 
-    /// Repeats a command until it succeeds.
-    pub async fn until(&self, line: &str) {
-        Fleet::until((line, None), async || {
-            (line, Some(self.run(line).await).filter(|ran| ran.code != Some(0)).map(|ran| ran.out + &ran.err))
-        })
-        .await;
-    }
-
     /// Starts machines in the folder `place`. New ones join with an invitation with these further words.
     pub async fn machines_in(&self, place: &str, names: &str, more: &str) -> EmulatedMachines {
         let token = self.ok(format!("invite {names} {more}").trim()).await;
@@ -247,6 +241,18 @@ impl Team {
             .iter()
             .map(|one| one["state"].as_str().unwrap().to_owned())
             .collect()
+    }
+
+    /// Sends a machine a request as `serve` does, and returns its reply.
+    pub async fn ask_machine(&self, name: &str, request: &HealthRequest) -> Option<Vec<u8>> {
+        let connections = self.broker().service().connect(false).await.ok()?;
+        let body = serde_json::to_vec(request).unwrap();
+        let request =
+            async_nats::Request::new().inbox(format!("{HEALTH_INBOX}.{name}.test")).payload(body.into());
+
+        let reply =
+            connections.mesh.client().send_request(format!("prov.health.{name}"), request).await.ok()?;
+        Some(reply.payload.to_vec())
     }
 
     /// Whether the client that has joined in this folder can log in to each broker.
