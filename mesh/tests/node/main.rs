@@ -7,6 +7,7 @@ mod asking;
 mod collections;
 mod commands;
 mod consumers;
+mod copies;
 mod declared;
 mod ephemeral;
 mod filling;

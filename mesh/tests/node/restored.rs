@@ -9,7 +9,7 @@ use quartermaster_mesh::wire::key;
 use quartermaster_mesh::wire::signature::{HEADER, sign};
 use quartermaster_mesh::wire::vault::GetReply;
 
-use crate::support::{Site, eventually, never};
+use crate::support::{Fleet, Ready, Site, Team, eventually, never};
 
 /// An unsigned removal has no effect. An old assignment that is replayed after a removal is rejected: no file comes back, and the
 /// vault doesn't return secrets that only the old plan names.
@@ -161,4 +161,34 @@ async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
         machine.holds("value", "newer").await;
         machine.holds("plan", "newer").await;
     }
+}
+
+/// Revisions start again after a total loss, so the backup has a higher one for its older value.
+#[tokio::test]
+async fn backup_from_before_a_total_loss_is_outdated() {
+    let mut team = Team::running("").await;
+    team.write_app("site", "${config:title}", serde_json::Value::Null);
+    team.write_site("web1", "first");
+    team.ok("apply site").await;
+    for number in 1..=9 {
+        team.ok(&format!("config set @web app title old{number}")).await;
+    }
+    let machine = team.machines("web1", "old9").await;
+
+    team.kill("broker");
+    team.sh("mv mesh/broker backup");
+    team.start_brokers();
+    team.wait_for(Ready::Services).await;
+    team.ok("config set @web app title new").await;
+    Fleet::all_have(&machine, "new").await;
+
+    team.kill("");
+    team.sh("rm -r mesh/broker; mv backup mesh/broker");
+    team.start_brokers();
+    team.wait_for(Ready::Brokers).await;
+    never(Duration::from_secs(6), || machine.files().into_iter().find(|file| file != "new")).await;
+
+    team.start("serve", "serve --state-dir serve");
+    team.ok("config set @web app title newer").await;
+    Fleet::all_have(&machine, "newer").await;
 }
