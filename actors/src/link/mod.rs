@@ -17,6 +17,7 @@ mod resolver;
 mod servers;
 mod settings;
 mod subscriptions;
+mod values;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -41,6 +42,7 @@ pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, Srv
 pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
+pub(crate) use values::watch_values;
 
 pub use crate::vault::Login;
 
@@ -61,7 +63,15 @@ use tokio::time::Instant;
 
 use self::instance::LinkInstance;
 use self::isolation::JetStreamHealth;
-use crate::model::LinkEvent;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::link::{
+    AgentCall as Call, AgentReply as Answer, BrokerCredentials as Credentials,
+    BrokerCredentialsError as CredentialsError,
+};
+#[doc(hidden)]
+pub use crate::model::LinkEvent;
 
 /// Added to the operation's own deadline when waiting for the actor.
 const MARGIN: Duration = Duration::from_secs(15);

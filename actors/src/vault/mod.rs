@@ -29,7 +29,7 @@ pub use self::network::KnownNetwork;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;
-pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, own_certificate};
+pub use examine::{VaultFault, VaultSeverity, examine, examine_fleet, examine_with, own_certificate};
 pub use settings::{
     ClientTls, NoRandomness, PROVISIONER_USER, Security, TlsMode, VaultEnvironment, VaultSettings,
 };
@@ -54,6 +54,12 @@ use zeroize::Zeroizing;
 
 use self::certificates::Signing;
 use self::store::Store;
+
+// Paths of earlier releases.
+#[doc(hidden)]
+pub use crate::vault::VaultSeverity as Severity;
+#[doc(hidden)]
+pub use quartermaster_runtime::tls::Unverified;
 
 /// How long callers wait for a response. Many times what a full queue needs.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
