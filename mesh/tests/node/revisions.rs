@@ -208,8 +208,11 @@ async fn values_do_not_overtake_their_secret() {
 /// The test plays a rollout whose entry arrives later than the 30 seconds for which a machine waits unasked.
 #[tokio::test]
 async fn secret_waits_for_a_late_value() {
-    let team = Team::running("").await;
+    let mut team = Team::running("").await;
     let machines = four(&team, "0s").await;
+    // It knows of no rollout, so it would help the machine to its new secret.
+    team.kill("serve");
+
     let request = HealthRequest { module: "app".to_owned(), ..HealthRequest::default() };
     team.ask_machine("web1", &HealthRequest { hold: true, ..request.clone() }).await.unwrap();
     team.ok("vault set own/app/key --now < two").await;
