@@ -34,6 +34,7 @@ pub(crate) struct Operator {
     pub broker: OwnBroker,
     pub connections: Connections,
     pub store: StateStore,
+    has_met_serve: Cell<bool>,
     has_missed_serve: Cell<bool>,
 }
 
@@ -48,7 +49,13 @@ impl Operator {
 
         let connections = broker.connect(intent).await?;
         let store = StateStore::new(connections.state.clone(), broker.controller.public(), copy);
-        let mut operator = Self { broker, connections, store, has_missed_serve: Cell::new(false) };
+        let mut operator = Self {
+            broker,
+            connections,
+            store,
+            has_met_serve: Cell::new(false),
+            has_missed_serve: Cell::new(false),
+        };
 
         match intent {
             Intent::Read => operator.check_signing_key().await?,
@@ -114,7 +121,8 @@ impl Operator {
             // A broker that has lost everything doesn't know that there is a `serve`.
             let is_restored =
                 serial_after(0) < self.store.latest().restored().saturating_add(RESTORED_LATELY);
-            if self.connections.has_service().await
+            self.has_met_serve.set(self.connections.has_service().await);
+            if self.has_met_serve.get()
                 || (!is_restored && get(&self.connections.state, ROLLOUTS, LEADER).await?.0.is_none())
             {
                 return Ok(());
@@ -131,6 +139,16 @@ impl Operator {
             );
         }
         Ok(())
+    }
+
+    /// Call this after a change. It waits until `serve` has a copy, because the brokers may lose theirs at any time.
+    pub async fn wait_for_copy(&self) {
+        if self.has_met_serve.get() && !self.connections.has_service().await {
+            tracing::warn!(
+                component = "mesh",
+                "`serve` does not respond, so it may have no copy of this change; check that it runs"
+            );
+        }
     }
 
     /// Whether the brokers may have lost a later state than this one. Call it after [`Self::catch_up`].
