@@ -1,198 +1,216 @@
-//! The events of a month, and their random sequence.
+//! What each event does to the site, and whom it affects.
 
-use std::collections::{HashMap, VecDeque};
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::ServerPhase;
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::seq::IndexedRandom as _;
-use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 
+use super::deck::{Card, Kind, Subject};
+use super::files::{CANARY, DEAD_BROKER, LIFE, SHORT_LIFE, YEAR};
 use super::machines::{Group, SPOT};
-use super::world::{DEAD_BROKER, Layout, SHORT_LIFE, World, YEAR};
+use super::network::Node;
+use super::operator::Operator;
+use super::reasons;
+use super::tally::Tally;
+use super::world::{Outage, World};
 
-/// The last event begins before this time, in seconds.
-const MONTH: u64 = 90;
+/// The life of the login that expires, in seconds.
+const LAST_SECONDS: u8 = 4;
 
-/// Events with different subjects may overlap.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Subject {
-    Machines,
-    Helper,
-    Keys,
-    Operator,
-    Instance,
-    Broker,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// New machines, among them broken ones, slow ones, and some that the helper renames.
-    Burst,
-    ScaleOut,
-    ScaleIn,
-    /// Six new machines are switched off as soon as they are configured.
-    ShortVisit,
-    PowerCut,
-    Clone,
-    HelperFails,
-    HelperDefers,
-    /// The helper's file names a dead broker.
-    BadHelper,
-    /// The helper's data does, so there is no new revision.
-    BadData,
-    WrongVerifyKey,
-    SignerEndsSoon,
-    SignerExpired,
-    CaEndsSoon,
-    NewCa,
-    Pause,
-    Kill,
-    Freeze,
-    Drain,
-    LoseDisk,
-    FillDisk,
-    BrokerDown,
-    BrokerLosesDisk,
-    BrokerCutOff,
-}
-
-const KINDS: [(Subject, &[Kind]); 6] = {
-    use Kind::*;
-    [
-        (Subject::Machines, &[Burst, Burst, ScaleOut, ScaleIn, ShortVisit, PowerCut, Clone]),
-        (Subject::Helper, &[HelperFails, HelperDefers, BadHelper, BadData]),
-        (Subject::Keys, &[WrongVerifyKey, SignerEndsSoon, SignerExpired, CaEndsSoon]),
-        (Subject::Operator, &[Pause]),
-        (Subject::Instance, &[Kill, Freeze, Drain, LoseDisk, FillDisk]),
-        (Subject::Broker, &[BrokerDown, BrokerLosesDisk, BrokerCutOff]),
-    ]
-};
-
-#[derive(Debug, Clone)]
-pub struct Event {
-    pub subject: Subject,
-    pub kind: Kind,
-    pub from: Duration,
-    pub until: Duration,
-    /// Selects the instance, the broker or the machines.
-    pub pick: usize,
-}
-
-pub fn plan(seed: u64, layout: Layout) -> VecDeque<Event> {
-    let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let (mut events, mut free_at, mut from) = (VecDeque::<Event>::new(), HashMap::new(), 5);
-    while from < MONTH {
-        let weight = |(_, kinds): &(Subject, &[Kind])| kinds.len() + 1;
-        let (subject, kinds) = *KINDS.choose_weighted(&mut random, weight).unwrap();
-        let (mut kind, until) = (*kinds.choose(&mut random).unwrap(), from + random.random_range(3..15));
-        if free_at.get(&subject).is_some_and(|at| *at > from) {
-            from += 1;
-            continue;
-        }
-        let has_happened = |kind| events.iter().any(|event| event.kind == kind);
-        kind = match kind {
-            Kind::ScaleOut | Kind::ScaleIn if has_happened(Kind::ScaleOut) => Kind::ScaleIn,
-            Kind::ScaleIn => Kind::ScaleOut,
-            Kind::CaEndsSoon if has_old_ca(seed) => Kind::SignerEndsSoon,
-            // JetStream itself doesn't survive the loss of a second disk before it has recovered from the first.
-            Kind::BrokerLosesDisk if has_happened(kind) && layout.brokers > 1 => Kind::BrokerDown,
-            Kind::BrokerCutOff if layout.brokers == 1 => Kind::BrokerDown,
-            other => other,
-        };
-        free_at.insert(subject, if subject == Subject::Machines { 0 } else { until + 8 });
-        let [from_time, until] = [from, until].map(Duration::from_secs);
-        events.push_back(Event { subject, kind, from: from_time, until, pick: random.random_range(0..600) });
-        from += random.random_range(1..8);
-    }
-    if has_old_ca(seed) {
-        let [from, until] = [MONTH, MONTH + 1].map(Duration::from_secs);
-        events.push_back(Event { subject: Subject::Keys, kind: Kind::NewCa, from, until, pick: 0 });
-    }
-    events
-}
-
-pub const fn has_old_ca(seed: u64) -> bool {
-    seed % 5 == 1
-}
-
-impl Event {
-    pub async fn begin(&mut self, world: &mut World) {
-        let (machines, lasts) = (&mut world.machines, self.until.saturating_sub(self.from));
-        match self.subject {
-            // Half of the time it is the leader.
-            Subject::Instance => self.pick = world.leader().filter(|_| self.pick < 300).unwrap_or(self.pick),
-            Subject::Machines => match self.kind {
-                Kind::Burst => {
-                    for (group, count) in
-                        [(Group::Web, 4 + self.pick % 12), (Group::Slow, 1), (Group::Renamed, 2)]
-                    {
-                        machines.power_on(group, count);
-                    }
-                }
-                Kind::ScaleOut => machines.power_on(Group::Spot, SPOT),
-                Kind::ScaleIn => machines.switch_off(Group::Spot),
-                Kind::ShortVisit => machines.power_on(Group::Visitor, 6),
-                Kind::PowerCut => machines.cut_power(self.pick, 3 * lasts),
-                _ => machines.copy(self.pick),
-            },
-            _ => {}
-        }
-        let (instance, broker) = (self.pick % world.members.len(), self.pick % world.layout.brokers);
-        let what = match self.subject {
-            Subject::Instance => {
-                format!("{:?} of {} for {lasts:?}", self.kind, world.members[instance].identity)
-            }
-            Subject::Broker => format!("{:?} of {} for {lasts:?}", self.kind, world.broker(broker).url()),
-            _ => format!("{:?} for {lasts:?}", self.kind),
-        };
-        world.tell(&what);
-        match self.kind {
-            Kind::HelperFails => world.write("mood", "echo 'the database is down' >&2; exit 1"),
-            Kind::HelperDefers => world.write("mood", r#"echo '{"defer": true, "msg": "not yet"}'; exit"#),
-            Kind::BadHelper => world.write_helper(DEAD_BROKER),
-            Kind::BadData => world.write("mood", DEAD_BROKER),
-            Kind::WrongVerifyKey => world.write("verify.public", &world.read("issuer/fleet.public")),
-            Kind::SignerEndsSoon => world.write_signer(SHORT_LIFE),
-            Kind::SignerExpired => world.write_signer(-1),
-            Kind::CaEndsSoon => world.write_ca(SHORT_LIFE),
-            Kind::Pause => world.wants_pause = true,
-            Kind::Kill | Kind::LoseDisk => world.stop(instance, self.kind == Kind::LoseDisk),
-            Kind::Freeze => world.freeze(instance, Signal::STOP),
-            Kind::Drain => world.drain(instance).await,
-            Kind::FillDisk => world.limit_files(instance, Some(1)),
-            Kind::BrokerDown | Kind::BrokerLosesDisk => world.broker(broker).stop(),
-            Kind::BrokerCutOff => world.restart_broker(broker, true),
-            _ => {}
-        }
-    }
-
-    pub async fn end(self, world: &mut World) {
-        let (instance, broker) = (self.pick % world.members.len(), self.pick % world.layout.brokers);
-        match self.kind {
-            Kind::HelperFails | Kind::HelperDefers | Kind::BadData => world.write("mood", ""),
-            Kind::BadHelper => world.write_helper(""),
-            Kind::WrongVerifyKey => world.write("verify.public", &world.read("plain/signer.public")),
-            Kind::SignerEndsSoon | Kind::SignerExpired => world.write_signer(YEAR),
-            Kind::CaEndsSoon | Kind::NewCa => world.write_ca(YEAR),
-            Kind::Pause => world.wants_pause = false,
-            Kind::Kill | Kind::LoseDisk | Kind::Drain => world.held_down = None,
-            Kind::Freeze => world.freeze(instance, Signal::CONT),
-            Kind::FillDisk => world.limit_files(instance, None),
-            Kind::BrokerDown | Kind::BrokerCutOff => world.restart_broker(broker, false),
-            Kind::BrokerLosesDisk => world.replace_broker(broker).await,
-            _ => return,
-        }
-        world.tell(&format!("{:?} ends", self.kind));
+impl Kind {
+    /// Whether it only shows while instances work. It waits for that, and the next card waits until it has shown.
+    pub const fn needs_work(self) -> bool {
+        matches!(
+            self,
+            Self::Clone
+                | Self::HelperFails
+                | Self::HelperDefers
+                | Self::BadHelper
+                | Self::WrongVerifyKey
+                | Self::CaEndsSoon
+                | Self::FillDisk
+                | Self::Maintenance
+        )
     }
 
     /// Whether machines that are configured now don't come up.
-    pub const fn is_harmful(&self) -> bool {
-        matches!(self.kind, Kind::BadHelper | Kind::BadData)
+    pub const fn is_harmful(self) -> bool {
+        matches!(self, Self::BadHelper | Self::BadData)
+    }
+
+    pub const fn pauses(self) -> bool {
+        matches!(self, Self::Pause | Self::Maintenance)
     }
 }
 
-pub const fn is_running(phase: ServerPhase) -> bool {
-    matches!(phase, ServerPhase::Provisioning | ServerPhase::Restarting | ServerPhase::Provisioned)
+pub struct Event {
+    pub card: Card,
+    /// The instances that still have to show its reason. It lasts until they have.
+    pub witnesses: BTreeSet<String>,
+    began: Instant,
+    instance: usize,
+    broker: usize,
+}
+
+impl Event {
+    pub async fn begin(card: Card, world: &mut World, operator: &mut Operator, tally: &mut Tally) -> Self {
+        // A standby writes nothing, so it would not notice a full disk.
+        let hits_leader = card.pick < 300 || matches!(card.kind, Kind::FillDisk | Kind::Maintenance);
+        let leader = if hits_leader { world.leader() } else { None };
+        let instance = leader.unwrap_or(card.pick % world.members.len());
+        let identity = world.members[instance].identity.clone();
+
+        let mut broker = card.pick % world.layout.brokers;
+        let mut victims = BTreeSet::new();
+        if card.kind.subject() == Subject::Broker {
+            let has_instance = |number: &usize| world.network.clients_of(*number).contains(&identity);
+            broker = (0..world.layout.brokers).find(has_instance).unwrap_or(broker);
+            victims =
+                if world.layout.brokers == 1 { world.instances() } else { world.network.clients_of(broker) };
+            world.tell(&format!("{:?} of broker{broker}", card.kind));
+        } else if card.kind.subject() == Subject::Instance {
+            victims.insert(identity.clone());
+            world.tell(&format!("{:?} of {identity}", card.kind));
+        } else {
+            world.tell(&format!("{:?}", card.kind));
+        }
+
+        match card.kind {
+            Kind::Pause | Kind::Maintenance => operator.set_pause(world, tally, true).await,
+            Kind::Reprovision => operator.reprovision(world, tally).await,
+            Kind::LoseDisk if !world.layout.is_cluster() => operator.state_was_lost(),
+            Kind::Drain => {
+                world.draining = Some(instance);
+                world.held_down = Some(instance);
+                operator.order(world, tally, &["drain", "--instance", &identity]).await;
+            }
+            _ => {}
+        }
+
+        let witnesses = reasons::witnesses(card.kind, world, &victims);
+        if matches!(card.kind.subject(), Subject::Instance | Subject::Broker) && card.kind != Kind::FillDisk {
+            let ended = (card.kind == Kind::Maintenance).then(Instant::now);
+            world.outages.push(Outage { kind: card.kind, victims, ended });
+        }
+        let event = Self { card, witnesses, began: Instant::now(), instance, broker };
+        event.change_site(world);
+        event.change_machines(world);
+        event
+    }
+
+    fn change_site(&self, world: &mut World) {
+        let files = &world.files;
+        match self.card.kind {
+            Kind::HelperFails => files.write("mood", "echo 'the database is down' >&2; exit 1"),
+            Kind::HelperDefers => files.write("mood", r#"echo '{"defer": true, "msg": "not yet"}'; exit"#),
+            Kind::BadHelper => files.write_helper(DEAD_BROKER),
+            Kind::BadData => files.write("mood", DEAD_BROKER),
+            Kind::WrongVerifyKey => files.copy("issuer/fleet.public", "verify.public"),
+            Kind::SignerEndsSoon => files.write_signer(SHORT_LIFE),
+            Kind::SignerExpired => files.write_signer(-1),
+            Kind::LoginExpires => files.write_login(LAST_SECONDS.into()),
+            Kind::OldCa => files.write_ca(LIFE - 10),
+            Kind::CaEndsSoon => files.write_ca(SHORT_LIFE),
+            Kind::Maintenance => world.members[self.instance].kill(),
+            Kind::Kill => world.stop(self.instance),
+            Kind::LoseDisk => world.lose_disk(self.instance),
+            Kind::Freeze => world.freeze(self.instance, Signal::STOP),
+            Kind::FillDisk => world.members[self.instance].process().limit_files(Some(1)),
+            Kind::InstanceCutOff => world.network.set_cut_off(Node::Instance(self.instance), true),
+            Kind::BrokerDown | Kind::BrokerLosesDisk => world.network.brokers[self.broker].stop(),
+            Kind::BrokerCutOff => world.network.set_cut_off(Node::Broker(self.broker), true),
+            _ => {}
+        }
+    }
+
+    fn change_machines(&self, world: &mut World) {
+        let machines = &mut world.machines;
+        let Card { kind, pick, lasts, .. } = self.card;
+        match kind {
+            Kind::Burst => {
+                machines.power_on(Group::Web, 4 + pick % 12);
+                machines.power_on(Group::Broken, 1);
+                machines.power_on(Group::Slow, 1);
+                machines.power_on(Group::Renamed, 2);
+            }
+            Kind::ScaleOut => machines.power_on(Group::Spot, SPOT),
+            Kind::ScaleIn => machines.switch_off(Group::Spot),
+            Kind::Retire => machines.switch_off(Group::Retiring),
+            Kind::ShortVisit => machines.power_on(Group::Visitor, 6),
+            Kind::PowerCut => machines.cut_power(pick, 3 * lasts),
+            Kind::Clone => machines.start_clone(),
+            // More than the brake may let through.
+            Kind::BadHelper => machines.power_on(Group::Web, CANARY + 3),
+            // Give the fault something to act on.
+            Kind::HelperFails
+            | Kind::HelperDefers
+            | Kind::BadData
+            | Kind::WrongVerifyKey
+            | Kind::CaEndsSoon
+            | Kind::FillDisk
+            | Kind::BrokerCutOff => machines.power_on(Group::Web, 2),
+            _ => {}
+        }
+    }
+
+    /// What happens while it lasts.
+    pub fn proceed(&mut self, world: &mut World) {
+        let kind = self.card.kind;
+        let outage = world.outages.iter_mut().find(|outage| outage.kind == kind);
+        let has_expired = self.began.elapsed() > Duration::from_secs(u64::from(LAST_SECONDS) + 1);
+        match (kind, outage) {
+            // A broker only looks at the certificate when a client connects.
+            (Kind::LoginExpires, None) if has_expired => {
+                world.network.hang_up_instances();
+                world.outages.push(Outage { kind, victims: world.instances(), ended: None });
+            }
+            (Kind::BrokerCutOff, Some(outage)) => {
+                outage.victims = world.network.clients_of(self.broker);
+                // An instance that has moved to another broker has nothing to report.
+                self.witnesses.retain(|instance| outage.victims.contains(instance));
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether it may keep instances from provisioning.
+    pub fn hinders_work(&self) -> bool {
+        !matches!(self.card.kind.subject(), Subject::Machines | Subject::Ca)
+            && self.card.kind != Kind::SignerEndsSoon
+    }
+
+    pub fn is_over(&self, world: &World) -> bool {
+        let is_draining = self.card.kind == Kind::Drain && world.draining.is_some();
+        self.began.elapsed() >= self.card.lasts && self.witnesses.is_empty() && !is_draining
+    }
+
+    pub async fn end(self, world: &mut World, operator: &mut Operator, tally: &mut Tally) {
+        let files = &world.files;
+        let kind = self.card.kind;
+        match kind {
+            Kind::Retire => operator.forget(world, tally, Group::Retiring.prefix()).await,
+            Kind::HelperFails | Kind::HelperDefers | Kind::BadData => files.write("mood", ""),
+            Kind::BadHelper => files.write_helper(""),
+            Kind::WrongVerifyKey => files.copy("plain/signer.public", "verify.public"),
+            Kind::SignerEndsSoon | Kind::SignerExpired => files.copy("good-signer", "signer"),
+            Kind::LoginExpires => files.write_login(YEAR),
+            Kind::OldCa | Kind::CaEndsSoon => files.write_ca(YEAR),
+            Kind::Kill | Kind::LoseDisk | Kind::Drain => world.held_down = None,
+            Kind::Freeze => world.freeze(self.instance, Signal::CONT),
+            Kind::FillDisk => world.members[self.instance].process().limit_files(None),
+            Kind::InstanceCutOff => world.network.set_cut_off(Node::Instance(self.instance), false),
+            Kind::BrokerDown => world.network.brokers[self.broker].restart(),
+            Kind::BrokerLosesDisk => world.network.replace_broker(self.broker).await,
+            Kind::BrokerCutOff => {
+                assert!(!world.network.hears_peer(self.broker).await, "the brokers bypass the relays");
+                world.network.set_cut_off(Node::Broker(self.broker), false);
+            }
+            _ => return,
+        }
+
+        for outage in world.outages.iter_mut().filter(|outage| outage.kind == kind) {
+            outage.ended = Some(Instant::now());
+        }
+        world.tell(&format!("{kind:?} ends"));
+    }
 }

@@ -1,42 +1,56 @@
 //! The emulated machines of a month, and what is true of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, FaultPlan, Fleet, ServerPhase};
 
-use super::events::is_running;
+use super::files::OVERDUE_AT;
 use crate::support::proxy::now_ms;
 use crate::support::site::Site;
 
 pub const SPOT: usize = 100;
-const CLONED: usize = 3;
+/// How long an ordinary restart and its confirmation may take.
+pub const ROUND_TRIP: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Group {
-    /// Some are broken, and the clocks of others are off.
+    /// The clocks of some are off.
     Web,
     Spot,
+    Retiring,
     /// They take longer than `confirm_within` to restart.
     Slow,
     Renamed,
-    /// They never come back from their restart.
+    /// These two never come back from their restart.
+    Broken,
     Visitor,
-    /// They are cloned.
-    Original,
     Clone,
 }
 
-/// Prefix of the names, number of machines, restart time in milliseconds, and faults.
-const GROUPS: [(Group, &str, usize, u64, &str); 7] = [
-    (Group::Web, "web", 100, 300, "no_return=0.04,clock:30s=0.2,clock:-30s=0.2"),
-    (Group::Spot, "spot", SPOT, 300, ""),
-    (Group::Slow, "slow", 2, 8000, ""),
-    (Group::Renamed, "old", 6, 300, ""),
-    (Group::Visitor, "visitor", 24, 300, "no_return=all"),
-    (Group::Original, "db", CLONED, 300, ""),
-    (Group::Clone, "db", CLONED, 300, ""),
+/// Prefix of the names, number of machines, number of connections, and faults.
+const GROUPS: [(Group, &str, usize, usize, &str); 8] = [
+    (Group::Web, "web", 80, 4, "clock:30s=0.2,clock:-30s=0.2"),
+    (Group::Spot, "spot", SPOT, 2, ""),
+    (Group::Retiring, "legacy", 3, 2, ""),
+    (Group::Slow, "slow", 3, 2, ""),
+    (Group::Renamed, "old", 4, 2, ""),
+    (Group::Broken, "broken", 3, 2, "no_return=all"),
+    (Group::Visitor, "visitor", 6, 2, "no_return=all"),
+    // A single connection subscribes with a wildcard, so brokers don't list the clone under its name.
+    (Group::Clone, "web", 80, 1, ""),
 ];
+
+impl Group {
+    pub fn prefix(self) -> &'static str {
+        GROUPS.iter().find(|(group, ..)| *group == self).unwrap().1
+    }
+
+    fn name(self, number: usize) -> String {
+        format!("{}{number}.example.net", self.prefix())
+    }
+}
 
 #[derive(Debug)]
 pub struct Machine {
@@ -44,10 +58,11 @@ pub struct Machine {
     pub record: EmulatedHistory,
     /// When it was first seen in this phase with this configuration.
     pub since: Instant,
-    pub is_broken: bool,
+    /// That was after the instances were last asked.
+    pub has_changed: bool,
     pub has_served: bool,
-    /// It was harmed and has not served since, although it may have been repaired.
-    pub was_harmed: bool,
+    /// Its clone was provisioned too, so nothing is expected of its name.
+    pub is_ambiguous: bool,
     /// It was switched off for good; true if it had been serving for a while then.
     pub retired: Option<bool>,
 }
@@ -57,9 +72,25 @@ impl Machine {
         self.record.phase == ServerPhase::Provisioned
     }
 
+    pub const fn is_running(&self) -> bool {
+        matches!(
+            self.record.phase,
+            ServerPhase::Provisioning | ServerPhase::Restarting | ServerPhase::Provisioned
+        )
+    }
+
+    pub const fn is_broken(&self) -> bool {
+        matches!(self.group, Group::Broken | Group::Visitor)
+    }
+
+    /// Whether it is gone for good.
+    pub fn is_dead(&self) -> bool {
+        self.record.phase == ServerPhase::Vanished && (self.is_broken() || self.retired.is_some())
+    }
+
     /// Whether it has got the address of a dead broker.
     pub fn is_harmed(&self) -> bool {
-        self.record.phase == ServerPhase::Vanished && !self.is_broken && self.retired.is_none()
+        self.record.phase == ServerPhase::Vanished && !self.is_dead()
     }
 
     /// The share of its credential's life that is over, in percent.
@@ -67,53 +98,59 @@ impl Machine {
         let Some((last, expires)) = self.record.configured.last().zip(self.record.expires) else { return 0 };
         100 * (now_ms() - last.at_ms) / (expires * 1000 - last.at_ms).max(1)
     }
+
+    pub fn is_overdue(&self) -> bool {
+        self.serves() && self.age() > OVERDUE_AT + 5
+    }
+
+    /// Whether it needs nothing. One that was called back a moment ago is part of ordinary life.
+    pub fn is_done(&self) -> bool {
+        let is_in_renewal = self.is_running() && self.has_served && self.since.elapsed() < ROUND_TRIP;
+        if self.serves() { !self.is_overdue() } else { is_in_renewal }
+    }
 }
 
 pub struct Machines {
     /// With the number of machines that were started.
     fleets: BTreeMap<Group, (Fleet, usize)>,
-    /// All that were started, except clones.
+    /// All that were started, except the clone.
     pub all: BTreeMap<String, Machine>,
-    pub clones: BTreeMap<String, EmulatedHistory>,
-    /// Names of two provisioned machines. Nothing is expected of these.
-    pub ambiguous: BTreeSet<String>,
-}
-
-fn name(group: Group, number: usize) -> String {
-    let (_, prefix, ..) = GROUPS.iter().find(|(known, ..)| *known == group).unwrap();
-    format!("{prefix}{number}.example.net")
+    pub clone: Option<(String, EmulatedHistory)>,
 }
 
 impl Machines {
     pub async fn start(site: &Site, brokers: &[String], seed: u64) -> Self {
         let mut fleets = BTreeMap::new();
-        for (group, prefix, count, restart_ms, faults) in GROUPS {
+        let keys = Arc::default();
+        for (group, prefix, count, connections, faults) in GROUPS {
             let change = |settings: &mut EmulatorSettings| {
                 settings.brokers = brokers.to_vec();
-                settings.connections = if group == Group::Web { 3 } else { 1 };
-                settings.restart_delay = Some(Duration::from_millis(restart_ms));
+                settings.connections = connections;
+                settings.restart_delay =
+                    Some(Duration::from_millis(if group == Group::Slow { 8000 } else { 300 }));
                 settings.lock_time = Duration::from_secs(6);
                 settings.faults = FaultPlan::parse(faults).unwrap();
                 settings.network.server_key = None;
                 settings.powered_off = true;
                 settings.user = Some(("anybody".to_owned(), "anybody".to_owned()));
                 settings.seed = seed + u64::from(group == Group::Clone);
+                settings.keys = Arc::clone(&keys);
             };
             fleets.insert(group, (site.servers(prefix, count, change).await, 0));
         }
-        Self { fleets, all: BTreeMap::new(), clones: BTreeMap::new(), ambiguous: BTreeSet::new() }
+        Self { fleets, all: BTreeMap::new(), clone: None }
     }
 
     fn fleet(&self, group: Group) -> &Fleet {
         &self.fleets[&group].0
     }
 
-    /// Starts further machines, as far as the group has any.
     pub fn power_on(&mut self, group: Group, count: usize) {
         let (fleet, started) = self.fleets.get_mut(&group).unwrap();
-        let more =
-            (*started + 1..).take(count).filter(|number| fleet.power_on(&name(group, *number))).count();
-        *started += more;
+        for _ in 0..count {
+            *started += 1;
+            assert!(fleet.power_on(&group.name(*started)));
+        }
     }
 
     pub fn switch_off(&mut self, group: Group) {
@@ -125,26 +162,46 @@ impl Machines {
         }
     }
 
-    /// Cuts the power of a rack with five machines.
+    /// Cuts the power of a rack with five machines. A clone would rightly replace its original, which is spared.
     pub fn cut_power(&self, pick: usize, down: Duration) {
         let (fleet, started) = &self.fleets[&Group::Web];
-        for number in pick..pick + 5 {
-            assert!(fleet.cut_power(&name(Group::Web, number % started + 1), Some(down)));
+        let rack = (pick..pick + 5).map(|number| Group::Web.name(number % started + 1));
+        for name in rack.filter(|name| !self.has_waiting_clone(name)) {
+            assert!(fleet.cut_power(&name, Some(down)));
         }
     }
 
-    /// Starts the clone of a server, unless that is about to be called back: nobody could tell the two apart then.
-    pub fn copy(&self, pick: usize) {
-        let name = name(Group::Clone, pick % CLONED + 1);
-        if self.all.get(&name).is_some_and(|original| original.serves() && original.age() < 20) {
-            assert!(self.fleet(Group::Clone).power_on(&name));
-        }
+    /// The settled web server whose renewal is furthest away.
+    pub fn youngest(&self) -> Option<(&String, &Machine)> {
+        let settled = self.healthy().filter(|(name, machine)| {
+            let is_settled = machine.serves() && machine.since.elapsed() > ROUND_TRIP / 2;
+            machine.group == Group::Web && is_settled && !self.has_waiting_clone(name)
+        });
+        settled.min_by_key(|(_, machine)| machine.age())
     }
 
-    /// Switches a clone off, which was provisioned.
-    pub fn give_up_name(&mut self, name: &str) {
-        self.ambiguous.insert(name.to_owned());
-        assert!(self.fleet(Group::Clone).cut_power(name, None));
+    pub fn start_clone(&self) {
+        let (name, _) = self.youngest().unwrap();
+        assert!(self.fleet(Group::Clone).power_on(name));
+    }
+
+    /// Switches the clone and its original off.
+    pub fn give_up_cloned_name(&mut self) {
+        let (name, _) = self.clone.as_ref().unwrap();
+        for group in [Group::Clone, Group::Web] {
+            assert!(self.fleet(group).cut_power(name, None));
+        }
+        let original = self.all.get_mut(name).unwrap();
+        original.is_ambiguous = true;
+        original.retired = Some(false);
+    }
+
+    pub fn has_waiting_clone(&self, name: &str) -> bool {
+        self.clone.as_ref().is_some_and(|(cloned, _)| cloned == name) && !self.is_clone_gone()
+    }
+
+    pub fn is_clone_gone(&self) -> bool {
+        self.clone.as_ref().is_some_and(|(_, clone)| clone.phase != ServerPhase::Provisioning)
     }
 
     /// What a site's configuration management does for machines that can't reach their broker.
@@ -162,37 +219,32 @@ impl Machines {
                     continue;
                 }
                 if *group == Group::Clone {
-                    self.clones.insert(name, record);
+                    self.clone = Some((name, record));
                     continue;
                 }
+
                 let machine = self.all.entry(name).or_insert_with(|| Machine {
                     group: *group,
                     record: EmulatedHistory::default(),
                     since: Instant::now(),
-                    is_broken: server.faults.iter().any(|fault| fault == "NoReturn"),
+                    has_changed: true,
                     has_served: false,
-                    was_harmed: false,
+                    is_ambiguous: false,
                     retired: None,
                 });
                 if (machine.record.phase, machine.record.configures) != (record.phase, record.configures) {
                     machine.since = Instant::now();
+                    machine.has_changed = true;
                 }
                 machine.record = record;
                 machine.has_served |= machine.serves();
-                machine.was_harmed = machine.is_harmed() || (machine.was_harmed && !machine.serves());
             }
         }
     }
 
     /// The machines that have power, and would serve if they were provisioned.
     pub fn healthy(&self) -> impl Iterator<Item = (&String, &Machine)> {
-        self.all.iter().filter(|(name, machine)| {
-            is_running(machine.record.phase) && !machine.is_broken && !self.ambiguous.contains(*name)
-        })
-    }
-
-    pub fn has_waiting_clone(&self, name: &str) -> bool {
-        self.clones.get(name).is_some_and(|clone| clone.phase == ServerPhase::Provisioning)
+        self.all.iter().filter(|(_, machine)| machine.is_running() && !machine.is_broken())
     }
 
     pub fn renewals(&self) -> u32 {

@@ -1,9 +1,17 @@
-//! A month in a few minutes: real brokers, the real program, emulated servers with short-lived credentials, and a seeded random
-//! sequence of ordinary events. What the instances do and say is compared with the emulator all the time. See docs/development/faults.md.
+//! A month in a few minutes: real brokers, the real program, emulated servers with short-lived credentials,
+//! and events from a shuffled deck. What the instances do and say is compared with the emulator and with the
+//! operator's commands all the time. See docs/development/faults.md.
 
+mod account;
+mod deck;
 mod events;
+mod files;
 mod judge;
 mod machines;
+mod network;
+mod operator;
+mod reasons;
+mod tally;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -11,87 +19,289 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use tokio::time::sleep;
 
-use self::events::{Event, plan};
+use self::account::{Account, Accounts, ask_all};
+use self::deck::{Card, Kind, Layout, Subject, hand};
+use self::events::Event;
+use self::files::CANARY;
 use self::judge::Judge;
-use self::world::{Layout, World};
+use self::machines::{Group, ROUND_TRIP};
+use self::operator::Operator;
+use self::tally::{Check, Tally};
+use self::world::World;
 use crate::faults::stage::asked;
 
-/// Time between two comparisons.
-const TICK: Duration = Duration::from_secs(1);
-/// Time limit for the recovery after the last event. It only matters for failing tests.
-const RECOVERY: Duration = Duration::from_secs(200);
+const CI_SEEDS: [u64; 3] = [0, 1, 2];
+const TICK: Duration = Duration::from_millis(500);
+/// Time between two visits to the instances.
+const ASK_EVERY: Duration = Duration::from_secs(2);
+/// No further fault begins while a server has used more of its life, so events alone make none expire.
+const CATCH_UP_AT: i64 = 55;
+/// The least share of statements that must be judged during events, in percent.
+const MIN_JUDGED: usize = 33;
 
-async fn live(world: &mut World, seed: u64) {
-    let (mut judge, mut ahead, mut under_way) = (Judge::default(), plan(seed, world.layout), Vec::new());
-    let mut calm_since = Instant::now();
-    loop {
-        let now = world.began.elapsed();
-        let ended: Vec<Event> = under_way.extract_if(.., |event: &mut Event| event.until <= now).collect();
-        for event in ended {
-            event.end(world).await;
+struct Month {
+    world: World,
+    operator: Operator,
+    judge: Judge,
+    tally: Tally,
+    under_way: Vec<Event>,
+    accounts: Accounts,
+    asked: Instant,
+}
+
+impl Month {
+    async fn live(&mut self, seed: u64) {
+        let mut cards = hand(seed);
+        if let Some(card) = cards.pop_front_if(|card| card.kind == Kind::OldCa) {
+            self.begin(card).await;
         }
-        while let Some(mut event) = ahead.pop_front_if(|event| event.from <= now) {
-            event.begin(world).await;
-            under_way.push(event);
+        for (group, count) in [(Group::Web, 25), (Group::Retiring, 3), (Group::Renamed, 2)] {
+            self.world.machines.power_on(group, count);
         }
-        world.look_after().await;
-        judge.compare(world, &under_way);
-        if !ahead.is_empty() || !under_way.is_empty() {
-            calm_since = Instant::now();
-        } else {
-            let open = judge.unfinished(world);
-            if open.is_empty() {
+        self.wait("the first machines", Self::unfinished).await;
+        self.expect_good_verdict().await;
+
+        for card in cards {
+            let earliest = Instant::now() + card.gap;
+            let what = format!("the turn of {:?}", card.kind);
+            self.wait(&what, |month| month.obstacle(card, earliest).map(str::to_owned)).await;
+            self.begin(card).await;
+        }
+        self.wait("the end of the events", |month| (!month.is_clear()).then(|| "no work".to_owned())).await;
+        self.wait("the fleet", Self::unfinished).await;
+        self.world.tell("the fleet has recovered");
+
+        self.tidy_up().await;
+        self.expect_good_verdict().await;
+        assert!(self.world.machines.renewals() >= 20, "hardly any server was renewed");
+        assert_eq!(self.tally.idle_checks(), [], "these checks never judged");
+        assert!(self.judge.during_events.percent() >= MIN_JUDGED, "too much was excused");
+    }
+
+    async fn begin(&mut self, card: Card) {
+        let event = Event::begin(card, &mut self.world, &mut self.operator, &mut self.tally).await;
+        self.under_way.push(event);
+    }
+
+    /// Removes the machines that will never serve. After that, nothing is wrong with the fleet.
+    async fn tidy_up(&mut self) {
+        self.world.machines.switch_off(Group::Broken);
+        self.world.machines.switch_off(Group::Visitor);
+        self.operator.reprovision(&self.world, &mut self.tally).await;
+        self.wait("the last request", Self::unfinished).await;
+        self.operator.forget_dead(&self.world, &mut self.tally).await;
+        self.wait("the tidy fleet", Self::unfinished).await;
+    }
+
+    async fn expect_good_verdict(&mut self) {
+        let mut doubters = self.world.instances();
+        while !doubters.is_empty() {
+            if !self.tick().await {
+                continue;
+            }
+            doubters.retain(|instance| {
+                let Some(account) = self.accounts.get(instance) else { return true };
+                self.tally.demand(Check::GoodVerdict, instance, account.is_good(), || account.summary());
+                !account.is_good()
+            });
+        }
+        self.world.tell("the verdict is good");
+    }
+
+    /// Goes on until nothing is `open` after a visit to the instances.
+    async fn wait(&mut self, what: &str, open: impl Fn(&Self) -> Option<String>) {
+        loop {
+            if !self.tick().await {
+                continue;
+            }
+            let open = open(self);
+            let is_over = open.is_none();
+            self.tally.judge(Check::Recovery, what, open);
+            if is_over {
                 return;
             }
-            assert!(
-                calm_since.elapsed() < RECOVERY,
-                "no recovery without an operator:\n{}{}",
-                open.join("\n"),
-                judge.summary()
-            );
         }
-        judge.follow_advice(world, calm_since.elapsed()).await;
+    }
+
+    /// Returns whether the instances were asked.
+    async fn tick(&mut self) -> bool {
         sleep(TICK).await;
+        let Self { world, operator, judge, tally, under_way, .. } = self;
+        world.machines.observe();
+        judge.no_harm(world, under_way, tally);
+
+        under_way.iter_mut().for_each(|event| event.proceed(world));
+        let ended: Vec<_> = under_way.extract_if(.., |event| event.is_over(world)).collect();
+        for event in ended {
+            event.end(world, operator, tally).await;
+        }
+        world.look_after();
+        let wants_pause = under_way.iter().any(|event| event.card.kind.pauses());
+        operator.set_pause(world, tally, wants_pause).await;
+
+        if self.asked.elapsed() < ASK_EVERY {
+            return false;
+        }
+        self.visit();
+        if self.is_clear() {
+            self.follow_manual().await;
+        }
+        true
+    }
+
+    fn visit(&mut self) {
+        self.asked = Instant::now();
+        self.accounts = ask_all(&self.world);
+        self.operator.is_steady = self.is_steady();
+        let is_clear = self.is_clear();
+
+        // The truth is read last, so that it is never older than a statement.
+        let Self { world, operator, judge, tally, under_way, accounts, .. } = self;
+        world.machines.observe();
+        tally.next_round();
+        judge.no_lie(world, accounts, &operator.forgotten, !under_way.is_empty(), tally);
+        operator.judge(world, tally, accounts, is_clear);
+        for event in under_way {
+            reasons::judge(event, world, operator, accounts, tally);
+        }
+        world.machines.all.values_mut().for_each(|machine| machine.has_changed = false);
+    }
+
+    /// The only help that the product gets. What has really happened decides, not what `status` asks for.
+    async fn follow_manual(&mut self) {
+        let Self { world, operator, tally, accounts, .. } = self;
+        operator.adopt_servers(world, tally, accounts).await;
+
+        let unforgotten = world.machines.all.iter().filter(|(name, _)| !operator.forgotten.contains(*name));
+        let lost = unforgotten.map(|(_, machine)| machine).filter(|machine| {
+            let was_changing = machine.record.configures > 0 && machine.retired != Some(true);
+            machine.is_dead() && was_changing && machine.since.elapsed() > 2 * ROUND_TRIP
+        });
+        let (renewed, new): (Vec<_>, Vec<_>) = lost.partition(|machine| machine.record.resets > 0);
+
+        // Without its disk, an instance doesn't know that its revision has worked, so it sends no probes.
+        let unproven = new.iter().filter(|machine| world.lost_state.is_some_and(|at| at < machine.since));
+        if unproven.count() >= 2 || renewed.len() >= CANARY {
+            operator.forget_dead(world, tally).await;
+        }
+    }
+
+    fn is_steady(&self) -> bool {
+        let all_answer = self.accounts.len() == self.world.members.len();
+        let is_led = self.accounts.values().any(|account| account.status["run_state"]["leading"] == true);
+        self.world.outages.is_empty() && all_answer && is_led && self.accounts.values().all(Account::is_ready)
+    }
+
+    /// Whether nothing keeps the instances from working.
+    fn is_clear(&self) -> bool {
+        self.is_steady() && self.operator.has_resumed() && !self.under_way.iter().any(Event::hinders_work)
+    }
+
+    /// Why this card can't be played yet.
+    fn obstacle(&self, card: Card, earliest: Instant) -> Option<&'static str> {
+        let machines = &self.world.machines;
+        let is_fault = card.kind.subject() != Subject::Machines;
+        let is_busy = self.under_way.iter().any(|event| event.card.kind.subject() == card.kind.subject());
+        let is_unseen = |event: &Event| event.card.kind.needs_work() && !event.witnesses.is_empty();
+        let is_behind =
+            machines.healthy().any(|(_, machine)| machine.serves() && machine.age() > CATCH_UP_AT);
+        // JetStream itself doesn't survive a second failure before it has recovered from the first.
+        let is_recovering = self.world.outages.iter().any(|outage| outage.kind.subject() == Subject::Broker);
+        let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
+
+        let obstacles = [
+            (Instant::now() < earliest, "it is too early"),
+            (is_fault && is_busy, "an event with its subject has not ended"),
+            (self.under_way.iter().any(is_unseen), "an event has not shown"),
+            (is_fault && is_behind, "renewal has not caught up"),
+            (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
+            (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
+            (card.kind == Kind::Drain && !self.is_steady(), "the instances are not ready"),
+            (needs_server && machines.youngest().is_none(), "no server has settled"),
+            // A clone that starts during the call of its original can't be told from it.
+            (card.kind == Kind::Clone && self.operator.has_requests(), "a server is about to be called back"),
+        ];
+        obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
+    }
+
+    /// What keeps the fleet from being in order.
+    fn unfinished(&self) -> Option<String> {
+        let checks = [Check::Serving, Check::NotServing, Check::Stranded, Check::PauseKept, Check::Forget];
+        let mut open = self.tally.open(&checks);
+        for (name, machine) in &self.world.machines.all {
+            if !machine.is_broken() && machine.retired.is_none() && !machine.is_done() {
+                open.push(format!("{name} is {:?} at {} % of its life", machine.record.phase, machine.age()));
+            }
+        }
+        if self.operator.has_requests() {
+            open.push("a server is still to be called back".to_owned());
+        }
+
+        open.truncate(10);
+        (!open.is_empty()).then(|| open.join("\n"))
+    }
+
+    fn report(&self) {
+        self.world.tell(&format!(
+            "{} renewals; judged {} % of the statements during events, and {} % during outages",
+            self.world.machines.renewals(),
+            self.judge.during_events.percent(),
+            self.judge.during_outages.percent()
+        ));
+        self.tally.print();
+        for (instance, account) in &self.accounts {
+            eprintln!("{instance} says: {}", account.summary());
+        }
     }
 }
 
 async fn month(seed: u64) {
     let layout = Layout::of(seed);
     eprintln!("QM_MONTH_SEED={seed}: {layout:?}");
-    let mut world = World::start(seed, layout).await;
-    if let Err(failure) = std::panic::AssertUnwindSafe(live(&mut world, seed)).catch_unwind().await {
-        eprintln!("The logs of QM_MONTH_SEED={seed} are in {}", world.keep_files().display());
+    let mut month = Month {
+        world: World::start(seed, layout).await,
+        operator: Operator::default(),
+        judge: Judge::default(),
+        tally: Tally::default(),
+        under_way: Vec::new(),
+        accounts: Accounts::new(),
+        asked: Instant::now(),
+    };
+
+    let result = std::panic::AssertUnwindSafe(month.live(seed)).catch_unwind().await;
+    month.report();
+    if let Err(failure) = result {
+        eprintln!("The logs of QM_MONTH_SEED={seed} are in {}", month.world.keep_files().display());
         std::panic::resume_unwind(failure);
     }
-    world.tell(&format!("recovered, after {} renewals", world.machines.renewals()));
 }
 
 /// Or any other layout, with `QM_MONTH_SEED`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn one_instance() {
-    month(asked("QM_MONTH_SEED").unwrap_or(6)).await;
+    month(asked("QM_MONTH_SEED").unwrap_or(CI_SEEDS[0])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn election() {
-    month(1).await;
+    month(CI_SEEDS[1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn shared_work() {
-    month(2).await;
+    month(CI_SEEDS[2]).await;
 }
 
-/// Each layout twice, six at a time.
+/// Four whole decks, one at a time.
 #[test]
 #[ignore = "long"]
 fn random_seeds() {
-    let first = u64::from(rand::random::<u32>());
+    let first = 3 * u64::from(rand::random::<u32>());
     let run = |seed| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         runtime.worker_threads(1).enable_all().build().unwrap().block_on(month(seed));
     };
-    for first in [first, first + 6] {
-        std::thread::scope(|scope| (first..first + 6).for_each(|seed| drop(scope.spawn(move || run(seed)))));
+    for first in (first..first + 12).step_by(3) {
+        std::thread::scope(|scope| (first..first + 3).for_each(|seed| drop(scope.spawn(move || run(seed)))));
     }
 }

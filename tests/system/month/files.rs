@@ -1,0 +1,187 @@
+//! The configuration, helper, keys and certificates that the instances of a month share.
+
+use std::fs;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ed25519_dalek::{Signer as _, SigningKey};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+
+use super::deck::Layout;
+use crate::support::proxy::now_ms;
+use crate::support::site::Site;
+
+/// Lives in seconds. Servers are renewed after 20 to 30 % of theirs.
+pub const LIFE: i64 = 270;
+pub const SHORT_LIFE: i64 = 220;
+pub const YEAR: i64 = 365 * 86_400;
+pub const OVERDUE_AT: i64 = 30;
+pub const CANARY: usize = 5;
+pub const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
+
+const HELPER: &str = r#"IFS= read -r request
+identity=${request#*\"identity\":\"}
+identity=${identity%%\"*}
+ssl=${request#*\"ssldir\":\"}
+ssl=${ssl%%\"*}
+case $identity in old*) identity=ams-$identity ;; esac
+broker=nats://broker.example.net:4222
+. "${0%/*}/mood"
+CHANGE
+IFS= read -r certificates < "${0%/*}/certificates"
+printf '{%s "configuration": {"identity": "%s", "plugin.choria.middleware_hosts": "%s", ' \
+  "$certificates" "$identity" "$broker"
+[ -n "$certificates" ] || printf '"plugin.security.%s": "%s", ' provider file \
+  file.certificate "$ssl/certificate.pem" file.key "$ssl/private.pem" file.ca "$ssl/ca.pem"
+echo '"plugin.choria.server.provision": "false"}}'
+"#;
+
+pub struct Files {
+    pub site: Site,
+    layout: Layout,
+}
+
+fn ending_after(life: i64, names: &[&str]) -> CertificateParams {
+    let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
+    let mut params = CertificateParams::new(names).unwrap();
+    params.not_after = OffsetDateTime::now_utc() + time::Duration::seconds(life);
+    params
+}
+
+impl Files {
+    pub fn new(layout: Layout) -> Self {
+        // The month's own brokers need the certificates of the site, so they start later.
+        let mut site = Site::new();
+        site.broker.stop();
+
+        let files = Self { site, layout };
+        files.write("mood", "");
+        files.write_helper("");
+        files.copy("plain/signer.public", "verify.public");
+        if layout.has_certificates {
+            files.use_certificates();
+        } else {
+            files.write_ca(YEAR);
+        }
+        files.write_signer(YEAR);
+        files.copy("signer", "good-signer");
+        files
+    }
+
+    fn use_certificates(&self) {
+        self.write("certificates", "\n");
+        self.write("signer.key", &KeyPair::generate().unwrap().serialize_pem());
+        self.write_login(YEAR);
+        self.write("broker.pem", &self.certify(&ending_after(YEAR, &["127.0.0.1"]), "x509/broker.key"));
+
+        let dir = self.dir();
+        let login = format!(
+            "plugin.security.file.certificate = {dir}login.pem\nplugin.security.file.ca = {dir}x509/ca.pem\n\
+             plugin.security.file.key = {dir}x509/provisioner.key\n"
+        );
+        self.write("plain/choria.cfg", &(self.read("plain/choria.cfg") + login.as_str()));
+        let yaml = self.read("plain/provisioner.yaml").replace("ed25519: true", "pki: true");
+        self.write("plain/provisioner.yaml", &yaml);
+    }
+
+    fn dir(&self) -> String {
+        self.site.path("").display().to_string()
+    }
+
+    /// The settings of an instance.
+    pub fn yaml(&self) -> String {
+        let dir = self.dir();
+        let credentials = if self.layout.has_certificates {
+            format!(
+                "choria_insecure: false\ncertificates: {{names: ['*.example.net'], validity: {LIFE}s, \
+                 ca: {{certificate: {dir}signer, key: {dir}signer.key}}}}"
+            )
+        } else {
+            format!(
+                "jwt_signing_key: {dir}issuer/signer.seed\njwt_signing_token: {dir}signer\n\
+                 server_jwt_validity: {LIFE}s"
+            )
+        };
+        format!(
+            "helper: /bin/sh {dir}helper\nstate_dir: OWN.state\nfleet: {{collectives: [mcollective]}}\n\
+             duplicates: wait\njwt_verify_cert: {dir}verify.public\n{credentials}\n\
+             renewal: {{enabled: true, between: [20%, {OVERDUE_AT}%], rate: 1200}}\n\
+             staging: {{confirm_within: 6s}}\nretry: {{first: 3s, cap: 12s}}\ncluster: {{mode: '{}', ttl: 6s}}",
+            self.layout.mode
+        )
+    }
+
+    /// The brokers verify the certificate of the instances. Machines and operators connect without TLS.
+    pub fn broker_tls(&self) -> String {
+        if !self.layout.has_certificates {
+            return String::new();
+        }
+        let dir = self.dir();
+        format!(
+            "allow_non_tls: true\ntls {{ cert_file: \"{dir}broker.pem\", key_file: \"{dir}x509/broker.key\", \
+             ca_file: \"{dir}x509/ca.pem\", verify: true, timeout: 10 }}"
+        )
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.site.path(name)).unwrap()
+    }
+
+    pub fn write(&self, name: &str, text: &str) {
+        let new = tempfile::NamedTempFile::new_in(self.dir()).unwrap();
+        fs::write(&new, text).unwrap();
+        new.persist(self.site.path(name)).unwrap();
+    }
+
+    pub fn copy(&self, from: &str, to: &str) {
+        self.write(to, &self.read(from));
+    }
+
+    pub fn write_helper(&self, change: &str) {
+        self.write("helper", &HELPER.replace("CHANGE", change));
+    }
+
+    /// A certificate of the site's root CA for the key in this file.
+    fn certify(&self, params: &CertificateParams, key_file: &str) -> String {
+        let key = |name| KeyPair::from_pem(&self.read(name)).unwrap();
+        let root = Issuer::from_ca_cert_pem(&self.read("x509/ca.pem"), key("x509/ca.key")).unwrap();
+        params.signed_by(&key(key_file), &root).unwrap().pem()
+    }
+
+    /// Gives the instances a certificate that ends after this many seconds.
+    pub fn write_login(&self, life: i64) {
+        let params = ending_after(life, &["p1.example.net", "p2.example.net", "p3.example.net"]);
+        self.write("login.pem", &self.certify(&params, "x509/provisioner.key"));
+    }
+
+    /// Replaces the signing CA or token with one that ends after this many seconds.
+    pub fn write_signer(&self, life: i64) {
+        if self.layout.has_certificates {
+            let mut params = ending_after(life, &[]);
+            params.distinguished_name.push(DnType::CommonName, "Signing CA");
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            return self.write("signer", &self.certify(&params, "signer.key"));
+        }
+
+        let token = self.read("issuer/signer.jwt");
+        let parts: Vec<_> = token.split('.').collect();
+        let mut claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(parts[1]).unwrap()).unwrap();
+        claims["exp"] = json!(now_ms() / 1000 + life);
+
+        let text = format!("{}.{}", parts[0], URL_SAFE_NO_PAD.encode(claims.to_string()));
+        let seed = hex::decode(self.read("issuer/issuer.seed")).unwrap();
+        let signature = SigningKey::from_bytes(&seed.try_into().unwrap()).sign(text.as_bytes());
+        self.write("signer", &format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature.to_bytes())));
+    }
+
+    /// Gives the helper a CA that ends after this many seconds.
+    pub fn write_ca(&self, life: i64) {
+        let [certificate, ca] = [YEAR, life].map(|life| {
+            json!(ending_after(life, &[]).self_signed(&KeyPair::generate().unwrap()).unwrap().pem())
+        });
+        let members = format!(r#""ssldir": "/etc/choria/ssl", "certificate": {certificate}, "ca": {ca},"#);
+        self.write("certificates", &(members + "\n"));
+    }
+}

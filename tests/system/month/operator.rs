@@ -1,0 +1,223 @@
+//! The operator's commands, and a model of those that exited with 0. The model never reads the product's state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::account::{Accounts, PAUSED};
+use super::machines::{Group, Machine};
+use super::tally::{Check, Tally};
+use super::world::World;
+use crate::control::site::verb;
+use crate::support::proxy::now_ms;
+
+pub const WHY: &str = "the operator's plan";
+/// How long after a pause a cycle that had its slot may still send `configure`.
+const IN_FLIGHT_MS: i64 = 5000;
+/// Servers that were switched off or cut off show up later, and need the command again.
+const MAX_ADOPTIONS: usize = 4;
+
+#[derive(Default)]
+enum RunState {
+    #[default]
+    Working,
+    Paused {
+        since_ms: i64,
+        /// The instances that have acknowledged it.
+        by: BTreeSet<String>,
+        /// The machines that had been switched on before.
+        earlier: BTreeSet<String>,
+    },
+    /// The last command has failed, so it may have reached some instances only.
+    Unknown,
+}
+
+#[derive(Default)]
+pub struct Operator {
+    /// No outage is under way and all instances are ready, so a command has to succeed.
+    pub is_steady: bool,
+    run_state: RunState,
+    pub forgotten: BTreeSet<String>,
+    /// Servers that are to be called back, and how often that had happened before.
+    requested: BTreeMap<String, u32>,
+    /// When it has run `reprovision --expiry-unknown`.
+    adoptions: Vec<Instant>,
+}
+
+impl Operator {
+    /// Runs a command once. Returns the answers of the instances if it exits with 0.
+    pub async fn order(&self, world: &World, tally: &mut Tally, command: &[&str]) -> Option<Vec<Value>> {
+        let must_succeed = self.is_steady && world.outages.is_empty();
+        let timeout = if must_succeed { "20s" } else { "5s" };
+        let brokers = world.network.urls().join(",");
+        let options = ["--why", WHY, "--json", "--server", &brokers, "--timeout", timeout];
+        let ran = verb(&[command, &options].concat()).await;
+
+        let command = command.join(" ");
+        let answers = ran.json()["answers"].as_array().unwrap().clone();
+        let remarks: Vec<_> = answers.iter().map(|one| [&one["instance"], &one["warning"]]).collect();
+        world.tell(&format!("`{command}` exits with {:?}: {}", ran.code, serde_json::json!(remarks)));
+        if must_succeed {
+            tally.demand(Check::Command, &command, ran.code == Some(0), || ran.out.clone());
+        }
+        (ran.code == Some(0)).then_some(answers)
+    }
+
+    pub const fn has_paused(&self) -> bool {
+        matches!(self.run_state, RunState::Paused { .. })
+    }
+
+    pub const fn has_resumed(&self) -> bool {
+        matches!(self.run_state, RunState::Working)
+    }
+
+    /// Begins or ends the operator's own pause. Nothing else runs `resume`.
+    pub async fn set_pause(&mut self, world: &mut World, tally: &mut Tally, wants_pause: bool) {
+        let is_due = match self.run_state {
+            RunState::Working => wants_pause,
+            RunState::Paused { .. } => !wants_pause,
+            RunState::Unknown => self.is_steady,
+        };
+        if !is_due {
+            return;
+        }
+
+        let answers = self.order(world, tally, &[if wants_pause { "pause" } else { "resume" }]).await;
+        world.machines.observe();
+        self.run_state = match answers {
+            None => RunState::Unknown,
+            Some(answers) if wants_pause => RunState::Paused {
+                since_ms: now_ms(),
+                by: answers.iter().map(|answer| answer["instance"].as_str().unwrap().to_owned()).collect(),
+                earlier: world.machines.all.keys().cloned().collect(),
+            },
+            Some(_) => RunState::Working,
+        };
+        for instance in world.instances() {
+            tally.dismiss(Check::PauseKept, &instance);
+        }
+        if self.has_paused() {
+            world.machines.power_on(Group::Web, 2);
+        }
+    }
+
+    /// A single instance can't remember orders without its disk.
+    pub fn state_was_lost(&mut self) {
+        self.requested.clear();
+        if self.has_paused() {
+            self.run_state = RunState::Unknown;
+        }
+    }
+
+    /// Forgets the machines whose names begin like this. They must be switched off.
+    pub async fn forget(&mut self, world: &World, tally: &mut Tally, prefix: &str) {
+        if self.order(world, tally, &["forget", &format!("{prefix}*")]).await.is_none() {
+            return;
+        }
+        let named = world.machines.all.keys().filter(|name| name.starts_with(prefix));
+        self.forgotten.extend(named.cloned());
+    }
+
+    /// Forgets all machines that are gone for good.
+    pub async fn forget_dead(&mut self, world: &World, tally: &mut Tally) {
+        let dead = world.machines.all.iter().filter(|(_, machine)| machine.is_dead());
+        let unforgotten = dead.filter(|(name, _)| !self.forgotten.contains(*name));
+        let prefixes: BTreeSet<_> = unforgotten
+            .map(|(name, machine)| {
+                let group = || world.machines.all.values().filter(|other| other.group == machine.group);
+                if group().all(Machine::is_dead) { machine.group.prefix() } else { name.as_str() }
+            })
+            .collect();
+        for prefix in prefixes {
+            self.forget(world, tally, prefix).await;
+        }
+    }
+
+    /// Asks for the server that renewal would call last, so that renewal doesn't hide a lost request.
+    pub async fn reprovision(&mut self, world: &World, tally: &mut Tally) {
+        let (name, machine) = world.machines.youngest().unwrap();
+        let answers = self.order(world, tally, &["reprovision", name]).await;
+
+        let is_left_out = |answer: &Value| answer["reprovision"]["left_out"][0].is_object();
+        if answers.is_some_and(|answers| !answers.iter().any(is_left_out)) {
+            self.requested.insert(name.clone(), machine.record.resets);
+        }
+    }
+
+    pub fn has_requests(&self) -> bool {
+        !self.requested.is_empty()
+    }
+
+    /// What the manual prescribes after a single instance has lost its disk.
+    pub async fn adopt_servers(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts) {
+        let is_needed = accounts
+            .values()
+            .any(|account| account.has_unknown_expiry() && account.status["rollout"]["requested"] == 0);
+        let has_waited = self.adoptions.last().is_none_or(|at| at.elapsed() > Duration::from_secs(20));
+
+        if world.lost_state.is_some() && is_needed && has_waited && self.adoptions.len() < MAX_ADOPTIONS {
+            self.order(world, tally, &["reprovision", "--expiry-unknown"]).await;
+            self.adoptions.push(Instant::now());
+        }
+    }
+
+    /// Compares the model with what the instances say and do. `is_clear`: no event keeps them from working.
+    pub fn judge(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts, is_clear: bool) {
+        for (instance, account) in accounts.iter().filter(|(instance, _)| !world.is_excused(instance)) {
+            if self.has_paused() || self.has_resumed() {
+                let shown = [account.status["run_state"]["paused"]["why"] == WHY, account.fires(PAUSED)];
+                tally.demand(Check::PauseKept, instance, shown == [self.has_paused(); 2], || {
+                    format!("paused is {}, but status and metrics say {shown:?}", self.has_paused())
+                });
+            }
+            for name in &self.forgotten {
+                let listed = account.host(name).map(|host| format!("it is still listed: {host}"));
+                tally.judge(Check::Forget, &format!("{instance} about {name}"), listed);
+            }
+        }
+        self.judge_pause(world, tally);
+        self.judge_requests(world, tally, is_clear);
+    }
+
+    fn judge_pause(&self, world: &World, tally: &mut Tally) {
+        let RunState::Paused { since_ms, by, earlier } = &self.run_state else { return };
+        for (name, machine) in &world.machines.all {
+            let Some(first) = machine.record.configured.first() else {
+                tally.judge(Check::PauseObeyed, name, None);
+                continue;
+            };
+            let is_late = !earlier.contains(name) || first.sent_ms > since_ms + IN_FLIGHT_MS;
+            if is_late && by.contains(&first.by) {
+                tally.judge(
+                    Check::PauseObeyed,
+                    name,
+                    Some(format!("{} configured it during a pause", first.by)),
+                );
+            }
+        }
+    }
+
+    fn judge_requests(&mut self, world: &World, tally: &mut Tally, is_clear: bool) {
+        // Servers that expire sooner go first.
+        let has_backlog = world.machines.healthy().any(|(_, machine)| machine.is_overdue());
+        self.requested.retain(|name, resets| {
+            let machine = &world.machines.all[name];
+            if machine.record.resets > *resets {
+                tally.judge(Check::Reprovision, name, None);
+                return false;
+            }
+
+            // The manual says that a silent server is skipped, and that a failover drops the request.
+            let may_fail_over = world.layout.is_cluster() && !world.outages.is_empty();
+            if !machine.serves() || world.is_excused(name) || may_fail_over {
+                tally.dismiss(Check::Reprovision, name);
+                return false;
+            }
+            if is_clear && !has_backlog {
+                tally.judge(Check::Reprovision, name, Some("it was not called back".to_owned()));
+            }
+            true
+        });
+    }
+}
