@@ -67,6 +67,21 @@ impl InstanceReplies {
         if self.is_success() { Exit::Success } else { Exit::Failure }
     }
 
+    /// Adds an error if every instance has left a `reprovision` to another one, as they do during a failover.
+    pub(super) fn require_reprovision_plan(&mut self) {
+        let is_accepted = self.bodies().any(|body| body.get("reprovision").is_some_and(Value::is_object));
+        if is_accepted || !self.is_success() {
+            return;
+        }
+        let Some(first) = self.replies.first() else { return };
+
+        let message = "the request was not accepted, because the instance that calls servers back did not answer. \
+                       Repeat it for all instances; after a failure, another one takes over in about a minute";
+        let error =
+            ErrorBody { code: "not_now".to_owned(), status: 409, message: message.to_owned(), at: None };
+        self.replies.push(InstanceReply { instance: first.instance.clone(), body: Err(error) });
+    }
+
     /// The responses of all instances that did not report an error.
     pub fn bodies(&self) -> impl Iterator<Item = &Value> {
         self.replies.iter().filter_map(|reply| reply.body.as_ref().ok())

@@ -87,6 +87,7 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
     let invitation = (verb.name == "invite" && !fields.contains_key("digest")).then(invitation_file);
     fields.extend(invitation.iter().map(|(_, digest)| ("digest".to_owned(), digest.as_str().into())));
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
+    let needs_plan = verb.name == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true));
     connected(access, system, out, async |instances, out| {
         let replies = match verb.name {
             "hosts" => instances.hosts(fields).await,
@@ -97,6 +98,9 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
             Err(fault) => return failed(access, &fault.to_string(), out),
         };
         show::report_unreadable(verb.name, &mut replies);
+        if needs_plan {
+            replies.require_reprovision_plan();
+        }
         let answers = replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok());
         for invited in answers.filter_map(|answer| answer.get_mut("invited")?.as_object_mut()) {
             invited.extend(invitation.iter().map(|(file, _)| ("file".to_owned(), file.as_str().into())));

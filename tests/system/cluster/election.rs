@@ -176,3 +176,25 @@ async fn a_missing_bucket_is_said_on_readyz_and_taken_up_once_it_is_there() {
     member.becomes("leading").await;
     assert!(member.readiness().is_some_and(|(ready, says)| ready && says["leader"]["own"] == true));
 }
+
+#[tokio::test]
+async fn reprovision_fails_during_failover() {
+    let (site, dir) = site(Duration::from_mins(1)).await;
+    let yaml = "leader_election: true\nfleet: {collectives: [mcollective]}";
+    let mut members = members(&site, &dir, 2, yaml);
+    for (member, role) in members.iter_mut().zip(["leading", "standby"]) {
+        member.start();
+        member.becomes(role).await;
+    }
+    let request = ["reprovision", "web1.example.net", "--why", "a test"];
+    let cancel = ["reprovision", "--cancel", "--why", "a test"];
+
+    let accepted = members[1].command(&request).await;
+    assert_eq!(accepted.code, Some(0), "{accepted:?}");
+
+    members[0].kill();
+    let refused = members[1].command(&request).await;
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.err.contains("the request was not accepted"), "{refused:?}");
+    assert_eq!(members[1].command(&cancel).await.code, Some(0));
+}
