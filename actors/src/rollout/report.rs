@@ -10,6 +10,7 @@ use super::record::{RecordPhase, ServerRecord};
 use super::schedule::DAY;
 use super::{Rollout, RolloutState, seconds};
 use crate::model::{CredentialsView, EXPIRY_DAYS, OwnCredential, RolloutView};
+use crate::vault::CA_CERTIFICATE;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 const WEEKS: usize = 53;
@@ -178,6 +179,16 @@ impl Rollout {
             .collect()
     }
 
+    /// Whether the token or the CA has expired with which the credentials of servers are signed.
+    fn has_expired_signer(&self) -> bool {
+        let now = self.now();
+        let state = self.lock();
+        let token = self.settings.token_validity.and(state.records.schedule.signer_expires);
+        let ca = state.logins.iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| ca.expires);
+
+        token.into_iter().chain(ca).any(|expires| expires <= now)
+    }
+
     /// Problems that an operator should fix.
     pub fn warnings(&self) -> Vec<String> {
         let (view, digest, mut warnings) = (self.view(), self.digest(), self.obstacles());
@@ -269,7 +280,9 @@ impl Rollout {
                 (state.logins, state.summary) = (logins, None);
                 control.finish_called(state.records.awaited_records().any(|(_, record)| record.called_back));
             }
-            let is_blocked = !self.obstacles().is_empty() || !self.settings.instance.can_provision();
+            let is_blocked = !self.obstacles().is_empty()
+                || self.has_expired_signer()
+                || !self.settings.instance.can_provision();
             self.settings.recorder.rollout_counted(
                 &self.view(),
                 control.state().paused.as_deref(),

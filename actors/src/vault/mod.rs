@@ -22,6 +22,7 @@ mod verifier;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::certificates::CA_CERTIFICATE;
 pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, VaultPki};
 pub use self::expiry::LoginFile;
 pub(crate) use self::files::{Stamp, is_closed_to_others};

@@ -20,7 +20,7 @@ use self::remote::{RemoteAnswer, RemoteCa};
 use super::files::WatchedFile;
 use super::{KnownNetwork, VaultEnvironment, VaultError, VaultSettings};
 
-pub(super) const CA_CERTIFICATE: &str = "certificates.ca.certificate";
+pub(crate) const CA_CERTIFICATE: &str = "certificates.ca.certificate";
 pub(super) const CA_KEY: &str = "certificates.ca.key";
 
 section! {
