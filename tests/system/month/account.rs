@@ -23,6 +23,7 @@ pub const NOT_DURABLE: Alert = Alert::Zero("quartermaster_journal_durable");
 pub const PAUSED: Alert = Alert::Positive("quartermaster_provisioning_paused", "operator");
 pub const BRAKED: Alert = Alert::Positive("quartermaster_provisioning_paused", "staging");
 pub const BLOCKED: Alert = Alert::Positive("quartermaster_provisioning_blocked", "");
+pub const OVERDUE: Alert = Alert::Positive("quartermaster_credentials_overdue", "");
 const HELD: Alert = Alert::Positive("quartermaster_renewal_held", "");
 const UNKNOWN: Alert = Alert::Positive("quartermaster_credentials_unknown", "");
 

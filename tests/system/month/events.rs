@@ -26,6 +26,7 @@ impl Kind {
                 | Self::HelperFails
                 | Self::HelperDefers
                 | Self::BadHelper
+                | Self::BadData
                 | Self::WrongVerifyKey
                 | Self::CaEndsSoon
                 | Self::FillDisk
@@ -54,8 +55,9 @@ pub struct Event {
 
 impl Event {
     pub async fn begin(card: Card, world: &mut World, operator: &mut Operator, tally: &mut Tally) -> Self {
-        // A standby writes nothing, so it would not notice a full disk.
-        let hits_leader = card.pick < 300 || matches!(card.kind, Kind::FillDisk | Kind::Maintenance);
+        // Some events would hardly matter to a standby.
+        let hits_leader =
+            card.pick < 300 || matches!(card.kind, Kind::FillDisk | Kind::Maintenance | Kind::Kill);
         let leader = if hits_leader { world.leader() } else { None };
         let instance = leader.unwrap_or(card.pick % world.members.len());
         let identity = world.members[instance].identity.clone();
@@ -95,6 +97,11 @@ impl Event {
         let event = Self { card, witnesses, began: Instant::now(), instance, broker };
         event.change_site(world);
         event.change_machines(world);
+
+        // This request meets the failover.
+        if matches!(card.kind, Kind::Kill | Kind::LoseDisk) && world.layout.is_cluster() {
+            operator.reprovision(world, tally).await;
+        }
         event
     }
 

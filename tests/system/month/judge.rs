@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quartermaster_lab::emulate::ServerPhase;
 use serde_json::Value;
 
-use super::account::{Account, Accounts, STATES};
+use super::account::{Account, Accounts, OVERDUE, STATES};
 use super::deck::Kind;
 use super::events::Event;
 use super::files::CANARY;
@@ -13,7 +13,7 @@ use super::machines::{Machine, ROUND_TRIP};
 use super::tally::{Check, Tally};
 use super::world::World;
 
-/// How many pairs of an instance and a machine were judged.
+/// How many statements were judged. Each instance that answers makes one about each machine.
 #[derive(Default, Clone, Copy)]
 pub struct Share {
     judged: usize,
@@ -87,7 +87,7 @@ impl Judge {
             tally.demand(Check::Answers, &member.identity, answers, || "a page is not served".to_owned());
         }
 
-        let mut share = Share { judged: 0, all: world.members.len() * world.machines.all.len() };
+        let mut share = Share { judged: 0, all: accounts.len() * world.machines.all.len() };
         for (instance, account) in accounts {
             for (name, machine) in &world.machines.all {
                 let subject = format!("{instance} about {name}");
@@ -98,11 +98,12 @@ impl Judge {
                 if is_void || machine.has_changed {
                     statement.dismiss(tally);
                 }
-                if !world.is_excused(instance) && !world.is_excused(name) {
+                if !world.is_cut_off(instance) && !world.is_cut_off(name) {
                     share.judged += 1;
                     if !is_void {
                         statement.judge_state(tally);
                         statement.judge_stranded(tally);
+                        statement.judge_overdue(tally);
                     }
                 }
             }
@@ -125,7 +126,7 @@ impl Judge {
 
         let is_known = |name: &str| accounts.values().any(|account| account.host(name).is_some());
         let waiting = world.machines.healthy().filter(|(name, machine)| !machine.is_done() && is_known(name));
-        let waiting: Vec<_> = waiting.map(|(name, _)| name).filter(|name| !world.is_excused(name)).collect();
+        let waiting: Vec<_> = waiting.map(|(name, _)| name).filter(|name| !world.is_cut_off(name)).collect();
         if has_progress || waiting.is_empty() {
             return tally.dismiss(Check::Standstill, "the fleet");
         }
@@ -146,7 +147,7 @@ fn judge_clone(world: &mut World, tally: &mut Tally) {
         None if clone.phase == ServerPhase::Provisioning => tally.judge(Check::Clone, name, None),
         None => {}
         // An original that can't be heard can't be told from one that is gone.
-        Some(first) if world.is_excused(name) || world.is_excused(&first.by) => {
+        Some(first) if world.is_cut_off(name) || world.is_affected(&first.by) => {
             world.tell(&format!("the clone of {name} was provisioned, and both are switched off"));
             world.machines.give_up_cloned_name();
         }
@@ -237,6 +238,16 @@ impl Statement<'_> {
         let is_news = machine.is_running() && machine.since.elapsed() < ROUND_TRIP;
         if is_right || !is_news {
             tally.demand(check, &self.subject, is_right, || self.describe());
+        }
+    }
+
+    fn judge_overdue(&self, tally: &mut Tally) {
+        let is_known = self.host()["state"] == "serving" && self.host()["credential"].is_object();
+        if self.machine.is_overdue() && is_known {
+            let is_shown = self.account.is_bad() && self.account.fires(OVERDUE);
+            tally.demand(Check::BadVerdict, &self.subject, is_shown, || {
+                format!("it is overdue: {}", self.account.verdict)
+            });
         }
     }
 

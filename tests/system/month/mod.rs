@@ -11,6 +11,7 @@ mod machines;
 mod network;
 mod operator;
 mod reasons;
+mod signer;
 mod tally;
 mod world;
 
@@ -37,7 +38,7 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 /// No further fault begins while a server has used more of its life, so events alone make none expire.
 const CATCH_UP_AT: i64 = 55;
 /// The least share of statements that must be judged during events, in percent.
-const MIN_JUDGED: usize = 33;
+const MIN_JUDGED: usize = 50;
 
 struct Month {
     world: World,
@@ -181,7 +182,14 @@ impl Month {
 
         // Without its disk, an instance doesn't know that its revision has worked, so it sends no probes.
         let unproven = new.iter().filter(|machine| world.lost_state.is_some_and(|at| at < machine.since));
-        if unproven.count() >= 2 || renewed.len() >= CANARY {
+        let waits = world
+            .machines
+            .healthy()
+            .any(|(_, machine)| !machine.serves() && machine.since.elapsed() > 3 * ROUND_TRIP);
+        let is_late = world.machines.healthy().any(|(_, machine)| machine.is_overdue());
+        let may_be_paused = unproven.count() >= 2 && (waits || is_late);
+        let may_be_stopped = renewed.len() >= CANARY && is_late;
+        if may_be_paused || may_be_stopped {
             operator.forget_dead(world, tally).await;
         }
     }

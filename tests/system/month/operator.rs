@@ -136,11 +136,15 @@ impl Operator {
 
     /// Asks for the server that renewal would call last, so that renewal doesn't hide a lost request.
     pub async fn reprovision(&mut self, world: &World, tally: &mut Tally) {
-        let (name, machine) = world.machines.youngest().unwrap();
-        let answers = self.order(world, tally, &["reprovision", name]).await;
+        let Some((name, machine)) = world.machines.youngest() else { return };
+        let Some(answers) = self.order(world, tally, &["reprovision", name]).await else { return };
 
-        let is_left_out = |answer: &Value| answer["reprovision"]["left_out"][0].is_object();
-        if answers.is_some_and(|answers| !answers.iter().any(is_left_out)) {
+        let is_accepted = answers.iter().any(|answer| answer["reprovision"]["hosts"] == 1);
+        let is_left_out = answers.iter().any(|answer| answer["reprovision"]["left_out"][0].is_object());
+        tally.demand(Check::Command, "reprovision", is_accepted || is_left_out, || {
+            "it exits with 0, but no instance has accepted it".to_owned()
+        });
+        if is_accepted {
             self.requested.insert(name.clone(), machine.record.resets);
         }
     }
@@ -164,7 +168,7 @@ impl Operator {
 
     /// Compares the model with what the instances say and do. `is_clear`: no event keeps them from working.
     pub fn judge(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts, is_clear: bool) {
-        for (instance, account) in accounts.iter().filter(|(instance, _)| !world.is_excused(instance)) {
+        for (instance, account) in accounts.iter().filter(|(instance, _)| !world.is_cut_off(instance)) {
             if self.has_paused() || self.has_resumed() {
                 let shown = [account.status["run_state"]["paused"]["why"] == WHY, account.fires(PAUSED)];
                 tally.demand(Check::PauseKept, instance, shown == [self.has_paused(); 2], || {
@@ -210,7 +214,7 @@ impl Operator {
 
             // The manual says that a silent server is skipped, and that a failover drops the request.
             let may_fail_over = world.layout.is_cluster() && !world.outages.is_empty();
-            if !machine.serves() || world.is_excused(name) || may_fail_over {
+            if !machine.serves() || world.is_cut_off(name) || may_fail_over {
                 tally.dismiss(Check::Reprovision, name);
                 return false;
             }

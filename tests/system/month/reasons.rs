@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::account::{Account, Accounts, BLOCKED, BRAKED, NOT_CONNECTED, NOT_DURABLE, PAUSED};
-use super::deck::{Kind, Subject};
+use super::deck::Kind;
 use super::events::Event;
 use super::operator::{Operator, WHY};
 use super::tally::{Check, Tally};
@@ -25,6 +25,7 @@ pub fn witnesses(kind: Kind, world: &World, victims: &BTreeSet<String>) -> BTree
         | Kind::CaEndsSoon
         | Kind::Pause
         | Kind::Maintenance => all,
+        Kind::Freeze => &all - victims,
         Kind::FillDisk | Kind::InstanceCutOff => victims.clone(),
         Kind::BrokerDown | Kind::BrokerLosesDisk if world.layout.brokers == 1 => all,
         // A single instance doesn't use JetStream, so it can't tell.
@@ -51,13 +52,16 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
         Kind::WrongVerifyKey => says("invalid_jwt"),
         Kind::SignerEndsSoon if has_certificates => advises("`certificates.ca.certificate` expires in"),
         Kind::SignerEndsSoon => advises("`jwt_signing_token` expires in"),
-        Kind::SignerExpired if has_certificates => says("`certificates.ca.certificate` expired"),
+        Kind::SignerExpired if has_certificates => {
+            says("`certificates.ca.certificate` expired") && account.fires(BLOCKED)
+        }
         Kind::SignerExpired => says("jwt_signing_token") && says("expired") && account.fires(BLOCKED),
         Kind::LoginExpires => {
             says("`plugin.security.file.certificate` expired") && account.fires(NOT_CONNECTED)
         }
         Kind::OldCa | Kind::CaEndsSoon => advises("the CA that the helper returns expires in"),
         Kind::Pause | Kind::Maintenance => says(WHY) && account.fires(PAUSED),
+        Kind::Freeze => says("did not answer"),
         Kind::FillDisk => says("the journal cannot be written") && account.fires(NOT_DURABLE),
         Kind::InstanceCutOff | Kind::BrokerDown | Kind::BrokerLosesDisk => {
             says("not connected to a broker") && account.fires(NOT_CONNECTED)
@@ -85,21 +89,27 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
 /// Releases the witnesses that show the event.
 pub fn judge(event: &mut Event, world: &World, operator: &Operator, accounts: &Accounts, tally: &mut Tally) {
     let kind = event.card.kind;
-    let has_no_effect = match kind {
+    let is_invisible = match kind {
         Kind::Pause => !operator.has_paused(),
         Kind::Clone => world.machines.is_clone_gone(),
+        // Without a working broker, nobody can tell a frozen instance from one that was stopped.
+        Kind::Freeze => world.outages.len() > 1,
         _ => false,
     };
-    if has_no_effect {
+    if is_invisible {
         event.witnesses.clear();
     }
 
-    // An instance needs no broker to notice anything else.
-    let needs_broker = event.card.kind.subject() == Subject::Operator;
     event.witnesses.retain(|instance| {
         let Some(account) = accounts.get(instance) else { return true };
         let has_reason = shows_reason(kind, world, account);
-        if !has_reason && needs_broker && world.is_excused(instance) {
+        let is_inconclusive = match kind {
+            Kind::Pause => !has_reason && world.is_cut_off(instance),
+            // An outage raises the same alert.
+            Kind::SignerExpired => world.is_affected(instance),
+            _ => false,
+        };
+        if is_inconclusive {
             return true;
         }
 

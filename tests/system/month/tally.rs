@@ -32,7 +32,7 @@ checks! {
     Serving: 45,
     // Discovery runs once a minute, and it takes two censuses to be absent.
     NotServing: 110,
-    Stranded: 60,
+    Stranded: 90,
     Figures: 90,
     Reason: 45,
     Standstill: 45,
@@ -77,8 +77,13 @@ impl Tally {
         };
 
         let lasted = self.open.get(&key).map_or(Duration::ZERO, |finding| finding.lasted + self.round);
+        let is_record = lasted > *longest;
         *longest = lasted.max(*longest);
         assert!(lasted < check.patience(), "check {check:?} fails after {lasted:.0?}: {subject}: {what}");
+        let half = check.patience() / 2;
+        if is_record && (half..half + self.round).contains(&lasted) {
+            eprintln!("{check:?} is wrong for half of its time: {subject}: {what}");
+        }
         self.open.insert(key, Finding { lasted, what });
     }
 

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use time::OffsetDateTime;
 
-use super::deck::{Kind, Layout};
+use super::deck::{Kind, Layout, Subject};
 use super::files::Files;
 use super::machines::Machines;
 use super::network::{Network, Node};
@@ -106,8 +106,17 @@ impl World {
     }
 
     /// Whether an outage affects the instance or machine with this name.
-    pub fn is_excused(&self, name: &str) -> bool {
+    pub fn is_affected(&self, name: &str) -> bool {
         self.outages.iter().any(|outage| outage.victims.contains(name))
+    }
+
+    /// Whether an outage keeps it from reaching the others. Only that excuses a wrong statement.
+    pub fn is_cut_off(&self, name: &str) -> bool {
+        self.outages.iter().any(|outage| {
+            let is_network =
+                outage.kind.subject() != Subject::Instance || outage.kind == Kind::InstanceCutOff;
+            is_network && outage.victims.contains(name)
+        })
     }
 
     /// Starts the instances that should run, and ends the aftermath of outages.
