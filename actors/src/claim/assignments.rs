@@ -146,6 +146,12 @@ impl Assignments {
         }
     }
 
+    /// Forgets the selected hosts of other instances.
+    pub(crate) fn drop_all_kept(&mut self, select: &dyn Fn(&Identity) -> bool) {
+        self.kept.retain(|host, _| !select(host));
+        self.order.retain(|(_, host)| !select(host));
+    }
+
     /// Handles a new value of a host's key. Returns true if another instance has finished the host, so that this one should drop
     /// it.
     pub fn update(&mut self, host: &Identity, record: &ClaimRecord, seq: u64, now: Instant) -> bool {

@@ -185,6 +185,10 @@ impl ClaimPort for ClaimHandle {
             Some(Arc::new(claim) as Arc<dyn ClaimedHost>)
         })
     }
+
+    fn forget(&self, select: &dyn Fn(&Identity) -> bool) {
+        self.shared.assignments().drop_all_kept(select);
+    }
 }
 
 impl Claim {

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
+use crate::model::HostState;
 
 /// Timeout for a query to the keeper.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
@@ -114,11 +115,23 @@ impl FleetHandle {
 
     /// Removes a server and its history, unless its cycle is between `configure` and the restart.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
-        self.call(move |keeper, ctx| keeper.forget(&identity, ctx)).await
+        self.call(move |keeper, ctx| {
+            let outcome = keeper.forget(&identity, ctx);
+            keeper.forget_unlisted(&|host| *host == identity, ctx);
+            outcome
+        })
+        .await
     }
 
     /// Forgets the servers that match, except those between `configure` and the restart. Returns their number.
     pub async fn forget_all(&self, mut query: HostQuery) -> Result<usize, AskError> {
+        // Only the instance that lists a server knows its state and cause, so the name decides here.
+        if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
+            let pattern = query.pattern.clone();
+            let select = move |host: &Identity| pattern.as_ref().is_none_or(|pattern| host.matches(pattern));
+            self.call(move |keeper, ctx| keeper.forget_unlisted(&select, ctx)).await?;
+        }
+
         let mut forgotten = 0;
         query.most = RETRY_BATCH;
         loop {

@@ -260,6 +260,24 @@ impl FleetKeeper {
         is_known
     }
 
+    /// Drops the selected servers that another instance lists. Otherwise this one would take them over as soon
+    /// as the other has forgotten them. Discovery finds those again that still wait.
+    pub(super) fn forget_unlisted(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
+        let Some(claims) = &self.settings.cycles.claims else { return };
+        claims.forget(select);
+
+        let hidden: Vec<_> = self
+            .roster()
+            .entries()
+            .filter(|(host, entry)| entry.is_hidden && select(host))
+            .map(|(host, _)| host.clone())
+            .collect();
+        for host in hidden {
+            self.provisioned_elsewhere(&host);
+        }
+        self.roster_changed(ctx);
+    }
+
     /// Removes a server and its history, unless its cycle is between `configure` and the restart. If a pending or failing
     /// machine has the name of a running server, the record of that server stays.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {

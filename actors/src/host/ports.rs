@@ -189,4 +189,7 @@ pub trait ClaimPort: Send + Sync {
         resumed: bool,
         commitment: Commitment,
     ) -> Boxed<Option<Arc<dyn ClaimedHost>>>;
+
+    /// Keeps this instance from taking over the selected servers until they are discovered again.
+    fn forget(&self, _select: &dyn Fn(&Identity) -> bool) {}
 }

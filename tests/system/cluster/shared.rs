@@ -262,3 +262,28 @@ async fn the_oldest_broker_in_the_manual_works_and_an_older_one_is_named() {
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn forgotten_server_is_not_taken_over() {
+    let (site, dir) = site();
+    site.helper_also("exit 1");
+    let mut members = members(&site, &dir, 2, "cluster: {mode: shared, ttl: 10m}\nretry: {first: 10m}");
+    share(&mut members).await;
+    let fleet = site.servers("web", 3, |settings| settings.powered_off = true).await;
+    // The servers that an instance would take over once the other one's claim has ended.
+    let remembered = |members: &mut [Member]| -> u64 {
+        members.iter_mut().filter_map(|one| one.process().status()["claims"]["elsewhere"].as_u64()).sum()
+    };
+
+    for (number, selector) in [(1, "web1.example.net"), (2, "web*"), (3, "--cause=helper")] {
+        let name = format!("web{number}.example.net");
+        assert!(fleet.power_on(&name));
+        eventually("it fails", || members[0].process().fleet("retrying") == 1).await;
+        assert!(fleet.cut_power(&name, None));
+        eventually("the other instance remembers it", || remembered(&mut members) > 0).await;
+
+        let ran = members[0].command(&["forget", selector, "--why", "scaled in"]).await;
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        eventually("no instance remembers it", || remembered(&mut members) == 0).await;
+    }
+}
