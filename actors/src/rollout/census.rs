@@ -59,6 +59,7 @@ impl Rollout {
             self.found_running(state, &host, credential, began);
             running.insert(host);
         }
+        self.lock().has_census = true;
         // If nobody answers, it is more likely that we can't hear them.
         if running.is_empty() {
             let is_serving =

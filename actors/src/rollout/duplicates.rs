@@ -15,6 +15,7 @@ use crate::discovery::SeenHost;
 /// A server stops up to 11 s after `shutdown`.
 const STOP_TRIES: u32 = 8;
 const STOP_CHECK_EVERY: Duration = Duration::from_secs(2);
+const CENSUS_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// What a cycle does with its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +23,7 @@ pub enum DuplicateAction {
     Provision,
     Wait,
     ShutDown,
-    /// The name is that of a server, and `fleet` can't ask whether it is running.
+    /// The name may be that of a server, and `fleet` can't ask whether it is running.
     Unknown,
 }
 
@@ -31,16 +32,27 @@ pub struct DuplicateCheck {
     ping: Option<JoinHandle<PingResult>>,
     /// Whether the name is known, so that an answer is likely and worth waiting for.
     is_known: bool,
+    /// For a check that began before the first census, which may still make the name known.
+    early: Option<(Arc<Rollout>, Identity)>,
     policy: DuplicatePolicy,
 }
 
 impl DuplicateCheck {
-    pub async fn action(self) -> DuplicateAction {
+    pub async fn action(mut self) -> DuplicateAction {
         let action = match self.policy {
             DuplicatePolicy::Allow => return DuplicateAction::Provision,
             DuplicatePolicy::Wait => DuplicateAction::Wait,
             DuplicatePolicy::Shutdown => DuplicateAction::ShutDown,
         };
+
+        if let (Some((rollout, host)), Some(ping)) = (&self.early, &self.ping) {
+            while !ping.is_finished() && !rollout.lock().has_census {
+                sleep(CENSUS_CHECK_EVERY).await;
+            }
+            let state = rollout.lock();
+            self.is_known |= !state.has_census || state.records.get(host).is_some();
+        }
+
         let answered = match self.ping {
             Some(ping) if self.is_known => ping.await.ok(),
             Some(ping) => ping.now_or_never().and_then(Result::ok),
@@ -75,6 +87,7 @@ impl Rollout {
     /// Begins to find out whether a server in provisioning mode is a duplicate.
     pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
+        let early = (!self.lock().has_census).then(|| (Arc::clone(self), host.clone()));
         let (version, is_changing) = {
             let state = self.lock();
             let record = state.records.get(state.records.recorded_name(host));
@@ -99,7 +112,7 @@ impl Rollout {
                 original
             })
         });
-        DuplicateCheck { ping, is_known, policy }
+        DuplicateCheck { ping, is_known, early, policy }
     }
 
     /// Handles a name that has answered as a server. `version` is that of its record before the ping, because a slow broker may

@@ -131,6 +131,8 @@ struct RolloutState {
     doubted: BTreeSet<Identity>,
     /// Without the login `fleet`: a startup event has confirmed a server.
     has_seen_restart: bool,
+    /// A census has ended. Until then, a name without a record may well be that of a running server.
+    has_census: bool,
     /// Why the last census failed.
     census_error: Option<String>,
     /// Why no token can be issued.

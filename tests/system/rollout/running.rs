@@ -157,3 +157,20 @@ async fn retry_of_a_serving_server_recommends_reprovision() {
     }
     assert_eq!(running.fleet.stats().configures, 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn clone_waits_after_lost_state() {
+    // The clone gets through its first steps before the original has answered a ping or the census.
+    let slow = |settings: &mut EmulatorSettings| settings.reply_delay = Duration::from_secs(1);
+    let mut running = Running::start_with(1, "duplicates: wait", slow).await;
+    running.member.kill();
+    let clone = running.site.servers("web", 1, |settings| settings.seed = 2).await;
+
+    running.restart(true).await;
+    eventually("the clone's attempt has ended", || {
+        let problems = &running.member.process().status()["overview"]["problems"];
+        problems[0]["reason"] == "duplicate" || clone.stats().configures > 0
+    })
+    .await;
+    assert_eq!(clone.stats().configures, 0);
+}
