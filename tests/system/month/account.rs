@@ -143,6 +143,11 @@ impl Account {
         self.hosts.get(name).or_else(|| self.hosts.get(&format!("ams-{name}")))
     }
 
+    /// Whether an attempt for this server is between `configure` and the restart.
+    pub fn is_committed_to(&self, name: &str) -> bool {
+        self.host(name).is_some_and(|host| host["step"] == "configure" || host["step"] == "restart")
+    }
+
     /// How `status`, `hosts` and the metrics contradict each other about a state.
     pub fn contradiction(&self, state: &str) -> Option<String> {
         let listed = self.hosts.values().filter(|host| host["state"] == state).count();

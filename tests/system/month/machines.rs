@@ -10,7 +10,8 @@ use super::files::OVERDUE_AT;
 use crate::support::proxy::now_ms;
 use crate::support::site::Site;
 
-pub const SPOT: usize = 100;
+/// More than an instance provisions at once.
+pub const SPOT: usize = 70;
 /// How long an ordinary restart and its confirmation may take.
 pub const ROUND_TRIP: Duration = Duration::from_secs(10);
 
@@ -23,23 +24,25 @@ pub enum Group {
     /// They take longer than `confirm_within` to restart.
     Slow,
     Renamed,
-    /// These two never come back from their restart.
+    /// These three never come back from their restart.
+    BadBatch,
     Broken,
     Visitor,
     Clone,
 }
 
 /// Prefix of the names, number of machines, number of connections, and faults.
-const GROUPS: [(Group, &str, usize, usize, &str); 8] = [
-    (Group::Web, "web", 80, 4, "clock:30s=0.2,clock:-30s=0.2"),
+const GROUPS: [(Group, &str, usize, usize, &str); 9] = [
+    (Group::Web, "web", 90, 4, "clock:30s=0.2,clock:-30s=0.2"),
     (Group::Spot, "spot", SPOT, 2, ""),
     (Group::Retiring, "legacy", 3, 2, ""),
     (Group::Slow, "slow", 3, 2, ""),
     (Group::Renamed, "old", 4, 2, ""),
+    (Group::BadBatch, "batch", 5, 2, "no_return=all"),
     (Group::Broken, "broken", 3, 2, "no_return=all"),
     (Group::Visitor, "visitor", 6, 2, "no_return=all"),
     // A single connection subscribes with a wildcard, so brokers don't list the clone under its name.
-    (Group::Clone, "web", 80, 1, ""),
+    (Group::Clone, "web", 90, 1, ""),
 ];
 
 impl Group {
@@ -80,7 +83,7 @@ impl Machine {
     }
 
     pub const fn is_broken(&self) -> bool {
-        matches!(self.group, Group::Broken | Group::Visitor)
+        matches!(self.group, Group::BadBatch | Group::Broken | Group::Visitor)
     }
 
     /// Whether it is gone for good.

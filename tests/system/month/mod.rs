@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use tokio::time::sleep;
 
-use self::account::{Account, Accounts, ask_all};
+use self::account::{Account, Accounts, BRAKED, ask_all};
 use self::deck::{Card, Kind, Layout, Subject, hand};
 use self::events::Event;
-use self::files::CANARY;
+use self::files::{CANARY, OVERDUE_AT};
 use self::judge::Judge;
 use self::machines::{Group, ROUND_TRIP};
 use self::operator::Operator;
@@ -61,6 +61,7 @@ impl Month {
         }
         self.wait("the first machines", Self::unfinished).await;
         self.expect_good_verdict().await;
+        self.survive_bad_batch().await;
 
         for card in cards {
             let earliest = Instant::now() + card.gap;
@@ -84,14 +85,59 @@ impl Month {
         self.under_way.push(event);
     }
 
+    /// Broken machines cause an automatic pause, which probes have to end. Among the other events, a new revision
+    /// or the end of the operator's own pause could do that instead.
+    async fn survive_bad_batch(&mut self) {
+        let count_paused =
+            |month: &Self| month.accounts.values().filter(|account| account.fires(BRAKED)).count();
+
+        self.world.machines.power_on(Group::BadBatch, CANARY);
+        self.wait("the automatic pause", |month| {
+            (count_paused(month) < month.world.members.len()).then(|| "it has not begun".to_owned())
+        })
+        .await;
+
+        self.world.machines.power_on(Group::Web, 2 * CANARY);
+        self.wait("the automatic pause", |month| {
+            (count_paused(month) > 0).then(|| "it has not ended".to_owned())
+        })
+        .await;
+        self.operator.forget_dead(&self.world, &mut self.tally).await;
+    }
+
+    /// Whether `reprovision` would have no reason to leave its server out.
+    fn has_fresh_server(&self) -> bool {
+        self.world.machines.youngest().is_some_and(|(name, machine)| {
+            let is_confirmed =
+                |account: &Account| account.host(name).is_some_and(|host| host["state"] == "serving");
+            machine.age() < OVERDUE_AT / 2 && self.accounts.values().all(is_confirmed)
+        })
+    }
+
     /// Removes the machines that will never serve. After that, nothing is wrong with the fleet.
     async fn tidy_up(&mut self) {
         self.world.machines.switch_off(Group::Broken);
         self.world.machines.switch_off(Group::Visitor);
+        self.wait("a renewed server", |month| {
+            let is_ready = month.is_steady() && month.has_fresh_server();
+            (!is_ready).then(|| "there is none".to_owned())
+        })
+        .await;
         self.operator.reprovision(&self.world, &mut self.tally).await;
         self.wait("the last request", Self::unfinished).await;
-        self.operator.forget_dead(&self.world, &mut self.tally).await;
-        self.wait("the tidy fleet", Self::unfinished).await;
+
+        // A server that has lost power between `configure` and its restart can only be forgotten between attempts.
+        for _ in 0..2 {
+            self.wait("the last attempts", |month| {
+                let is_committed =
+                    |name| month.accounts.values().any(|account| account.is_committed_to(name));
+                let mut names = month.operator.unforgotten(&month.world).map(|(name, _)| name.as_str());
+                names.find(|name| is_committed(*name)).map(str::to_owned)
+            })
+            .await;
+            self.operator.forget_dead(&self.world, &mut self.tally).await;
+            self.wait("the tidy fleet", Self::unfinished).await;
+        }
     }
 
     async fn expect_good_verdict(&mut self) {
@@ -129,7 +175,7 @@ impl Month {
         sleep(TICK).await;
         let Self { world, operator, judge, tally, under_way, .. } = self;
         world.machines.observe();
-        judge.no_harm(world, under_way, tally);
+        judge.no_harm(world, under_way, operator.has_requests() || operator.is_adopting(), tally);
 
         under_way.iter_mut().for_each(|event| event.proceed(world));
         let ended: Vec<_> = under_way.extract_if(.., |event| event.is_over(world)).collect();
@@ -173,10 +219,9 @@ impl Month {
         let Self { world, operator, tally, accounts, .. } = self;
         operator.adopt_servers(world, tally, accounts).await;
 
-        let unforgotten = world.machines.all.iter().filter(|(name, _)| !operator.forgotten.contains(*name));
-        let lost = unforgotten.map(|(_, machine)| machine).filter(|machine| {
+        let lost = operator.unforgotten(world).map(|(_, machine)| machine).filter(|machine| {
             let was_changing = machine.record.configures > 0 && machine.retired != Some(true);
-            machine.is_dead() && was_changing && machine.since.elapsed() > 2 * ROUND_TRIP
+            was_changing && machine.since.elapsed() > 2 * ROUND_TRIP
         });
         let (renewed, new): (Vec<_>, Vec<_>) = lost.partition(|machine| machine.record.resets > 0);
 
@@ -215,6 +260,8 @@ impl Month {
             machines.healthy().any(|(_, machine)| machine.serves() && machine.age() > CATCH_UP_AT);
         // JetStream itself doesn't survive a second failure before it has recovered from the first.
         let is_recovering = self.world.outages.iter().any(|outage| outage.kind.subject() == Subject::Broker);
+        let has_queue =
+            self.accounts.values().any(|account| account.status["fleet"]["waiting"].as_u64() > Some(5));
         let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
 
         let obstacles = [
@@ -224,6 +271,7 @@ impl Month {
             (is_fault && is_behind, "renewal has not caught up"),
             (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
             (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
+            (card.kind.needs_work() && has_queue, "servers are still in the queue"),
             (card.kind == Kind::Drain && !self.is_steady(), "the instances are not ready"),
             (needs_server && machines.youngest().is_none(), "no server has settled"),
             // A clone that starts during the call of its original can't be told from it.
@@ -240,6 +288,9 @@ impl Month {
             if !machine.is_broken() && machine.retired.is_none() && !machine.is_done() {
                 open.push(format!("{name} is {:?} at {} % of its life", machine.record.phase, machine.age()));
             }
+        }
+        if self.accounts.values().any(Account::has_unknown_expiry) {
+            open.push("the expiry of some servers is unknown".to_owned());
         }
         if self.operator.has_requests() {
             open.push("a server is still to be called back".to_owned());

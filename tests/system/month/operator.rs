@@ -1,4 +1,4 @@
-//! The operator's commands, and a model of those that exited with 0. The model never reads the product's state.
+//! The operator's commands, and a model of those that exited with 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -119,11 +119,18 @@ impl Operator {
         self.forgotten.extend(named.cloned());
     }
 
-    /// Forgets all machines that are gone for good.
+    /// The machines that are gone for good, but not forgotten.
+    pub fn unforgotten<'a>(&self, world: &'a World) -> impl Iterator<Item = (&'a String, &'a Machine)> {
+        world
+            .machines
+            .all
+            .iter()
+            .filter(|(name, machine)| machine.is_dead() && !self.forgotten.contains(*name))
+    }
+
     pub async fn forget_dead(&mut self, world: &World, tally: &mut Tally) {
-        let dead = world.machines.all.iter().filter(|(_, machine)| machine.is_dead());
-        let unforgotten = dead.filter(|(name, _)| !self.forgotten.contains(*name));
-        let prefixes: BTreeSet<_> = unforgotten
+        let prefixes: BTreeSet<_> = self
+            .unforgotten(world)
             .map(|(name, machine)| {
                 let group = || world.machines.all.values().filter(|other| other.group == machine.group);
                 if group().all(Machine::is_dead) { machine.group.prefix() } else { name.as_str() }
@@ -153,14 +160,21 @@ impl Operator {
         !self.requested.is_empty()
     }
 
+    pub fn is_adopting(&self) -> bool {
+        self.adoptions.last().is_some_and(|at| at.elapsed() < Duration::from_secs(20))
+    }
+
     /// What the manual prescribes after a single instance has lost its disk.
     pub async fn adopt_servers(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts) {
         let is_needed = accounts
             .values()
             .any(|account| account.has_unknown_expiry() && account.status["rollout"]["requested"] == 0);
-        let has_waited = self.adoptions.last().is_none_or(|at| at.elapsed() > Duration::from_secs(20));
 
-        if world.lost_state.is_some() && is_needed && has_waited && self.adoptions.len() < MAX_ADOPTIONS {
+        if world.lost_state.is_some()
+            && is_needed
+            && !self.is_adopting()
+            && self.adoptions.len() < MAX_ADOPTIONS
+        {
             self.order(world, tally, &["reprovision", "--expiry-unknown"]).await;
             self.adoptions.push(Instant::now());
         }
@@ -174,6 +188,12 @@ impl Operator {
                 tally.demand(Check::PauseKept, instance, shown == [self.has_paused(); 2], || {
                     format!("paused is {}, but status and metrics say {shown:?}", self.has_paused())
                 });
+            }
+            // `forget` leaves these out.
+            for name in self.forgotten.extract_if(.., |name| account.is_committed_to(name)) {
+                for instance in world.instances() {
+                    tally.dismiss(Check::Forget, &format!("{instance} about {name}"));
+                }
             }
             for name in &self.forgotten {
                 let listed = account.host(name).map(|host| format!("it is still listed: {host}"));

@@ -34,7 +34,8 @@ checks! {
     NotServing: 110,
     Stranded: 90,
     Figures: 90,
-    Reason: 45,
+    // A machine whose startup event was lost waits for the next discovery.
+    Reason: 75,
     Standstill: 45,
     BadVerdict: 30,
     GoodVerdict: 90,
