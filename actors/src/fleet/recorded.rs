@@ -88,15 +88,19 @@ impl FleetKeeper {
         ctx.spawn(changed.into_actor(self).map(|(), me, ctx| me.keep_counting(ctx)));
     }
 
-    /// Removes the servers that wait here, but that another instance has configured since they were last seen.
+    /// Removes the servers that wait here, but that another instance has configured since they were last seen. Also
+    /// removes those that were forgotten while this instance was away.
     fn drop_overtaken(&mut self) {
         if !self.records().is_shared() {
             return;
         }
         let Clocks { now, wall_ms } = self.clocks();
         let is_overtaken = |(host, entry): &(&Identity, &RosterEntry)| {
+            if entry.is_only_history() {
+                return self.records().is_forgotten(host);
+            }
             let unseen = i64::try_from(now.saturating_duration_since(entry.history.last_seen).as_millis());
-            entry.is_idle()
+            (entry.is_idle() || entry.awaits_first_answer())
                 && self.records().configured_elsewhere(host) > unseen.ok().map(|unseen| wall_ms - unseen)
         };
         let overtaken: Vec<_> =

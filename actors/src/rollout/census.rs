@@ -60,6 +60,7 @@ impl Rollout {
             running.insert(host);
         }
         self.lock().has_census = true;
+        self.records_changed.send_replace(());
         // If nobody answers, it is more likely that we can't hear them.
         if running.is_empty() {
             let is_serving =

@@ -57,6 +57,13 @@ impl Rollout {
         (record.phase() != RecordPhase::Configuring).then_some(record.seen)
     }
 
+    /// Whether neither the shared records nor the census know this server. If it was configured, it has been forgotten since.
+    pub(crate) fn is_forgotten(&self, host: &Identity) -> bool {
+        let state = self.lock();
+        let knows_all = state.bucket.is_read && state.has_census && !state.records.is_full();
+        knows_all && state.records.get(host).is_none()
+    }
+
     /// Whether servers can be seen after their restart: through the login `fleet`, or because an event has confirmed one.
     pub(crate) fn sees_restarts(&self) -> bool {
         self.sees_servers() || self.lock().has_seen_restart

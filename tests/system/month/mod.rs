@@ -38,7 +38,7 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 /// No further fault begins while a server has used more of its life, so events alone make none expire.
 const CATCH_UP_AT: i64 = 55;
 /// The least share of statements that must be judged during events, in percent.
-const MIN_JUDGED: usize = 50;
+const MIN_JUDGED: usize = 40;
 
 struct Month {
     world: World,

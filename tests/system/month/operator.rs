@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::account::{Accounts, PAUSED};
+use super::deck::Kind;
 use super::machines::{Group, Machine};
 use super::tally::{Check, Tally};
 use super::world::World;
@@ -182,7 +183,11 @@ impl Operator {
 
     /// Compares the model with what the instances say and do. `is_clear`: no event keeps them from working.
     pub fn judge(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts, is_clear: bool) {
-        for (instance, account) in accounts.iter().filter(|(instance, _)| !world.is_cut_off(instance)) {
+        // An order may have reached only the other side of a partition.
+        let is_split = world.outages.iter().any(|outage| outage.kind == Kind::BrokerCutOff);
+        for (instance, account) in
+            accounts.iter().filter(|(instance, _)| !is_split && !world.is_cut_off(instance))
+        {
             if self.has_paused() || self.has_resumed() {
                 let shown = [account.status["run_state"]["paused"]["why"] == WHY, account.fires(PAUSED)];
                 tally.demand(Check::PauseKept, instance, shown == [self.has_paused(); 2], || {

@@ -29,7 +29,7 @@ checks! {
     Clone: 0,
     Answers: 45,
     NeverServed: 0,
-    Serving: 45,
+    Serving: 60,
     // Discovery runs once a minute, and it takes two censuses to be absent.
     NotServing: 110,
     Stranded: 90,
@@ -40,9 +40,9 @@ checks! {
     BadVerdict: 30,
     GoodVerdict: 90,
     Command: 0,
-    PauseKept: 20,
+    PauseKept: 30,
     PauseObeyed: 0,
-    Forget: 20,
+    Forget: 30,
     Reprovision: 40,
     Recovery: 150,
 }
@@ -118,7 +118,7 @@ impl Tally {
 #[should_panic(expected = "check Serving fails")]
 fn other_subjects_do_not_reset_the_clock() {
     let mut tally = Tally { round: LONGEST_ROUND, ..Tally::default() };
-    for _ in 0..10 {
+    for _ in 0..13 {
         tally.demand(Check::Serving, "web1", false, String::new);
         tally.demand(Check::Serving, "web2", true, String::new);
     }

@@ -1,5 +1,6 @@
 //! Tests staging and renewal.
 
+mod away;
 mod cluster;
 mod duplicates;
 mod running;

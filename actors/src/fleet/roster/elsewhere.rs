@@ -5,7 +5,27 @@
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::{ContactPhase, Roster, ServerState};
+use super::{ContactPhase, Departure, Roster, RosterEntry, ServerState};
+use crate::journal::LastCommand;
+
+impl RosterEntry {
+    /// Whether its cycle has not reached it yet, and has nothing to finish or undo.
+    pub(crate) fn awaits_first_answer(&self) -> bool {
+        let is_silent =
+            matches!(self.state, ServerState::Provisioning { phase, .. } if phase != ContactPhase::Talking);
+        is_silent && self.has_nothing_open()
+    }
+
+    /// Whether it has left with a record, and nothing remains to be done for it here.
+    pub(crate) fn is_only_history(&self) -> bool {
+        let ServerState::Left { how: Departure::Told(command), .. } = self.state else { return false };
+        matches!(command, LastCommand::Restart | LastCommand::Reprovision) && self.has_nothing_open()
+    }
+
+    fn has_nothing_open(&self) -> bool {
+        self.commitment.resume().is_none() && self.steps.is_none()
+    }
+}
 
 impl Roster {
     /// Removes a server that another instance has provisioned, unless it has answered a cycle here. Returns the cycle that has
