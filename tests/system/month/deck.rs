@@ -149,6 +149,13 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
     if scale_in < scale_out {
         hand.swap(scale_in, scale_out);
     }
+
+    // It takes a minute or two until those machines are absent. Other events use that time.
+    for (kind, followers) in [(Kind::ScaleOut, 4), (Kind::ScaleIn, 3)] {
+        let place = hand.iter().position(|card| card.kind == kind).unwrap();
+        let card = hand.remove(place);
+        hand.insert(place.min(hand.len() - followers), card);
+    }
     hand.into()
 }
 

@@ -131,7 +131,8 @@ impl Machines {
                 settings.connections = connections;
                 settings.restart_delay =
                     Some(Duration::from_millis(if group == Group::Slow { 8000 } else { 300 }));
-                settings.lock_time = Duration::from_secs(6);
+                // An instance that meets a lock waits two real minutes, which no setting shortens.
+                settings.lock_time = Duration::from_secs(1);
                 settings.faults = FaultPlan::parse(faults).unwrap();
                 settings.network.server_key = None;
                 settings.powered_off = true;

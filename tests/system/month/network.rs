@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -16,6 +18,10 @@ use crate::cluster::election::{ACCOUNTS, make_bucket};
 use crate::support::{Broker, BrokerOptions, free_port};
 
 const ELECTION_TTL: Duration = Duration::from_secs(8);
+
+/// The relays have a thread of their own, or the network would stand still while the emulator makes an RSA key.
+static RELAYS: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Node {
@@ -34,13 +40,12 @@ struct Relay {
 
 impl Relay {
     async fn start(ends: [Node; 2], target: u16) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.unwrap().unwrap();
         let port = listener.local_addr().unwrap().port();
         let (is_open, gate) = watch::channel(true);
         let (hang_up, mut hung_up) = watch::channel(());
 
-        let mut task = JoinSet::new();
-        task.spawn(async move {
+        let serve = async move {
             let mut connections = JoinSet::new();
             loop {
                 tokio::select! {
@@ -51,7 +56,9 @@ impl Relay {
                     Some(_) = connections.join_next() => {}
                 }
             }
-        });
+        };
+        let mut task = JoinSet::new();
+        task.spawn_on(serve, RELAYS.handle());
         Self { ends, port, is_open, hang_up, _task: task }
     }
 

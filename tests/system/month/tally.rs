@@ -44,7 +44,7 @@ checks! {
     PauseObeyed: 0,
     Forget: 30,
     Reprovision: 40,
-    Recovery: 150,
+    Recovery: 200,
 }
 
 struct Finding {
