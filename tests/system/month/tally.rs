@@ -38,7 +38,8 @@ checks! {
     Reason: 75,
     Standstill: 45,
     BadVerdict: 30,
-    GoodVerdict: 90,
+    // A clone rightly keeps the verdict bad until its original is renewed.
+    GoodVerdict: 150,
     Command: 0,
     PauseKept: 30,
     PauseObeyed: 0,
