@@ -75,6 +75,7 @@ impl FleetKeeper {
     pub(super) fn keep_counting(&mut self, ctx: &mut Context<Self>) {
         let (began, mut records) = (std::time::Instant::now(), self.records().changes());
         self.drop_overtaken();
+        self.drop_forgotten();
         self.recount();
         let pause = (began.elapsed() * RECOUNT_SHARE).max(RECOUNT_EVERY);
         let roster = Arc::clone(&self.needs_recount);
@@ -107,6 +108,24 @@ impl FleetKeeper {
             self.roster().entries().filter(is_overtaken).map(|(host, _)| host.clone()).collect();
         for host in overtaken {
             self.provisioned_elsewhere(&host);
+        }
+    }
+
+    /// Follows a `forget` that only reached other instances. Discovery finds a server again if it still waits.
+    fn drop_forgotten(&mut self) {
+        let forgotten = self.records().take_forgotten();
+        if forgotten.is_empty() {
+            return;
+        }
+
+        if let Some(claims) = &self.settings.cycles.claims {
+            claims.forget(&|host| forgotten.contains(host));
+        }
+        for host in &forgotten {
+            let may_go = self.roster().get(host).is_some_and(RosterEntry::has_nothing_open);
+            if may_go {
+                self.provisioned_elsewhere(host);
+            }
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! Every instance has a copy of the bucket. After each reconnect it compares the two, and writes back what the bucket has lost.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::record::ServerRecord;
+use super::record::{RecordPhase, ServerRecord};
 use super::store::{OLD_STAGES, ORDERS, OldStages, OperatorOrders, RECORD};
 use super::{Rollout, RolloutState};
 use crate::link::{
@@ -44,6 +44,8 @@ pub(super) struct BucketState {
     stored: HashMap<Identity, (u64, i64)>,
     /// For each removal that is not written yet: the versions that it may delete.
     removed: HashMap<Identity, [i64; 2]>,
+    /// Servers that another instance has forgotten, until the fleet takes them.
+    pub forgotten: HashSet<Identity>,
     /// When the latest watch will have delivered all values; `None` once they were compared with ours.
     compare_at: Option<Instant>,
     /// The bucket was read once, so nothing is done in ignorance of a pause.
@@ -244,6 +246,11 @@ impl Rollout {
         self.slots_changed.notify_one();
     }
 
+    /// The servers that other instances have forgotten since the last call.
+    pub(crate) fn take_forgotten(&self) -> HashSet<Identity> {
+        std::mem::take(&mut self.lock().bucket.forgotten)
+    }
+
     /// Writes all records that have changed.
     pub async fn write_records(&self) -> Result<(), String> {
         let hosts: Vec<_> = self.lock().records.unwritten.iter().cloned().collect();
@@ -348,8 +355,19 @@ impl Rollout {
             return;
         }
         let version = record.as_ref().map_or(0, |record| record.version);
-        state.bucket.stored.insert(host.clone(), (sequence, version));
+        let is_first_sight = state.bucket.stored.insert(host.clone(), (sequence, version)).is_none();
         let own = state.records.get(&host);
+
+        // A cycle that ends without a change removes its record too, but that server still waits.
+        let may_be_forgotten = match own {
+            Some(own) => own.phase() != RecordPhase::Configuring,
+            None => is_first_sight && !state.bucket.removed.contains_key(&host),
+        };
+        if record.is_none() && may_be_forgotten {
+            state.bucket.forgotten.insert(host.clone());
+            self.records_changed.send_replace(());
+        }
+
         let is_newer = match (own, &record) {
             (Some(own), Some(record)) => {
                 own.version < version

@@ -41,12 +41,44 @@ async fn forget_reaches_stopped_instance() {
     assert_eq!(ran.code, Some(0), "{ran:?}");
 
     members[0].start();
-    members[0].process().ready().await;
+    lists_only_web2(&mut members[0]).await;
+}
+
+async fn lists_only_web2(member: &mut Member) {
+    member.process().ready().await;
     eventually("only the other server is listed", || {
-        let hosts = members[0].process().get("/api/v1/hosts");
+        let hosts = member.process().get("/api/v1/hosts");
         hosts.is_some_and(|(_, list)| list.contains("web2.") && !list.contains(WEB1))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn missed_forget_ends_a_failing_renewal() {
+    let (site, dir) = site();
+    let broken = site.path("broken");
+    site.helper_also(&format!("[ ! -e '{}' ] || exit 1", broken.display()));
+    let mut members = members(&site, &dir, 2, &yaml().replace("first: 1s, cap: 1s", "first: 10m, cap: 10m"));
+    share(&mut members[..1]).await;
+    let fleet = site.servers("web", 2, |_| ()).await;
+    counts(&mut members[0], "serving", 2).await;
+
+    std::fs::write(broken, "").unwrap();
+    let ran = members[0].command(&["reprovision", WEB1, "--why", "new data"]).await;
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    counts(&mut members[0], "retrying", 1).await;
+    assert!(fleet.cut_power(WEB1, None));
+    members[1].start();
+    members[1].becomes("sharing").await;
+    counts(&mut members[1], "serving", 1).await;
+
+    members[0].kill();
+    counts(&mut members[1], "serving", 1).await;
+    let ran = members[1].command(&["forget", WEB1, "--why", "retired"]).await;
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+
+    members[0].start();
+    lists_only_web2(&mut members[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -22,7 +22,8 @@ impl RosterEntry {
         matches!(command, LastCommand::Restart | LastCommand::Reprovision) && self.has_nothing_open()
     }
 
-    fn has_nothing_open(&self) -> bool {
+    /// Whether it has no restart to finish and no steps to undo.
+    pub(crate) fn has_nothing_open(&self) -> bool {
         self.commitment.resume().is_none() && self.steps.is_none()
     }
 }
