@@ -65,15 +65,17 @@ fuzz:
 # The tests that can run on this machine, without the slow ones in .config/nextest.toml. The last lines name those that
 # can't run. With QM_REQUIRE_ALL=1 these fail, and the slow ones run too.
 # Tests make actors panic, and printing a backtrace takes so long on a busy machine that they would count as stuck instead.
-# They start Python a thousand times, which is much faster in an empty environment.
+# They start Python a thousand times, which is much faster in an empty environment. That lies outside of the checkout,
+# because the path in a `#!` line can't have spaces.
 test:
 	@tools/prepare test
 	@umask 022; QM_NATS_SERVER="$$(tools/get-nats-server)" || exit; export QM_NATS_SERVER; \
 	  export QM_PYTHON_WITH_PIP="$$(command -v python3)"; \
-	  python3 -m venv --clear --without-pip .cache/test-python 2>/dev/null && PATH="$$PWD/.cache/test-python/bin:$$PATH"; \
+	  python="$$(mktemp -d)" && chmod 755 "$$python" || exit; trap 'rm -rf "$$python"' EXIT; \
+	  python3 -m venv --without-pip "$$python" >/dev/null 2>&1; \
 	  $(BUILD_PROGRAMS) && \
 	  $(CARGO) test --quiet $(WORKSPACE) --doc && \
-	  RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
+	  PATH="$$python/bin:$$PATH" RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
 
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long:

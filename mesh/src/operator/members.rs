@@ -186,7 +186,7 @@ impl Operator {
             tracing::warn!(
                 component = "mesh",
                 members = lost.len(),
-                "the broker has lost members, which stay in the file: `quartermaster-mesh apply` writes them back"
+                "the broker has lost members, which stay in the file: `quartermaster-mesh apply DIR` writes them back"
             );
         }
         for member in stored.iter().chain(lost).filter(|member| !member.is_ephemeral()) {

@@ -10,7 +10,7 @@ pub fn sample(version: &str) -> Team {
         team.dir.path().display(),
     );
     team.sh(&format!(
-        "tar -xzpf {archive} --no-same-owner --strip-components 1; sed -i 's/:14222/:{}/; s|/tmp/qm-sample/team|{dir}|' mesh/nats.conf mesh/*.json",
+        "tar -xzpf '{archive}' --no-same-owner --strip-components 1; sed -i 's/:14222/:{}/; s|/tmp/qm-sample/team|{dir}|' mesh/nats.conf mesh/*.json",
         team.ports[0]
     ));
     team

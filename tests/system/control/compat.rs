@@ -98,13 +98,17 @@ async fn old_members_are_answered() {
     ];
     assert_eq!(missing(&old, &new, ""), other.map(|path| format!(".{path}")));
     assert_eq!(new["broker"]["servers"], json!([site.broker.url()]));
-    for same in [
-        "/security",
-        "/cluster/ttl_seconds",
-        "/control/login",
-        "/broker/ttl_seconds",
-        "/broker/connect_timeout",
-    ] {
+
+    // Root has recorded the sample. Choria names the certificate of any other user after that user.
+    let mut security = old["security"].clone();
+    if let Ok(user) = std::env::var("USER")
+        && !rustix::process::geteuid().is_root()
+    {
+        security["certname"] = json!(format!("{user}.mcollective"));
+    }
+    assert_eq!(new["security"], security);
+
+    for same in ["/cluster/ttl_seconds", "/control/login", "/broker/ttl_seconds", "/broker/connect_timeout"] {
         assert_eq!(new.pointer(same), old.pointer(same), "{same}");
     }
     assert_eq!(new["providers"]["things"]["builtin"], "file");

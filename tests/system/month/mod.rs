@@ -177,7 +177,9 @@ impl Month {
         world.machines.observe();
         judge.no_harm(world, under_way, operator.has_requests() || operator.is_adopting(), tally);
 
-        under_way.iter_mut().for_each(|event| event.proceed(world));
+        for event in &mut *under_way {
+            event.proceed(world);
+        }
         let ended: Vec<_> = under_way.extract_if(.., |event| event.is_over(world)).collect();
         for event in ended {
             event.end(world, operator, tally).await;

@@ -43,7 +43,7 @@ impl Relay {
         let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.unwrap().unwrap();
         let port = listener.local_addr().unwrap().port();
         let (is_open, gate) = watch::channel(true);
-        let (hang_up, mut hung_up) = watch::channel(());
+        let (hang_up, mut orders) = watch::channel(());
 
         let serve = async move {
             let mut connections = JoinSet::new();
@@ -52,7 +52,7 @@ impl Relay {
                     accepted = listener.accept() => {
                         connections.spawn(forward(accepted.unwrap().0, target, gate.clone()));
                     }
-                    Ok(()) = hung_up.changed() => connections.abort_all(),
+                    Ok(()) = orders.changed() => connections.abort_all(),
                     Some(_) = connections.join_next() => {}
                 }
             }

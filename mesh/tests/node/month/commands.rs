@@ -135,7 +135,7 @@ impl Month {
         match command.manner {
             Manner::Killed if finished.ran.is_none() => {}
             Manner::Awaited if is_undone => {
-                self.tally.judge(Check::BadFails, finished.code() == Some(1), &summary)
+                self.tally.judge(Check::BadFails, finished.code() == Some(1), &summary);
             }
             _ if was_healthy => self.tally.judge(Check::Succeeds, has_succeeded, &summary),
             _ => {

@@ -87,7 +87,7 @@ impl Month {
             }
             Fault::BackUp => self.back_up(),
             Fault::RestoreBrokers => {
-                self.lose_stores("rm -rf mesh/broker-?; cp -a backup/broker-? mesh").await
+                self.lose_stores("rm -rf mesh/broker-?; cp -a backup/broker-? mesh").await;
             }
             Fault::WipeBrokers => self.lose_stores("rm -rf mesh/broker-?").await,
             Fault::RestoreVault => self.restore_vault().await,
