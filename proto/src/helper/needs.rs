@@ -3,8 +3,6 @@
 
 mod certificates;
 mod destination;
-#[cfg(test)]
-mod tests;
 
 use std::path::Path;
 
@@ -432,3 +430,6 @@ impl<'a> Judge<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
