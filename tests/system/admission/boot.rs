@@ -6,7 +6,6 @@ use quartermaster_testkit::require;
 use serde_json::Value;
 
 use crate::packaging::machine::Machine;
-use crate::packaging::shipped::package;
 use crate::support::free_port;
 
 #[expect(dead_code, reason = "the tests of tests/choria use the rest")]
@@ -36,17 +35,16 @@ fn cloud_init(machine: &Machine, user_data: &str) -> String {
 
 fn from_power_on_to_files(option: &str) {
     require::programs(&["ssh-keygen", "openssl"]);
-    let (lab, nats, package) = (lab::lab().program().display(), require::nats_server(), package().display());
-    let (machine, blocks) = (Machine::boot(), blocks("sh"));
+    let blocks = blocks("sh");
+    let machine = Machine::boot();
+    let lab = machine.bring(lab::lab().program());
+    let nats = machine.bring(require::nats_server());
+    machine.install();
+
     let [choria, mesh, page] = [(); 3].map(|()| free_port());
-    machine.must(&format!(
-        "dpkg --install --force-depends '{package}' && mkdir -p /srv/site /etc/choria /etc/ssh"
-    ));
+    machine.must("mkdir -p /srv/site /etc/choria /etc/ssh");
     machine.put("/usr/local/bin/choria", &format!("#!/bin/sh\nexec '{lab}' choria-broker \"$4\"\n"));
-    machine.must(&format!(
-        "chmod +x /usr/local/bin/choria && ln -s '{}' /usr/local/bin/nats-server",
-        nats.display()
-    ));
+    machine.must(&format!("chmod +x /usr/local/bin/choria && ln -s '{nats}' /usr/local/bin/nats-server"));
     // The operator's programs run on the same machine. A command is repeated until the one before it has started.
     let operator = |line: &str| {
         let line = line.replace("choria.example.net", &format!("localhost:{choria}"));
