@@ -129,6 +129,7 @@ impl Operator {
             warnings: [faults, advice.clone()].concat(),
             advice,
             rollout: rollout.view(),
+            outlook: None,
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),
             election: cluster.election,

@@ -5,7 +5,7 @@ use quartermaster_actors::control::RunState;
 use quartermaster_actors::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::fleet::FleetSnapshot;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
-use quartermaster_actors::model::{Counts, RolloutView};
+use quartermaster_actors::model::{Counts, FleetOutlook, RolloutView};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::supervise::{ChildSnapshot, ExitCause};
 use quartermaster_runtime::telemetry::plain_text;
@@ -115,6 +115,9 @@ pub struct StatusReport {
     pub fleet: FleetView,
     /// Staged provisioning, and expiry of the hosts' credentials.
     pub rollout: RolloutView,
+    /// What would happen if the hosts were called back. Null for instances of version 0.2.0 and earlier.
+    #[serde(default)]
+    pub outlook: Option<FleetOutlook>,
     /// Internal components (actors), in start order.
     pub actors: Vec<ActorView>,
 }

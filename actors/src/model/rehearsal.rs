@@ -1,0 +1,250 @@
+//! What rehearsals find: for one server, and for many.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use quartermaster_kit::named_enum;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+named_enum! {
+    /// What a host would get if it were called back now, compared with what it has.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum RehearsalResult {
+        /// It would get what it has.
+        Same = "same",
+        /// It would get something else.
+        Differs = "differs",
+        /// It would refuse the call, or not come back into service.
+        WouldFail = "would_fail",
+        /// Too little is known.
+        Unknown = "unknown",
+    }
+}
+
+named_enum! {
+    /// Why a call would fail, or why its result is unknown.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    #[non_exhaustive]
+    pub enum RehearsalReason {
+        /// Its provisioning.jwt has expired or is no longer accepted.
+        ProvisioningJwt = "provisioning_jwt",
+        /// Its provisioning.jwt leads to no broker where this instance listens.
+        BrokerGone = "broker_gone",
+        /// It expects another provisioning token.
+        OtherToken = "other_token",
+        /// Its policy does not allow this instance to call it back.
+        CallerDenied = "caller_denied",
+        /// It has refused its last call.
+        CallRefused = "call_refused",
+        /// Its machine would not be admitted under its name.
+        NotAdmitted = "not_admitted",
+        /// Its name may not get a certificate.
+        NameRefused = "name_refused",
+        /// The look-up or a rule fails.
+        RulesFail = "rules_fail",
+        /// The rules would defer it.
+        WouldDefer = "would_defer",
+        /// It would not come into service with the reply.
+        ReplyUnfit = "reply_unfit",
+        /// No token or certificate can be signed.
+        CannotSign = "cannot_sign",
+        /// Its facts are not stored, or cannot be read.
+        FactsUnknown = "facts_unknown",
+        /// Whether it can reach the broker cannot be seen from here.
+        RouteUnknown = "route_unknown",
+        /// A helper decides, and rehearsals run no helper.
+        HelperDecides = "helper_decides",
+        /// It has not been rehearsed yet, or a later version has found a reason that this one does not know.
+        #[serde(other)]
+        NotRehearsed = "not_rehearsed",
+    }
+}
+
+impl RehearsalReason {
+    /// Whether the call would fail. Otherwise its result is unknown.
+    pub const fn is_failure(self) -> bool {
+        !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotRehearsed)
+    }
+
+    /// Whether the server would leave its network and never arrive here.
+    pub(crate) const fn loses_server(self) -> bool {
+        matches!(self, Self::ProvisioningJwt | Self::BrokerGone)
+    }
+
+    /// What to do about this server and others with the same reason. A command ends its text.
+    pub fn remedy(self, host: &str) -> String {
+        let text = match self {
+            Self::ProvisioningJwt => {
+                "replace its provisioning.jwt, then: quartermaster reprovision {host} --force --why replaced"
+            }
+            Self::BrokerGone => {
+                "let that address lead to the broker again, or replace its provisioning.jwt, then: \
+                 quartermaster reprovision {host} --force --why replaced"
+            }
+            Self::OtherToken => {
+                "set `token` back, or replace its provisioning.jwt and restart Choria there, then: \
+                 quartermaster reprovision {host} --force --why replaced"
+            }
+            Self::CallerDenied => {
+                "give this instance the login that the policy names, or correct the policy on the server, then: \
+                 quartermaster reprovision {host} --force --why corrected"
+            }
+            Self::CallRefused => {
+                "correct `token` or the server's policy, then: quartermaster reprovision {host} --why corrected"
+            }
+            Self::NotAdmitted => "accept the key of the running machine; see: quartermaster host {host}",
+            Self::NameRefused => "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`",
+            Self::RulesFail | Self::WouldDefer | Self::ReplyUnfit => {
+                "correct the rules or their table; see: quartermaster helper test --identity {host}"
+            }
+            Self::CannotSign => "quartermaster check --connect",
+            Self::FactsUnknown | Self::RouteUnknown => {
+                "its next renewal shows it, or: quartermaster reprovision {host} --why check"
+            }
+            Self::HelperDecides => "to run the helper: quartermaster helper test --identity {host}",
+            Self::NotRehearsed => "quartermaster diff {host}",
+        };
+        text.replace("{host}", host)
+    }
+}
+
+/// A setting, a policy or another part that a host would get in another form.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct PartChange {
+    /// Name of a setting. Names in brackets stand for other parts, such as `(signer)`, `(roots)` and `(callers)`.
+    pub name: String,
+    /// What the host has. Null if it lacks this part, and `[redacted]` if it may be secret.
+    pub from: Option<String>,
+    /// What it would get, in the same form.
+    pub to: Option<String>,
+}
+
+impl fmt::Display for PartChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.name;
+        match (&self.from, &self.to) {
+            (Some(from), Some(to)) if from == to => write!(f, "{name}: changed"),
+            (Some(from), Some(to)) => write!(f, "{name}: {from} → {to}"),
+            (None, Some(to)) => write!(f, "{name}: added as {to}"),
+            (_, None) => write!(f, "{name}: removed"),
+        }
+    }
+}
+
+/// What a rehearsal has found.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Rehearsal {
+    /// The result.
+    pub result: RehearsalResult,
+    /// Why the call would fail, or what is unknown. Null if there is neither.
+    pub reason: Option<RehearsalReason>,
+    /// The same in words, with `NAME` for the name of the host. Empty without a reason.
+    pub detail: String,
+    /// The known differences. A host that has some is out of date, whatever the result.
+    pub changes: Vec<PartChange>,
+}
+
+impl Rehearsal {
+    pub fn new(finding: Option<(RehearsalReason, String)>, changes: Vec<PartChange>) -> Self {
+        let (reason, detail) = finding.unzip();
+        let result = match reason {
+            Some(reason) if reason.is_failure() => RehearsalResult::WouldFail,
+            _ if !changes.is_empty() => RehearsalResult::Differs,
+            Some(_) => RehearsalResult::Unknown,
+            None => RehearsalResult::Same,
+        };
+        Self { result, reason, detail: detail.unwrap_or_default(), changes }
+    }
+
+    pub fn would_fail(&self) -> bool {
+        self.result == RehearsalResult::WouldFail
+    }
+
+    pub const fn is_outdated(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
+    /// The reason and each change.
+    pub fn lines(&self) -> Vec<String> {
+        let reason = self.reason.map(|_| self.detail.clone());
+        reason.into_iter().chain(self.changes.iter().map(PartChange::to_string)).collect()
+    }
+}
+
+/// Hosts whose rehearsals have found the same.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RehearsalGroup {
+    /// What was found.
+    #[serde(flatten)]
+    pub rehearsal: Rehearsal,
+    /// Number of hosts.
+    pub hosts: usize,
+    /// Their names, in order. Only `diff` lists all of them.
+    pub names: Vec<String>,
+    /// What to do, with the first host as the example. Empty without a reason.
+    pub remedy: String,
+}
+
+impl RehearsalGroup {
+    /// Groups servers by what was found, and lists at most `named` of each group. The groups are ordered by result, and
+    /// then by size.
+    pub fn collect<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>, named: usize) -> Vec<Self> {
+        let mut by_rehearsal = BTreeMap::<_, Vec<&str>>::new();
+        for (host, rehearsal) in found {
+            by_rehearsal.entry(rehearsal).or_default().push(host);
+        }
+
+        let mut groups = Vec::new();
+        for (rehearsal, mut hosts) in by_rehearsal {
+            hosts.sort_unstable();
+            let remedy = rehearsal.reason.zip(hosts.first()).map(|(reason, host)| reason.remedy(host));
+            groups.push(Self {
+                rehearsal: rehearsal.clone(),
+                hosts: hosts.len(),
+                names: hosts.into_iter().take(named).map(str::to_owned).collect(),
+                remedy: remedy.unwrap_or_default(),
+            });
+        }
+
+        groups.sort_by_key(|group| (group.rehearsal.result, std::cmp::Reverse(group.hosts)));
+        groups
+    }
+}
+
+/// What the latest rehearsals say about the hosts that this instance has records of.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct FleetOutlook {
+    /// Number of hosts that would get what they have.
+    pub same: usize,
+    /// Number of hosts that would get something else, including those that are switched off.
+    pub outdated: usize,
+    /// Number of hosts that are not absent, and are not called back because that would fail.
+    pub would_fail: usize,
+    /// Number of hosts for which the result of a call is unknown.
+    pub unknown: usize,
+    /// Number of hosts that have not been rehearsed since the last change. Their earlier results still count above.
+    pub unrehearsed: usize,
+    /// One group for each reason of `would_fail` and `unknown`, with the details of its first host.
+    pub reasons: Vec<RehearsalGroup>,
+    /// Number of absent hosts whose certificate has expired. They cannot connect when they are switched on.
+    pub locked_out: usize,
+    /// Number of hosts that were called back and shut down by the rules or the helper.
+    pub retired: usize,
+    /// With admission, the number of serving hosts whose name is bound to no machine.
+    pub unbound: usize,
+    /// Number of hosts that count as serving, but did not answer when they were last asked.
+    pub silent: usize,
+    /// True if this instance has the login `fleet`, with which it sees running hosts and calls them back.
+    pub sees_servers: bool,
+    /// True once it has asked all running hosts to answer.
+    pub has_census: bool,
+    /// True if `renewal.enabled` is set.
+    pub renews: bool,
+}
