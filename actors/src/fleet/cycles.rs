@@ -127,7 +127,7 @@ impl FleetKeeper {
 
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
-        self.records().cycle_ended(identity, outcome, may_be_configured);
+        self.rollout().census.cycle_ended(identity, outcome, may_be_configured);
     }
 
     /// Records the result of a cycle in the roster, the journal and the log.

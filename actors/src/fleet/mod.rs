@@ -170,7 +170,7 @@ impl FleetKeeper {
         self.settings.roster.lock()
     }
 
-    fn records(&self) -> &Rollout {
+    fn rollout(&self) -> &Rollout {
         &self.settings.cycles.rollout
     }
 
@@ -222,7 +222,7 @@ impl FleetKeeper {
             }
         }
         for host in removed {
-            self.records().release(&host);
+            self.rollout().records.release(&host);
         }
     }
 

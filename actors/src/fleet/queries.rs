@@ -27,7 +27,7 @@ impl FleetKeeper {
             _ => None,
         };
         let step = running.and_then(|running| running.progress.current());
-        let (record, wall_ms) = (self.records().record(identity), (self.settings.cycles.wall_ms)());
+        let (record, wall_ms) = (self.rollout().records.record(identity), (self.settings.cycles.wall_ms)());
         let state = shown_state(entry, || record.as_ref().map(|record| record.state));
         let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
         let deciding = record.as_ref().filter(|_| entry.state.name() != Some(state) && !entry.is_asked_again);
@@ -57,7 +57,7 @@ impl FleetKeeper {
                 .map_or(u64::MAX, |record| age(record.seen))
                 .min(since(entry.history.last_seen)),
             credential: record.and_then(|record| record.credential),
-            machine: self.records().admissions().map(|admissions| {
+            machine: self.rollout().admissions().map(|admissions| {
                 let NameBinding { key, labels, .. } = admissions.binding(identity);
                 let pending_key = entry.refusal().and(entry.shown_key.as_ref()).map(ToString::to_string);
                 BindingView { key: key.map(|key| key.to_string()), labels, pending_key }
@@ -168,7 +168,7 @@ impl FleetKeeper {
         if let Some(entry) = self.roster().get(identity).filter(|entry| !entry.is_hidden) {
             return Some(self.view(identity, entry, now));
         }
-        let record = self.records().record(identity)?;
+        let record = self.rollout().records.record(identity)?;
         let age = |then: i64| u64::try_from(wall_ms.saturating_sub(then)).unwrap_or(0);
         let unwatched = "only its credentials are known; it is not monitored";
         let is_unwatched = record.state == HostState::Unconfirmed;
@@ -283,7 +283,11 @@ impl FleetKeeper {
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
         let has_problem = self.roster().get(identity).is_some_and(|entry| entry.problem().is_some());
         let name_is_serving = has_problem
-            && self.records().record(identity).is_some_and(|record| record.state == HostState::Serving);
+            && self
+                .rollout()
+                .records
+                .record(identity)
+                .is_some_and(|record| record.state == HostState::Serving);
         let (mut outcome, ended) = self.roster().forget(identity);
         if let Some(running) = ended.and_then(|cycle| self.running.remove(&cycle)) {
             running.addr.do_send(StopCycle);

@@ -50,12 +50,12 @@ impl FleetKeeper {
     /// Calls `each` once for every server, with its state and the cause and reason of its failure.
     pub(super) fn for_each_host(&self, roster: &Roster, mut each: impl FnMut(&Identity, HostState, &[&str])) {
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
-        self.records().read_states(|records| {
+        self.rollout().records.read_states(|records| {
             for (host, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
                 let causes = entry.problem().map(|failure| [&*failure.cause, failure.reason().name()]);
                 each(host, shown_state(entry, || records.get(host)), causes.as_slice().as_flattened());
             }
-            if self.records().knows_fleet() {
+            if self.rollout().records.knows_fleet() {
                 records
                     .iter()
                     .filter(|(host, _)| !is_listed(host))
@@ -66,14 +66,16 @@ impl FleetKeeper {
 
     /// Calls `each` for every record that other instances have too.
     pub(super) fn for_each_shared(&self, mut each: impl FnMut(&Identity, HostState)) {
-        if self.records().is_shared() {
-            self.records().read_states(|states| states.iter().for_each(|(host, state)| each(host, state)));
+        if self.rollout().records.is_shared() {
+            self.rollout()
+                .records
+                .read_states(|states| states.iter().for_each(|(host, state)| each(host, state)));
         }
     }
 
     /// Counts the fleet, and again when the roster or a record has changed.
     pub(super) fn keep_counting(&mut self, ctx: &mut Context<Self>) {
-        let (began, mut records) = (std::time::Instant::now(), self.records().changes());
+        let (began, mut records) = (std::time::Instant::now(), self.rollout().records.changes());
         self.drop_overtaken();
         self.drop_forgotten();
         self.recount();
@@ -92,17 +94,18 @@ impl FleetKeeper {
     /// Removes the servers that wait here, but that another instance has configured since they were last seen. Also
     /// removes those that were forgotten while this instance was away.
     fn drop_overtaken(&mut self) {
-        if !self.records().is_shared() {
+        if !self.rollout().records.is_shared() {
             return;
         }
         let Clocks { now, wall_ms } = self.clocks();
         let is_overtaken = |(host, entry): &(&Identity, &RosterEntry)| {
             if entry.is_only_history() {
-                return self.records().is_forgotten(host);
+                return self.rollout().records.is_forgotten(host);
             }
             let unseen = i64::try_from(now.saturating_duration_since(entry.history.last_seen).as_millis());
             (entry.is_idle() || entry.awaits_first_answer())
-                && self.records().configured_elsewhere(host) > unseen.ok().map(|unseen| wall_ms - unseen)
+                && self.rollout().records.configured_elsewhere(host)
+                    > unseen.ok().map(|unseen| wall_ms - unseen)
         };
         let overtaken: Vec<_> =
             self.roster().entries().filter(is_overtaken).map(|(host, _)| host.clone()).collect();
@@ -113,7 +116,7 @@ impl FleetKeeper {
 
     /// Follows a `forget` that only reached other instances. Discovery finds a server again if it still waits.
     fn drop_forgotten(&mut self) {
-        let forgotten = self.records().take_forgotten();
+        let forgotten = self.rollout().records.take_forgotten();
         if forgotten.is_empty() {
             return;
         }
@@ -137,7 +140,7 @@ impl FleetKeeper {
             roster.counts()
         };
         self.for_each_shared(|_, state| *shared.of_mut(state) += 1);
-        self.recount = Recount { all, own, shared, sees_restarts: self.records().sees_restarts() };
+        self.recount = Recount { all, own, shared, sees_restarts: self.rollout().records.sees_restarts() };
         self.publish();
     }
 }

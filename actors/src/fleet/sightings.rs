@@ -38,7 +38,7 @@ impl FleetKeeper {
             }
             SeenHost::Serves(host) => {
                 let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
-                self.records().announced(&host, may_have_left);
+                self.rollout().census.announced(&host, may_have_left);
                 self.drop_if_serving(&host)
             }
             SeenHost::Confirmed(host) => self.confirmed(&host, now),
@@ -56,7 +56,7 @@ impl FleetKeeper {
 
     fn is_called(&self, host: &Identity) -> bool {
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
-        is_responsible && self.records().expects(host)
+        is_responsible && self.rollout().expects(host)
     }
 
     /// Handles a server in provisioning mode. Returns whether the roster has changed.
@@ -67,11 +67,12 @@ impl FleetKeeper {
         } else if !self.settings.cycles.run_state.borrow().admits() {
             return false;
         }
-        let (served_for, sees_restarts) = (self.records().served_for(host), self.records().sees_restarts());
+        let (served_for, sees_restarts) =
+            (self.rollout().records.served_for(host), self.rollout().records.sees_restarts());
         let standing = Standing { served_for, sees_restarts };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
         if outcome == SightingOutcome::Queued {
-            self.records().queued(host);
+            self.rollout().census.queued(host);
         }
         match outcome {
             SightingOutcome::Queued if sighting == Sighting::Answered => {
@@ -89,7 +90,7 @@ impl FleetKeeper {
             }
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
             SightingOutcome::CameBack { attempt, retry_in } => {
-                self.records().came_back(host);
+                self.rollout().census.came_back(host);
                 self.save_server(host);
                 self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
                 let failed = CycleOutcome::Failed(CycleError::CameBack);
@@ -103,7 +104,9 @@ impl FleetKeeper {
     fn confirmed(&mut self, host: &Identity, now: Instant) -> bool {
         let row = |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
         let before = row(self);
-        if matches!(before, Some((ServerState::Left { .. }, _))) && !self.records().is_changed_here(host) {
+        if matches!(before, Some((ServerState::Left { .. }, _)))
+            && !self.rollout().records.is_changed_here(host)
+        {
             return false;
         }
         let took = self.roster().confirm(host, now);
@@ -119,8 +122,8 @@ impl FleetKeeper {
     fn drop_if_serving(&mut self, host: &Identity) -> bool {
         let state = self.roster().get(host).map(|entry| entry.state);
         matches!(state, Some(ServerState::Waiting { .. } | ServerState::Provisioning { .. }))
-            && self.records().sees_servers()
-            && self.records().state(host) == Some(HostState::Serving)
+            && self.rollout().records.sees_servers()
+            && self.rollout().state(host) == Some(HostState::Serving)
             && self.provisioned_elsewhere(host)
     }
 

@@ -31,7 +31,7 @@ impl Cycle {
         if let Some(admissions) = rollout.admissions() {
             let examined = self.unless_stopped(admissions.examine(&applicant)).await?;
             labels = examined.map_err(|refusal| not_admitted(&applicant, refusal))?;
-            rollout.machine_admitted(&self.identity);
+            rollout.census.machine_admitted(&self.identity);
             self.report(CycleEvent::Admitted);
         }
         self.server.machine = Some(VerifiedMachine::new(applicant.key.clone().ok(), labels));
@@ -56,7 +56,7 @@ impl Cycle {
                 if pause > FIRST_PAUSE {
                     self.report(CycleEvent::Answered);
                 }
-                let is_called = self.context.rollout.is_called_back(&self.identity);
+                let is_called = self.context.rollout.records.is_called_back(&self.identity);
                 return Ok(Applicant {
                     name: self.identity.clone(),
                     key,

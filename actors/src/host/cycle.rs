@@ -180,7 +180,7 @@ impl Cycle {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
         if self.is_unfinished {
-            self.context.rollout.may_serve_soon(&self.identity);
+            self.context.rollout.census.may_serve_soon(&self.identity);
         }
         // Once the claim has expired, another instance may have started over, so nothing is left to finish.
         let has_expired = self.claim.as_ref().is_some_and(|claim| claim.has_expired());

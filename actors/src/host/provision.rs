@@ -76,7 +76,7 @@ impl Cycle {
             Some(Resume::Restart { sent }) => return self.finish_configured(sent).await,
         }
         let features = self.context.settings.features;
-        let duplicate = self.context.rollout.check_duplicate(&self.identity);
+        let duplicate = self.context.rollout.census.check_duplicate(&self.identity);
         // The verified token remains valid if only the key must be replaced.
         if features.jwt && self.server.claims.is_none() {
             self.jwt().await?;
@@ -365,7 +365,7 @@ impl Cycle {
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| decision.signs_replies()));
         change.serves_as = decision.configuration.get("identity").and_then(|name| Identity::parse(name).ok());
         let host = self.identity.clone();
-        let mut slot = Box::pin(rollout.take_slot(&host, change));
+        let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
         let is_granted =
             if let Ok(granted) = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await? {
                 granted
@@ -450,7 +450,7 @@ impl Cycle {
     /// restart already.
     async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
         let input = restart_request(self.token()).to_json();
-        self.context.rollout.may_serve_soon(&self.identity);
+        self.context.rollout.census.may_serve_soon(&self.identity);
         // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and won't reply.
         // If it still is, discovery finds it again.
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };

@@ -1,70 +1,55 @@
 //! Follows every server from its `configure` on, and renews its credentials.
 //!
-//! Each server has one record (`record.rs`), and `Rollout::apply` is the one place that changes it. Everything else follows
-//! from the records (`records.rs`): how many new machines may be unconfirmed (`brake.rs`), how many servers may be called back
-//! (`pace.rs`) and which are due (`schedule.rs`). So instances that share the records (`store.rs`, `bucket.rs`) agree without
-//! further talk, and any of them can finish what another began.
+//! Each server has one record, and everything else follows from the records. So instances that share them agree without
+//! further talk, and any of them can finish what another began. The parts share one lock, and each calls only those above it:
 //!
-//! `slots.rs` lets cycles go on, `confirm.rs` waits for their servers, `census.rs` compares the records with what is running,
-//! `renew.rs` calls servers back, `duplicates.rs` handles two machines with one name, and `pending.rs` those that are not admitted.
+//! | part | job |
+//! |---|---|
+//! | `records` | changes the records, and stores or shares them |
+//! | `staging` | lets cycles go on while few enough servers are unconfirmed |
+//! | `census` | finds out which servers are running |
+//! | `renewal` | calls servers back |
 
-mod brake;
-mod bucket;
 mod census;
-mod confirm;
-mod duplicates;
-mod lookup;
-mod pace;
-mod pending;
-mod record;
 mod records;
-mod renew;
+mod renewal;
 mod report;
-mod requests;
-mod results;
-mod schedule;
 mod servers;
 mod settings;
 #[cfg(any(test, feature = "testing"))]
 mod single;
-mod slots;
-mod store;
+mod staging;
 #[cfg(test)]
 mod tests;
 
-pub use bucket::SharedStore;
-pub(crate) use confirm::NOT_SEEN;
-pub use duplicates::RejectError;
-pub(crate) use duplicates::{DuplicateAction, DuplicateCheck};
-pub(crate) use record::{PlannedChange, ServerCredential};
-pub use requests::ReprovisionPlan;
+pub use census::duplicates::RejectError;
+pub(crate) use census::duplicates::{DuplicateAction, DuplicateCheck};
+pub use records::bucket::SharedStore;
+pub(crate) use records::failure::NOT_SEEN;
+pub(crate) use records::record::{PlannedChange, ServerCredential};
+pub use renewal::requests::ReprovisionPlan;
 pub use servers::{FleetLogin, RunningServers};
 pub use settings::{DuplicatePolicy, Percent, RenewalSettings, StagingSettings};
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
 
-use self::brake::Brakes;
-use self::bucket::BucketState;
-use self::record::{RecordEvent, RecordPhase, ServerRecord};
-use self::records::RecordTable;
-use self::schedule::RenewalSchedule;
-use self::slots::SlotRequest;
-use self::store::OperatorOrders;
+use self::census::CensusTaker;
+use self::records::Records;
+use self::renewal::Renewal;
+use self::staging::Staging;
 use crate::admission::Admissions;
 use crate::control::ControlHandle;
-use crate::discovery::{SeenHost, SeenPort};
-use crate::journal::JournalHandle;
+use crate::discovery::SeenPort;
+use crate::journal::{JournalHandle, SavedState};
 use crate::metrics::Recorder;
-use crate::model::{CredentialsView, OwnCredential};
+use crate::model::{HostState, OwnCredential, PausedBy};
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -111,73 +96,30 @@ pub struct RolloutSettings {
     pub clock: Clock,
 }
 
-/// Survives restarts of the task.
-#[derive(Default)]
-struct RolloutState {
-    records: RecordTable,
-    orders: OperatorOrders,
-    /// The reason of an automatic pause that an earlier release has stored.
-    inherited_pause: Option<String>,
-    bucket: BucketState,
-    /// At most one for each cycle.
-    waiting: VecDeque<SlotRequest>,
-    /// When a request that a pause holds was last sent back to the helper.
-    last_refresh: Option<Instant>,
-    /// Servers that an operator wants called back, and since when, in Unix seconds.
-    requested: BTreeMap<Identity, i64>,
-    /// One of them has returned although its provisioning.jwt was unknown.
-    has_unknown_returned: bool,
-    /// Servers that have not answered the latest censuses, and since when, in Unix milliseconds.
-    silent: HashMap<Identity, i64>,
-    /// The names that several machines have answered to in the last census.
-    cloned: BTreeSet<Identity>,
-    /// Bound names that have answered in provisioning mode after their restart. That only counts once the machine has shown its key.
-    doubted: BTreeSet<Identity>,
-    /// Without the login `fleet`: a startup event has confirmed a server.
-    has_seen_restart: bool,
-    /// A census has ended. Until then, a name without a record may well be that of a running server.
-    has_census: bool,
-    /// Why the last census failed.
-    census_error: Option<String>,
-    /// Why no token can be issued.
-    signer_error: Option<String>,
-    logins: Vec<OwnCredential>,
-    /// The last summary of the records, and their generation.
-    summary: Option<(u64, CredentialsView)>,
-}
-
 /// Staged provisioning and renewal for one instance.
 pub struct Rollout {
-    settings: RolloutSettings,
-    state: Mutex<RolloutState>,
-    slots_changed: Notify,
-    awaited_changed: Notify,
-    schedule_changed: Notify,
-    unwritten_changed: Notify,
-    records_changed: watch::Sender<()>,
+    settings: Arc<RolloutSettings>,
+    pub(crate) records: Arc<Records>,
+    pub(crate) staging: Arc<Staging>,
+    pub(crate) census: Arc<CensusTaker>,
+    renewal: Arc<Renewal>,
 }
 
 impl Rollout {
     /// Continues with the records in the journal. The owner has to supervise [`Self::child`].
     pub fn new(settings: RolloutSettings) -> Arc<Self> {
-        let RolloutSettings { staging, renewal, token_validity, .. } = &settings;
-        let schedule =
-            RenewalSchedule::new(*renewal, token_validity.map(seconds), seconds(staging.confirm_within));
-        let state = RolloutState {
-            records: RecordTable::new(Brakes::new(*staging), schedule, settings.servers.is_none()),
-            ..RolloutState::default()
-        };
-        let rollout = Self {
-            settings,
-            state: Mutex::new(state),
-            slots_changed: Notify::new(),
-            awaited_changed: Notify::new(),
-            schedule_changed: Notify::new(),
-            unwritten_changed: Notify::new(),
-            records_changed: watch::Sender::new(()),
-        };
-        rollout.read_journal();
-        Arc::new(rollout)
+        let settings = Arc::new(settings);
+        let records = Arc::new(Records::open(Arc::clone(&settings)));
+        let staging = Arc::new(Staging { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let census = Arc::new(CensusTaker { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let renewal = Arc::new(Renewal {
+            settings: Arc::clone(&settings),
+            records: Arc::clone(&records),
+            staging: Arc::clone(&staging),
+            census: Arc::clone(&census),
+        });
+
+        Arc::new(Self { settings, records, staging, census, renewal })
     }
 
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
@@ -186,118 +128,94 @@ impl Rollout {
             let rollout = Arc::clone(&rollout);
             async move {
                 tokio::join!(
-                    rollout.manage_slots(),
-                    rollout.confirm_servers(),
-                    rollout.renew_servers(),
-                    rollout.take_censuses(),
-                    rollout.share_records(),
+                    rollout.staging.manage_slots(),
+                    rollout.census.run(),
+                    rollout.renewal.renew_servers(),
+                    rollout.records.run(),
                     rollout.report(),
-                    futures::future::OptionFuture::from(rollout.admissions().map(Admissions::run)),
                 );
                 Ok(())
             }
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, RolloutState> {
-        // After a panic, the state is still usable. At worst, a slot is held until its timeout.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// `None` without a section `admission`.
+    pub fn admissions(&self) -> Option<&Admissions> {
+        self.records.admissions()
     }
 
-    /// Unix seconds.
-    fn now(&self) -> i64 {
-        (self.settings.clock)().seconds()
+    /// Writes all records that have changed.
+    pub async fn write_records(&self) -> Result<(), String> {
+        self.records.write_records().await
     }
 
-    fn now_ms(&self) -> i64 {
-        (self.settings.clock)().nanos() / 1_000_000
+    /// Whether this server was called back and has not been configured since. Such a server is provisioned even during a pause.
+    pub fn expects(&self, host: &Identity) -> bool {
+        self.records.expects(host)
+    }
+
+    /// Drops the requests for all servers that have not been called yet. Returns false if there were none.
+    pub fn cancel_requests(&self) -> bool {
+        self.records.cancel_requests()
+    }
+
+    pub fn state(&self, host: &Identity) -> Option<HostState> {
+        self.records.state(host)
     }
 
     /// The current digest of helper and configuration.
     pub fn digest(&self) -> String {
-        self.settings.instance.digest()
-    }
-
-    /// Changes a server's record, and stores it.
-    fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
-        let mut record =
-            state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
-        // Without the login `fleet`, no server may ever be confirmed, so it only holds its slot while it is configured.
-        if let Some(record) = record.as_mut().filter(|_| !self.sees_servers()) {
-            record.slot = record.slot.filter(|_| record.phase() == RecordPhase::Configuring);
-        }
-        self.replace(state, host, record);
-    }
-
-    /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
-    fn replace(&self, state: &mut RolloutState, host: &Identity, record: Option<ServerRecord>) {
-        let slot = record.as_ref().and_then(|record| record.slot);
-        let is_over = record.as_ref().is_none_or(|record| record.phase() == RecordPhase::Serving);
-        let old = self.adopt(state, host, record);
-        let was_expected = |old: &ServerRecord| old.called_back || old.phase() == RecordPhase::Restarting;
-        if let Some(admissions) =
-            self.admissions().filter(|_| is_over && old.as_ref().is_some_and(was_expected))
-        {
-            admissions.close(host);
-        }
-        if self.settings.shared.is_some() {
-            let freed = old.as_ref().and_then(|old| old.slot).filter(|old| Some(*old) != slot);
-            state.bucket.free_slots.extend(freed.map(|slot| slot.number));
-        }
-        self.store(state, host, old.as_ref());
-    }
-
-    /// Takes over a record, from wherever it comes, and wakes those whom it concerns. Returns the previous one.
-    fn adopt(
-        &self,
-        state: &mut RolloutState,
-        host: &Identity,
-        record: Option<ServerRecord>,
-    ) -> Option<ServerRecord> {
-        let old = state.records.set(host, record);
-        state.silent.remove(host);
-        state.doubted.remove(host);
-        if old.as_ref().zip(state.records.get(host)).is_some_and(|(old, new)| new.confirms(old)) {
-            self.tell_fleet(SeenHost::Confirmed(host.clone()));
-        }
-        self.records_changed.send_replace(());
-        for notify in [&self.slots_changed, &self.awaited_changed, &self.schedule_changed] {
-            notify.notify_one();
-        }
-        old
-    }
-
-    fn tell_fleet(&self, seen: SeenHost) {
-        if self.settings.fleet.noticed(seen).is_err() {
-            self.settings.recorder.sighting_dropped("events");
-        }
-    }
-
-    /// Handles a server that has been removed from the roster. Without the login `fleet`, only its expiry is of use from then on.
-    pub(crate) fn release(&self, host: &Identity) {
-        if self.knows_fleet() {
-            return;
-        }
-        let state = &mut *self.lock();
-        match state.records.get(host).filter(|record| !record.is_in_cycle()) {
-            Some(record) if record.credential.expires.is_none() => {
-                state.records.discard(host);
-                self.settings.journal.delete(&format!("{}{host}", store::RECORD));
-            }
-            Some(record) if record.phase() == RecordPhase::Serving => {
-                self.apply(state, host, RecordEvent::Unseen);
-            }
-            _ => {}
-        }
+        self.records.digest()
     }
 
     /// Removes a server and frees its slot. Returns false if it is unknown.
     pub fn forget(&self, host: &Identity) -> bool {
-        let state = &mut *self.lock();
-        self.drop_request(state, host);
-        let is_known = state.records.get(host).is_some();
-        self.replace(state, host, None);
-        is_known
+        self.records.forget(host)
+    }
+
+    /// Whether this is the one instance that calls servers back.
+    pub fn is_responsible(&self) -> bool {
+        self.records.is_responsible()
+    }
+
+    /// Takes over what earlier releases kept in the roster's row of a server, where they had no way to ask it.
+    pub fn complete(&self, host: &Identity, row: SavedState) {
+        self.records.complete(host, row);
+    }
+
+    /// Stores a pause of all instances. This instance's own run state is up to the caller.
+    pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
+        self.records.pause_all(pause).await
+    }
+
+    /// Whether `resume` would release a brake.
+    pub fn is_braked(&self) -> bool {
+        self.staging.is_braked()
+    }
+
+    /// Releases both brakes, on all instances. `ends_pause`: also ends the pause of all instances.
+    pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
+        self.staging.resume(ends_pause).await
+    }
+
+    /// Calls these servers back, after those requested earlier that expire sooner. Returns `None` if another instance is
+    /// responsible. The error completes "this instance is …".
+    pub async fn reprovision(
+        &self,
+        hosts: BTreeSet<Identity>,
+        dry_run: bool,
+    ) -> Result<Option<ReprovisionPlan>, String> {
+        self.renewal.reprovision(hosts, dry_run).await
+    }
+
+    /// Shuts down the duplicate of this name. Returns false if there is none.
+    pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
+        self.census.reject(host).await
+    }
+
+    /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer than a shutdown does.
+    pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
+        self.census.wait_until_duplicate_is_gone(host).await
     }
 }
 

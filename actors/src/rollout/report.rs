@@ -6,9 +6,10 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 
-use super::record::{RecordPhase, ServerRecord};
-use super::schedule::DAY;
-use super::{Rollout, RolloutState, seconds};
+use super::records::RolloutState;
+use super::records::record::{RecordPhase, ServerRecord};
+use super::renewal::schedule::DAY;
+use super::{Rollout, seconds};
 use crate::model::{CredentialsView, EXPIRY_DAYS, OwnCredential, RolloutView};
 use crate::vault::CA_CERTIFICATE;
 
@@ -19,11 +20,6 @@ const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
 const WARN_BEFORE: i64 = 30 * DAY;
 
-pub(super) fn is_stranded(record: &ServerRecord, now: i64) -> bool {
-    let has_expired = record.credential.expires.is_some_and(|expires| expires <= now);
-    record.phase().is_stranded() || (has_expired && record.phase() != RecordPhase::Absent)
-}
-
 fn span(seconds: i64) -> String {
     rounded(Duration::from_secs(seconds.unsigned_abs()))
 }
@@ -31,12 +27,12 @@ fn span(seconds: i64) -> String {
 impl Rollout {
     pub fn view(&self) -> RolloutView {
         let (digest, staging) = (self.digest(), &self.settings.staging);
-        let state = &mut *self.lock();
+        let state = &mut *self.records.lock();
         let revision = state.records.brakes.latest(&digest);
         let summary = state.summary.take().filter(|(generation, _)| *generation == state.records.generation);
         let credentials = summary.map_or_else(|| self.summarize(state), |(_, summary)| summary);
         state.summary = Some((state.records.generation, credentials.clone()));
-        let lost = self.applied_brake(state, &digest).into_iter().flat_map(|(brake, _)| brake.lost());
+        let lost = self.staging.applied_brake(state, &digest).into_iter().flat_map(|(brake, _)| brake.lost());
         let pending = state.records.awaited_records().filter(|(_, record)| record.phase().is_pending());
         let renewing = pending.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
         let limit = state
@@ -48,7 +44,7 @@ impl Rollout {
             limit: staging.has_brake().then_some(limit),
             unconfirmed: state.records.slots().len().max(state.bucket.used) + renewing,
             not_serving: lost.take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect(),
-            requested: state.requested.len(),
+            requested: state.renewal.requested.len(),
             renewal_held: self.renewal_hold(state, &digest),
             is_partial: self.settings.is_partial,
             has_admission: self.admissions().is_some(),
@@ -61,12 +57,14 @@ impl Rollout {
     /// Why renewal is slowed down or stopped.
     fn renewal_hold(&self, state: &RolloutState, digest: &str) -> Option<String> {
         let (revision, staging) = (state.records.brakes.latest(digest), &self.settings.staging);
-        let hold = state.records.pace.hold(&revision, self.now_ms(), staging).map(|hold| hold.to_string());
+        let hold =
+            state.records.pace.hold(&revision, self.records.now_ms(), staging).map(|hold| hold.to_string());
         let signer = state
+            .renewal
             .signer_error
             .as_ref()
             .map(|error| format!("renewal calls no server while no token can be issued: {error}"));
-        let suspect = self.applied_brake(state, digest).filter(|(brake, _)| !brake.is_proven);
+        let suspect = self.staging.applied_brake(state, digest).filter(|(brake, _)| !brake.is_proven);
         let suspect = suspect.map(|_| {
             "renewal only calls servers that are about to expire while this revision is paused".to_owned()
         });
@@ -77,31 +75,24 @@ impl Rollout {
             .or(pending)
             .or(hold)
             .or(suspect)
-            .filter(|_| self.settings.renewal.enabled || !state.requested.is_empty())
-    }
-
-    pub(super) fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
-        self.settings.issues_credentials
-            && self.sees_servers()
-            && record.credential.issued == 0
-            && record.phase() == RecordPhase::Serving
+            .filter(|_| self.settings.renewal.enabled || !state.renewal.requested.is_empty())
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
-        let (now, [_, overdue_at]) = (self.now(), self.settings.renewal.between.0);
+        let (now, [_, overdue_at]) = (self.records.now(), self.settings.renewal.between.0);
         let mut view = CredentialsView {
             expiring: vec![0; EXPIRY_DAYS.len()],
             by_week: vec![0; WEEKS],
             signer_expires: state.records.schedule.signer_expires,
             ca_expires: state.records.schedule.ca.map(|(_, expires)| expires),
-            logins: state.logins.clone(),
+            logins: state.renewal.logins.clone(),
             ..CredentialsView::default()
         };
         for record in state.records.all().values() {
             let credential = &record.credential;
-            view.expiry_unknown += usize::from(self.has_unknown_expiry(record));
+            view.expiry_unknown += usize::from(self.records.has_unknown_expiry(record));
             view.known += usize::from(credential.expires.is_some());
-            if is_stranded(record, now) {
+            if record.is_stranded(now) {
                 view.stranded += 1;
                 continue;
             }
@@ -126,21 +117,22 @@ impl Rollout {
 
     /// The servers whose credentials expire within this time, and those that are stranded.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
-        let (now, until) = (self.now(), self.now().saturating_add(seconds(within)));
+        let (now, until) = (self.records.now(), self.records.now().saturating_add(seconds(within)));
         let expires =
             |record: &ServerRecord| record.credential.expires.is_some_and(|expires| expires <= until);
         self.select(|record| {
-            is_stranded(record, now) || (expires(record) && record.phase() != RecordPhase::Absent)
+            record.is_stranded(now) || (expires(record) && record.phase() != RecordPhase::Absent)
         })
     }
 
     /// The running servers without a record.
     pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
-        self.select(|record| self.has_unknown_expiry(record))
+        self.select(|record| self.records.has_unknown_expiry(record))
     }
 
     fn select(&self, matches: impl Fn(&ServerRecord) -> bool) -> BTreeSet<Identity> {
-        self.lock()
+        self.records
+            .lock()
             .records
             .all()
             .iter()
@@ -151,9 +143,9 @@ impl Rollout {
 
     /// Number of servers that this instance has called back and that have not returned yet.
     pub fn called(&self) -> usize {
-        let state = self.lock();
+        let state = self.records.lock();
         let is_called = |record: &ServerRecord| {
-            record.phase() == RecordPhase::Called && record.called_back && self.is_own(record)
+            record.phase() == RecordPhase::Called && record.called_back && self.records.is_own(record)
         };
         state.records.awaited_records().filter(|(_, record)| is_called(record)).count()
     }
@@ -164,12 +156,12 @@ impl Rollout {
         let login = login.map(|error| {
             format!("no server can be confirmed or renewed, because `fleet` is not connected: {error}")
         });
-        let state = self.lock();
+        let state = self.records.lock();
         let store = state
             .bucket
             .error()
             .map(|error| format!("no server is configured until JetStream can be used: {error}"));
-        let signer = state.signer_error.as_ref().filter(|_| self.settings.token_validity.is_some());
+        let signer = state.renewal.signer_error.as_ref().filter(|_| self.settings.token_validity.is_some());
         let signer = signer.map(|error| format!("no token can be issued: {error}"));
         [login, store]
             .into_iter()
@@ -181,10 +173,10 @@ impl Rollout {
 
     /// Whether the token or the CA has expired with which the credentials of servers are signed.
     fn has_expired_signer(&self) -> bool {
-        let now = self.now();
-        let state = self.lock();
+        let now = self.records.now();
+        let state = self.records.lock();
         let token = self.settings.token_validity.and(state.records.schedule.signer_expires);
-        let ca = state.logins.iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| ca.expires);
+        let ca = state.renewal.logins.iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| ca.expires);
 
         token.into_iter().chain(ca).any(|expires| expires <= now)
     }
@@ -192,24 +184,24 @@ impl Rollout {
     /// Problems that an operator should fix.
     pub fn warnings(&self) -> Vec<String> {
         let (view, digest, mut warnings) = (self.view(), self.digest(), self.obstacles());
-        let state = self.lock();
+        let state = self.records.lock();
         warnings.extend(view.renewal_held);
-        if view.has_admission && !self.is_shared() && !self.settings.journal.is_durable() {
+        if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
                 "the bindings of names are in memory only, so a restart frees all names: check `state_dir`"
                     .to_owned(),
             );
         }
         if !self.settings.staging.has_brake() && self.settings.staging.enabled {
-            warnings.extend(self.applied_brake(&state, &digest).map(|(_, finding)| {
+            warnings.extend(self.staging.applied_brake(&state, &digest).map(|(_, finding)| {
                 format!("{finding}. With a section `staging`, this would pause provisioning")
             }));
         }
-        if let Some(error) = state.census_error.as_ref().filter(|_| warnings.is_empty()) {
+        if let Some(error) = state.census.error.as_ref().filter(|_| warnings.is_empty()) {
             warnings.push(format!("running servers cannot be counted: {error}"));
         }
-        warnings.extend(state.cloned.first().map(|name| {
-            let count = state.cloned.len();
+        warnings.extend(state.census.cloned.first().map(|name| {
+            let count = state.census.cloned.len();
             format!("several running machines answer to one name, such as {name} ({count} names in all): switch the clones off")
         }));
         let CredentialsView { expiry_unknown, token_unknown, .. } = view.credentials;
@@ -227,7 +219,7 @@ impl Rollout {
             warnings
                 .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
         }
-        if state.records.schedule.signer_expires.is_some_and(|expires| expires <= self.now()) {
+        if state.records.schedule.signer_expires.is_some_and(|expires| expires <= self.records.now()) {
             warnings.push(
                 "`jwt_signing_token` has expired, and so have all tokens that it signed: renew it".to_owned(),
             );
@@ -239,12 +231,12 @@ impl Rollout {
 
     /// What an operator should know or do soon, although nothing is wrong now.
     pub fn advice(&self) -> Vec<String> {
-        let (state, mut advice) = (self.lock(), Vec::new());
+        let (state, mut advice) = (self.records.lock(), Vec::new());
         if self.settings.is_partial {
             advice.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
         }
         let schedule = &state.records.schedule;
-        let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.now()));
+        let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.records.now()));
         advice.extend(left.filter(|left| *left > 0 && Some(*left) < schedule.token_validity).map(|left| {
             format!(
                 "`jwt_signing_token` expires in {}, and all new server tokens expire with it: renew it, or shorten \
@@ -264,8 +256,9 @@ impl Rollout {
             .schedule
             .ca
             .map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires));
-        let logins = state.logins.iter().map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires));
-        logins.chain(ca).map(|(what, expires)| (what, expires.saturating_sub(self.now()))).collect()
+        let logins =
+            state.renewal.logins.iter().map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires));
+        logins.chain(ca).map(|(what, expires)| (what, expires.saturating_sub(self.records.now()))).collect()
     }
 
     /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back need them.
@@ -273,11 +266,11 @@ impl Rollout {
         let (control, mut run_state) = (&self.settings.control, self.settings.control.subscribe());
         loop {
             // `obstacles` has the error.
-            drop(self.read_signer().await);
+            drop(self.renewal.read_signer().await);
             let logins = self.settings.instance.logins();
             {
-                let state = &mut *self.lock();
-                (state.logins, state.summary) = (logins, None);
+                let state = &mut *self.records.lock();
+                (state.renewal.logins, state.summary) = (logins, None);
                 control.finish_called(state.records.awaited_records().any(|(_, record)| record.called_back));
             }
             let is_blocked = !self.obstacles().is_empty()
@@ -287,7 +280,7 @@ impl Rollout {
                 &self.view(),
                 control.state().paused.as_deref(),
                 is_blocked,
-                self.now(),
+                self.records.now(),
             );
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }

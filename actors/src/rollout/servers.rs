@@ -13,7 +13,7 @@ use quartermaster_proto::choria::{Identity, discovery};
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
-use super::record::ServerCredential;
+use super::records::record::ServerCredential;
 use crate::link::{AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
 use crate::vault::VaultHandle;
 

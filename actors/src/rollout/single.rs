@@ -90,6 +90,6 @@ impl Rollout {
 
     /// Waits for the servers after their restart, for ever.
     pub async fn follow_servers(self: Arc<Self>) {
-        self.confirm_servers().await;
+        self.census.confirm_servers().await;
     }
 }

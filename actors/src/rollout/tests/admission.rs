@@ -45,11 +45,11 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
         let (rollout, name) = (site.rollout(), host(1));
         let impostor =
             CycleOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
-        rollout.came_back(&name);
-        rollout.cycle_ended(&name, &impostor, false);
+        rollout.census.came_back(&name);
+        rollout.census.cycle_ended(&name, &impostor, false);
         assert_eq!(rollout.state(&name), Some(HostState::Restarting));
-        rollout.came_back(&name);
-        rollout.machine_admitted(&name);
+        rollout.census.came_back(&name);
+        rollout.census.machine_admitted(&name);
         assert_eq!(rollout.state(&name), Some(HostState::Unconfirmed));
     });
 }
@@ -81,7 +81,7 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
         let site = Site::start(|_| ());
         for (revision, expected) in [("0bad", false), ("0bad+4f2a", false), ("4f2a", true)] {
             let change = PlannedChange::new(revision.to_owned(), credential(START), None);
-            assert_eq!(site.rollout().take_slot(&host(1), change).await, expected, "{revision}");
+            assert_eq!(site.rollout().staging.take_slot(&host(1), change).await, expected, "{revision}");
         }
     });
 }
@@ -92,14 +92,17 @@ fn a_server_counts_as_called_back_until_it_serves_again() {
     simulate(async {
         let site = Site::renewing(1);
         let (rollout, name) = (site.rollout(), host(0));
-        assert!(!rollout.is_called_back(&name));
+        assert!(!rollout.records.is_called_back(&name));
         site.world().broken = Some("web");
         site.world().clock_jump = 364 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!((site.world().configured.len(), rollout.state(&name)), (1, Some(HostState::Unconfirmed)));
-        assert!(rollout.is_called_back(&name));
+        assert!(rollout.records.is_called_back(&name));
         site.world().broken = None;
         site.provision(0..1, MINUTE).await;
-        assert_eq!((rollout.state(&name), rollout.is_called_back(&name)), (Some(HostState::Serving), false));
+        assert_eq!(
+            (rollout.state(&name), rollout.records.is_called_back(&name)),
+            (Some(HostState::Serving), false)
+        );
     });
 }

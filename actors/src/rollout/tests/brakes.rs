@@ -77,7 +77,7 @@ fn without_the_login_only_servers_that_come_back_count() {
         site.world().bad = (0..100).collect();
         assert_eq!(site.provision(0..100, 5 * MINUTE).await, 100);
         let come_back = async |hosts: std::ops::Range<usize>| {
-            hosts.for_each(|number| site.rollout().came_back(&host(number)));
+            hosts.for_each(|number| site.rollout().census.came_back(&host(number)));
             sleep(MINUTE).await;
             site.is_paused()
         };
@@ -113,7 +113,7 @@ fn simulate_a_year(servers: usize) {
         for day in 1..=366 {
             let before = site.world().calls.len();
             sleep(Duration::from_hours(24)).await;
-            site.rollout().lock().summary = None;
+            site.rollout().records.lock().summary = None;
             let view = site.rollout().view().credentials;
             assert_eq!((view.known, view.stranded), (servers, 0), "day {day}");
             let calls = site.world().calls.len();
@@ -150,7 +150,7 @@ fn a_jump_of_the_clock_causes_no_storm_and_stranded_servers_are_listed() {
         assert_eq!(site.most_calls_in_a_minute(), 60);
         assert_eq!(site.world().calls[0].1, host(77), "it expired first");
         assert_eq!(site.rollout().expiring(Duration::ZERO), stranded);
-        let view = site.rollout().record(&host(0)).unwrap().credential.unwrap();
+        let view = site.rollout().records.record(&host(0)).unwrap().credential.unwrap();
         assert_eq!(
             (view.expires, view.stranded, view.problem.as_deref()),
             (START + YEAR, true, Some("it does not answer"))
@@ -257,8 +257,8 @@ fn a_failed_restart_only_counts_if_the_server_refused_it() {
             let error = CycleError::Call { step: Step::Restart, tries: 3, reason: "failed".into(), kind };
             for host in (0..2).map(host) {
                 let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
-                assert!(site.rollout().take_slot(&host, change).await);
-                site.rollout().cycle_ended(&host, &CycleOutcome::Failed(error.clone()), false);
+                assert!(site.rollout().staging.take_slot(&host, change).await);
+                site.rollout().census.cycle_ended(&host, &CycleOutcome::Failed(error.clone()), false);
             }
             sleep(MINUTE).await;
             assert_eq!(site.is_paused(), is_paused);

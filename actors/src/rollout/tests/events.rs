@@ -18,7 +18,7 @@ impl SeenPort for Confirmations {
 async fn configuring() -> Site {
     let site = Site::start(|settings| settings.servers = None);
     let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
-    assert!(site.rollout().take_slot(&host(1), change).await);
+    assert!(site.rollout().staging.take_slot(&host(1), change).await);
     site
 }
 
@@ -44,9 +44,9 @@ fn refused_call_is_no_confirmation() {
 fn event_before_lost_reply_keeps_the_expiry() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().announced(&host(1), true);
-        site.rollout().cycle_ended(&host(1), &no_reply(), false);
-        let record = site.rollout().record(&host(1)).unwrap();
+        site.rollout().census.announced(&host(1), true);
+        site.rollout().census.cycle_ended(&host(1), &no_reply(), false);
+        let record = site.rollout().records.record(&host(1)).unwrap();
         assert_eq!((record.state, record.credential.unwrap().expires), (HostState::Serving, START + YEAR));
     });
 }
@@ -55,10 +55,10 @@ fn event_before_lost_reply_keeps_the_expiry() {
 fn late_restart_is_awaited_again() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().cycle_ended(&host(1), &no_reply(), true);
+        site.rollout().census.cycle_ended(&host(1), &no_reply(), true);
         sleep(3 * MINUTE).await;
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
-        site.rollout().cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
     });
 }
@@ -67,14 +67,14 @@ fn late_restart_is_awaited_again() {
 fn events_confirm_neither_update_nor_loss() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().cycle_ended(&host(1), &CycleOutcome::Updating, false);
-        site.rollout().announced(&host(1), false);
+        site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Updating, false);
+        site.rollout().census.announced(&host(1), false);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
 
         let site = configuring().await;
-        site.rollout().cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
-        site.rollout().came_back(&host(1));
-        site.rollout().announced(&host(1), true);
+        site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().census.came_back(&host(1));
+        site.rollout().census.announced(&host(1), true);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
     });
 }
@@ -84,9 +84,9 @@ fn updated_server_is_not_missed_while_it_waits() {
     for (returns, missed) in [(true, 0), (false, 1)] {
         simulate(async {
             let site = configuring().await;
-            site.rollout().cycle_ended(&host(1), &CycleOutcome::Updating, false);
+            site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Updating, false);
             if returns {
-                site.rollout().queued(&host(1));
+                site.rollout().census.queued(&host(1));
             }
             sleep(3 * MINUTE).await;
             let metrics = String::from_utf8(site.rollout().settings.recorder.render().unwrap()).unwrap();
@@ -105,6 +105,7 @@ fn released_server_keeps_only_its_expiry() {
         let site = configuring().await;
         assert!(
             site.rollout()
+                .staging
                 .take_slot(
                     &host(2),
                     PlannedChange { revision: "4f2a".to_owned(), ..PlannedChange::default() }
@@ -112,10 +113,10 @@ fn released_server_keeps_only_its_expiry() {
                 .await
         );
         for host in [host(1), host(2)] {
-            site.rollout().cycle_ended(&host, &CycleOutcome::Provisioned, false);
-            site.rollout().announced(&host, false);
+            site.rollout().census.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+            site.rollout().census.announced(&host, false);
             assert_eq!(site.rollout().state(&host), Some(HostState::Serving));
-            site.rollout().release(&host);
+            site.rollout().records.release(&host);
         }
         assert_eq!(
             [1, 2].map(|number| site.rollout().state(&host(number))),

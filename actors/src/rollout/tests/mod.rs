@@ -15,7 +15,8 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::schedule::{DAY, RenewalObstacle};
+use super::records::record::{RecordEvent, RecordPhase, ServerRecord};
+use super::renewal::schedule::{DAY, RenewalObstacle, RenewalSchedule};
 use super::servers::{Census, PingResult, ServerRoute};
 use super::*;
 use crate::control::{ControlHandle, RunState};
@@ -92,7 +93,11 @@ impl Site {
         change(&mut settings);
         let rollout = Arc::clone(site.rollout.get_or_init(|| Rollout::new(settings)));
         tokio::task::spawn_local(async move {
-            tokio::join!(rollout.manage_slots(), rollout.confirm_servers(), rollout.renew_servers());
+            tokio::join!(
+                rollout.staging.manage_slots(),
+                rollout.census.confirm_servers(),
+                rollout.renewal.renew_servers()
+            );
         });
         site
     }
@@ -108,20 +113,24 @@ impl Site {
     }
 
     fn knows(&self, host: &Identity, credential: ServerCredential) {
-        self.rollout().apply(&mut self.rollout().lock(), host, RecordEvent::Discovered(credential));
+        self.rollout().records.apply(
+            &mut self.rollout().records.lock(),
+            host,
+            RecordEvent::Discovered(credential),
+        );
     }
 
     fn count_servers(&self) {
         let rollout = Arc::clone(self.rollout.get().unwrap());
-        tokio::task::spawn_local(async move { rollout.take_censuses().await });
+        tokio::task::spawn_local(async move { rollout.census.take_censuses().await });
     }
 
     /// Another process, which knows only the stored records.
     fn restarted(&self) -> Self {
         let site = Self::start(|settings| settings.renewal.enabled = true);
-        for (host, record) in self.rollout().lock().records.all() {
+        for (host, record) in self.rollout().records.lock().records.all() {
             let stored = serde_json::from_str(&serde_json::to_string(record).unwrap()).unwrap();
-            site.rollout().adopt(&mut site.rollout().lock(), host, stored);
+            site.rollout().records.adopt(&mut site.rollout().records.lock(), host, stored);
         }
         site
     }
@@ -152,10 +161,10 @@ impl Site {
         let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
         let outcome = self.world().helper.clone();
         if let Some(outcome) = outcome {
-            return rollout.cycle_ended(&host, &outcome, false);
+            return rollout.census.cycle_ended(&host, &outcome, false);
         }
-        let token = format!("{host} {}", rollout.now());
-        let (credential, ca_expires) = (credential(rollout.now()), self.world().ca_expires);
+        let token = format!("{host} {}", rollout.records.now());
+        let (credential, ca_expires) = (credential(rollout.records.now()), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).min();
         let change = PlannedChange::new(
             revision,
@@ -163,25 +172,25 @@ impl Site {
             Some(&token),
         );
         self.world().waiting.insert(host.clone());
-        let is_granted = rollout.take_slot(&host, change).await;
+        let is_granted = rollout.staging.take_slot(&host, change).await;
         self.world().waiting.remove(&host);
         if !is_granted {
-            rollout.cycle_ended(&host, &CycleOutcome::Interrupted, false);
+            rollout.census.cycle_ended(&host, &CycleOutcome::Interrupted, false);
             return self.retry(host);
         }
         let position = self.world().configured.len();
         self.world().configured.push(Instant::now());
         // Servers are not equally fast, so their results arrive one by one.
         sleep(Duration::from_millis(150 * (position as u64 % 5))).await;
-        rollout.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+        rollout.census.cycle_ended(&host, &CycleOutcome::Provisioned, false);
         sleep(Duration::from_secs(2)).await;
         let is_broken = self.world().broken.is_some_and(|prefix| host.as_str().starts_with(prefix));
         if !is_broken && !self.world().bad.contains(&position) {
             self.world().serving.insert(host.clone(), token);
         }
         // Where a ping can tell, the event is forged for servers that stay away.
-        if rollout.sees_servers() || self.world().serving.contains_key(&host) {
-            rollout.announced(&host, false);
+        if rollout.records.sees_servers() || self.world().serving.contains_key(&host) {
+            rollout.census.announced(&host, false);
         }
     }
 

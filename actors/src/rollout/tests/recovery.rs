@@ -102,7 +102,7 @@ fn census_finds_unknown_and_absent_servers() {
         sleep(60 * MINUTE).await;
         assert_eq!(site.rollout().with_unknown_expiry(), [host(77)].into());
         assert!(site.rollout().warnings().iter().any(|warning| warning.contains("expiry unknown for 1 ")));
-        assert_eq!(site.rollout().record(&host(3)).unwrap().state, crate::model::HostState::Absent);
+        assert_eq!(site.rollout().records.record(&host(3)).unwrap().state, crate::model::HostState::Absent);
         assert_eq!(site.rollout().view().credentials.stranded, 0);
     });
 }
@@ -162,13 +162,16 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
         let site = Site::start(|_| ());
         let rollout = site.rollout();
         assert!(
-            rollout.take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None)).await
+            rollout
+                .staging
+                .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
+                .await
         );
-        let stored = serde_json::to_string(&rollout.lock().records.get(&host(1))).unwrap();
-        rollout.adopt(&mut rollout.lock(), &host(1), serde_json::from_str(&stored).unwrap());
-        rollout.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
+        let stored = serde_json::to_string(&rollout.records.lock().records.get(&host(1))).unwrap();
+        rollout.records.adopt(&mut rollout.records.lock(), &host(1), serde_json::from_str(&stored).unwrap());
+        rollout.census.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
-        assert_eq!(rollout.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
+        assert_eq!(rollout.records.lock().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
 }
 
@@ -245,7 +248,10 @@ fn silent_servers_are_not_serving() {
         site.world().serving.remove(&host(0));
         site.count_servers();
         sleep(60 * MINUTE).await;
-        assert_eq!(site.rollout().record(&host(0)).unwrap().state, crate::model::HostState::Unconfirmed);
+        assert_eq!(
+            site.rollout().records.record(&host(0)).unwrap().state,
+            crate::model::HostState::Unconfirmed
+        );
         site.world().serving.clear();
         sleep(20 * MINUTE).await;
         assert!(site.rollout().warnings().iter().any(|warning| warning.contains("none of them answers")));

@@ -6,10 +6,9 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 
-use super::Rollout;
-use super::confirm::{NO_ANSWER, NO_RETURN, NOT_SEEN};
+use super::Records;
+use super::failure::{NOT_SEEN, RecordFailureKind};
 use super::record::{RecordPhase, ServerRecord};
-use super::report::is_stranded;
 use crate::model::{CredentialView, HostState};
 
 /// What the record of a server says. Times are Unix milliseconds.
@@ -35,22 +34,22 @@ impl RecordedStates<'_> {
     }
 }
 
-impl Rollout {
+impl Records {
     /// Whether the records know more about running servers than this instance's own cycles have shown.
-    pub(crate) const fn knows_fleet(&self) -> bool {
+    pub fn knows_fleet(&self) -> bool {
         self.settings.servers.is_some() || self.settings.shared.is_some()
     }
 
-    pub(crate) const fn sees_servers(&self) -> bool {
+    pub fn sees_servers(&self) -> bool {
         self.settings.servers.is_some()
     }
 
-    pub(crate) const fn is_shared(&self) -> bool {
+    pub fn is_shared(&self) -> bool {
         self.settings.shared.is_some()
     }
 
     /// If another instance has configured the server: when it was last seen, in Unix milliseconds.
-    pub(crate) fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
+    pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.lock();
         let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.called_back)?;
         // While it restarts, it still answers in provisioning mode.
@@ -58,19 +57,19 @@ impl Rollout {
     }
 
     /// Whether neither the shared records nor the census know this server. If it was configured, it has been forgotten since.
-    pub(crate) fn is_forgotten(&self, host: &Identity) -> bool {
+    pub fn is_forgotten(&self, host: &Identity) -> bool {
         let state = self.lock();
-        let knows_all = state.bucket.is_read && state.has_census && !state.records.is_full();
+        let knows_all = state.bucket.is_read && state.census.was_taken && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
 
     /// Whether servers can be seen after their restart: through the login `fleet`, or because an event has confirmed one.
-    pub(crate) fn sees_restarts(&self) -> bool {
-        self.sees_servers() || self.lock().has_seen_restart
+    pub fn sees_restarts(&self) -> bool {
+        self.sees_servers() || self.lock().census.has_seen_restart
     }
 
     /// Whether this instance has made the server's latest change, or none is known.
-    pub(crate) fn is_changed_here(&self, host: &Identity) -> bool {
+    pub fn is_changed_here(&self, host: &Identity) -> bool {
         self.lock().records.get(host).is_none_or(|record| record.change.is_none() || self.is_own(record))
     }
 
@@ -79,7 +78,7 @@ impl Rollout {
     }
 
     /// The time since the server was confirmed, unless it was changed or lost after that.
-    pub(crate) fn served_for(&self, host: &Identity) -> Option<Duration> {
+    pub fn served_for(&self, host: &Identity) -> Option<Duration> {
         let state = self.lock();
         let record = state.records.get(host)?;
         let time =
@@ -88,16 +87,23 @@ impl Rollout {
     }
 
     /// Tells of changes of any record after this call.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
-        self.records_changed.subscribe()
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
     }
 
     /// No record changes while `read` runs.
-    pub(crate) fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
+    pub fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
         read(RecordedStates(self.lock().records.all()));
     }
 
-    pub(crate) fn record(&self, host: &Identity) -> Option<RecordView> {
+    pub fn has_unknown_expiry(&self, record: &ServerRecord) -> bool {
+        self.settings.issues_credentials
+            && self.sees_servers()
+            && record.credential.issued == 0
+            && record.phase() == RecordPhase::Serving
+    }
+
+    pub fn record(&self, host: &Identity) -> Option<RecordView> {
         let (state, now) = (self.lock(), self.now());
         let (record, schedule) = (state.records.get(host)?, &state.records.schedule);
         let credential = record.credential.expires.map(|expires| {
@@ -114,21 +120,23 @@ impl Rollout {
                 issued: record.credential.issued,
                 expires,
                 renews,
-                stranded: is_stranded(record, now),
+                stranded: record.is_stranded(now),
                 problem,
             }
         });
-        let note = match (record.phase(), record.failure.as_deref()) {
+        let note = match (record.phase(), record.failure_kind) {
             (RecordPhase::Absent, _) => Some("it has not answered for long"),
             (RecordPhase::Called, _) if record.called_back => Some("called back into provisioning mode"),
             (RecordPhase::Called, _) => Some("updating itself; it will return with the new version"),
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
-            (RecordPhase::Lost, Some(NO_ANSWER)) => Some(NOT_SEEN),
-            (RecordPhase::Lost, Some(NO_RETURN)) if record.called_back => {
+            (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
+            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) if record.called_back => {
                 Some("not seen since it was called back: check its provisioning.jwt")
             }
-            (RecordPhase::Lost, Some(NO_RETURN)) => Some("not seen since its update started"),
-            (RecordPhase::Lost | RecordPhase::Returned, failure) => failure,
+            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) => {
+                Some("not seen since its update started")
+            }
+            (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.as_deref(),
             _ if self.has_unknown_expiry(record) => {
                 Some("it is running, but the expiry of its credentials is unknown")
             }

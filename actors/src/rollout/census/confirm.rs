@@ -8,12 +8,14 @@ use futures::stream::FuturesUnordered;
 use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::record::{RecordEvent, RecordPhase, ServerRecord, token_digest};
-use super::records::Awaited;
-use super::servers::{PingResult, RunningServers};
-use super::{Rollout, RolloutState};
+use super::CensusTaker;
 use crate::discovery::SeenHost;
 use crate::model::{CycleError, CycleOutcome, RenewalResult};
+use crate::rollout::records::RolloutState;
+use crate::rollout::records::failure::RecordFailure;
+use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerRecord, token_digest};
+use crate::rollout::records::table::Awaited;
+use crate::rollout::servers::{PingResult, RunningServers};
 
 /// Shortest time between two searches for servers that need a ping.
 const TICK: Duration = Duration::from_millis(50);
@@ -27,12 +29,6 @@ const MAX_PINGS: usize = 2048;
 /// A cycle whose end is never reported gives up its slot after this time.
 const MAX_CYCLE: Duration = Duration::from_hours(1);
 
-/// Why a server is lost after its restart, and after a call or an update.
-pub(super) const NO_ANSWER: &str = "no answer after the restart";
-pub(super) const NO_RETURN: &str = "not provisioned again after `reprovision` or an upgrade";
-/// What operators read in the first case.
-pub const NOT_SEEN: &str = "not seen since its restart: check that it runs and can reach its broker";
-
 /// What the pings of a server have shown.
 enum Whereabouts {
     /// It waits in provisioning mode, under this name.
@@ -40,20 +36,20 @@ enum Whereabouts {
     Running(PingResult),
 }
 
-impl Rollout {
+impl CensusTaker {
     /// Begins to look for a server that may come up at any moment. Its cycle may still wait for a reply that was lost.
-    pub(crate) fn may_serve_soon(&self, host: &Identity) {
-        let state = &mut *self.lock();
-        if self.sees_servers() && state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
-            self.apply(state, host, RecordEvent::Configured);
+    pub fn may_serve_soon(&self, host: &Identity) {
+        let state = &mut *self.records.lock();
+        if self.records.sees_servers() && state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
+            self.records.apply(state, host, RecordEvent::Configured);
         }
     }
 
     /// Handles the end of a server's cycle. `may_be_configured`: the next cycle would only finish this one.
-    pub(crate) fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
-        let state = &mut *self.lock();
+    pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
+        let state = &mut *self.records.lock();
         if let CycleOutcome::Pending(machine) = outcome {
-            return self.machine_pending(state, host, &machine.reason);
+            return self.records.machine_pending(state, host, &machine.reason);
         }
         let is_configured = *outcome == CycleOutcome::Provisioned || may_be_configured;
         let record = state.records.get(host);
@@ -69,12 +65,14 @@ impl Rollout {
         });
         if is_changing {
             let event = match outcome {
-                _ if is_refused_restart => return self.lose(state, host, "refused to restart"),
+                _ if is_refused_restart => {
+                    return self.lose(state, host, RecordFailure::other("refused to restart"));
+                }
                 CycleOutcome::Updating => RecordEvent::Updating,
                 _ if is_configured => RecordEvent::Configured,
                 _ => RecordEvent::Unchanged,
             };
-            self.apply(state, host, event);
+            self.records.apply(state, host, event);
         }
         if *outcome == CycleOutcome::AlreadyServing && !self.check_soon(state, host) {
             self.believe_serving(state, host);
@@ -83,7 +81,7 @@ impl Rollout {
         if let CycleOutcome::Failed(error) = outcome
             && (error.is_ours() || (phase.is_some() && matches!(error, CycleError::Token(_))))
         {
-            state.records.pace.cycle_failed(host, error.message(), self.now_ms());
+            state.records.pace.cycle_failed(host, error.message(), self.records.now_ms());
         }
         let is_refused = matches!(outcome, CycleOutcome::Deferred { .. })
             || outcome.error().is_some_and(|error| {
@@ -93,61 +91,69 @@ impl Rollout {
             Some(RecordPhase::Called | RecordPhase::Returned)
                 if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
             {
-                self.lose(state, host, "shut down by the helper after its return");
+                self.lose(state, host, RecordFailure::other("shut down by the helper after its return"));
             }
             Some(RecordPhase::Called | RecordPhase::Lost) if is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "the helper defers it".to_owned());
-                self.apply(state, host, RecordEvent::Returned(why));
+                self.records.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
             }
             _ => {}
         }
     }
 
     /// Handles a server that is still in provisioning mode after its restart.
-    pub(crate) fn came_back(&self, host: &Identity) {
-        let state = &mut *self.lock();
-        if self.is_bound(host) {
+    pub fn came_back(&self, host: &Identity) {
+        let state = &mut *self.records.lock();
+        if self.records.is_bound(host) {
             // Anybody can answer under its name.
-            state.doubted.insert(host.clone());
+            state.census.doubted.insert(host.clone());
         } else {
             self.lose_unapplied(state, host);
         }
     }
 
-    pub(super) fn lose_unapplied(&self, state: &mut RolloutState, host: &Identity) {
+    /// Handles a machine in provisioning mode that may have its name.
+    pub fn machine_admitted(&self, host: &Identity) {
+        let state = &mut *self.records.lock();
+        if state.census.doubted.remove(host) {
+            self.lose_unapplied(state, host);
+        }
+    }
+
+    fn lose_unapplied(&self, state: &mut RolloutState, host: &Identity) {
         if matches!(state.records.phase(host), Some(RecordPhase::Restarting | RecordPhase::Unverified)) {
-            self.lose(state, host, "still in provisioning mode after the restart");
+            self.lose(state, host, RecordFailure::other("still in provisioning mode after the restart"));
         }
     }
 
     /// Handles a server in provisioning mode that has entered the queue.
-    pub(crate) fn queued(&self, host: &Identity) {
-        let state = &mut *self.lock();
+    pub fn queued(&self, host: &Identity) {
+        let state = &mut *self.records.lock();
         // No ping shows that it is back from its update.
-        if !self.sees_servers() && state.records.phase(host) == Some(RecordPhase::Called) {
-            self.apply(state, host, RecordEvent::Unseen);
+        if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Called) {
+            self.records.apply(state, host, RecordEvent::Unseen);
         }
     }
 
     /// Handles an event that says that a server is running. Events can be forged, so one is only believed if no ping can tell,
     /// and if the server was expected: by its record, or by the roster (`may_have_left`).
-    pub(crate) fn announced(&self, host: &Identity, may_have_left: bool) {
-        let state = &mut *self.lock();
+    pub fn announced(&self, host: &Identity, may_have_left: bool) {
+        let state = &mut *self.records.lock();
         if self.check_soon(state, host) {
             return;
         }
         let phase = state.records.phase(host);
         let is_expected = match phase {
-            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.sees_servers() => true,
+            Some(RecordPhase::Restarting | RecordPhase::Unverified) if !self.records.sees_servers() => true,
             // Otherwise an event could end a pause.
             Some(RecordPhase::Lost) => false,
             _ => may_have_left,
         };
         if is_expected {
-            state.has_seen_restart = true;
+            state.census.has_seen_restart = true;
             self.believe_serving(state, host);
             if matches!(phase, None | Some(RecordPhase::Serving)) {
-                self.tell_fleet(SeenHost::Confirmed(host.clone()));
+                self.records.tell_fleet(SeenHost::Confirmed(host.clone()));
             }
         }
     }
@@ -157,10 +163,10 @@ impl Rollout {
             Some(RecordPhase::Serving) => {}
             None if state.records.is_full() => {}
             // The next census finds out whether it is true.
-            None if self.sees_servers() => {
-                drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms()))));
+            None if self.records.sees_servers() => {
+                drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))));
             }
-            _ => self.apply(state, host, RecordEvent::Answered),
+            _ => self.records.apply(state, host, RecordEvent::Answered),
         }
     }
 
@@ -168,37 +174,32 @@ impl Rollout {
     fn check_soon(&self, state: &mut RolloutState, running: &Identity) -> bool {
         let host = state.records.recorded_name(running).clone();
         let Some(record) = self.settings.servers.as_ref().and(state.records.get(&host)) else { return false };
-        let (is_own, phase) = (self.is_own(record), record.phase());
+        let (is_own, phase) = (self.records.is_own(record), record.phase());
         if phase == RecordPhase::Absent {
             state.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
         }
         let Some(awaited) = state.records.awaited.get_mut(&host) else { return false };
         if is_own || !phase.is_pending() {
             awaited.next_check = Some(Instant::now());
-            self.awaited_changed.notify_one();
+            self.records.awaited_changed.notify_one();
         }
         true
     }
 
-    /// Whether this instance has begun the server's latest change.
-    pub(super) fn is_own(&self, record: &ServerRecord) -> bool {
-        record.change.as_ref().is_some_and(|change| change.by == self.settings.identity)
-    }
-
-    fn lose(&self, state: &mut RolloutState, host: &Identity, why: &str) {
+    fn lose(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
         if state.records.get(host).is_some_and(ServerRecord::is_in_renewal) {
-            self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, why);
+            self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
         }
-        self.apply(state, host, RecordEvent::Lost(why.to_owned()));
-        self.cancel_if_unknown(state, host);
+        self.records.apply(state, host, RecordEvent::Lost(why));
+        self.records.cancel_if_unknown(state, host);
     }
 
-    pub(super) async fn confirm_servers(&self) {
+    pub async fn confirm_servers(&self) {
         let (mut pings, mut pinged) = (FuturesUnordered::new(), HashSet::new());
         loop {
             let (now, mut next) = (Instant::now(), Instant::now() + Duration::from_hours(1));
             {
-                let records = &mut self.lock().records;
+                let records = &mut self.records.lock().records;
                 let mut awaited = std::mem::take(&mut records.awaited);
                 for (host, awaited) in &mut awaited {
                     if let Some(at) = awaited.next_check.filter(|at| *at > now) {
@@ -225,7 +226,7 @@ impl Rollout {
             }
             let changed = async {
                 tokio::select! {
-                    () = self.awaited_changed.notified() => {}
+                    () = self.records.awaited_changed.notified() => {}
                     () = sleep_until(next) => {}
                 }
                 sleep(TICK).await;
@@ -236,7 +237,7 @@ impl Rollout {
                     () = &mut changed => break,
                     Some(host) = pings.next() => {
                         pinged.remove(&host);
-                        self.awaited_changed.notify_one();
+                        self.records.awaited_changed.notify_one();
                     }
                 }
             }
@@ -250,22 +251,22 @@ impl Rollout {
             + match record.phase() {
                 RecordPhase::Configuring if record.is_in_cycle() => MAX_CYCLE,
                 // Provider steps may take long.
-                RecordPhase::Configuring if !self.is_own(record) => 2 * time,
-                _ if self.is_own(record) => time,
+                RecordPhase::Configuring if !self.records.is_own(record) => 2 * time,
+                _ if self.records.is_own(record) => time,
                 _ => time + PING_EVERY,
             }
     }
 
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
-            _ if !self.sees_servers() => MAX_CYCLE,
-            RecordPhase::Called if self.is_own(record) => LOOK_EVERY,
+            _ if !self.records.sees_servers() => MAX_CYCLE,
+            RecordPhase::Called if self.records.is_own(record) => LOOK_EVERY,
             RecordPhase::Returned => (since.elapsed() / 8).clamp(LOOK_EVERY, Duration::from_secs(30)),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, Duration::from_mins(10)),
             _ => PING_EVERY,
         };
         let (now, deadline) = (Instant::now(), self.deadline(record, since));
-        let is_concluded = deadline <= now && (self.sees_servers() || !record.phase().is_pending());
+        let is_concluded = deadline <= now && (self.records.sees_servers() || !record.phase().is_pending());
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
@@ -283,7 +284,7 @@ impl Rollout {
             _ if !self.settings.control.state().is_responsible() => Whereabouts::Running(PingResult::Unknown),
             Some(servers) => locate(servers.as_ref(), &host, &running, phase).await,
         };
-        let state = &mut *self.lock();
+        let state = &mut *self.records.lock();
         let Some((record, awaited)) = state.records.get(&host).zip(state.records.awaited.get(&host)) else {
             return host;
         };
@@ -296,13 +297,13 @@ impl Rollout {
         match (found, phase) {
             (Whereabouts::Waiting(name), _) => {
                 if is_late && phase == RecordPhase::Called && record.called_back {
-                    self.apply(
+                    self.records.apply(
                         state,
                         &host,
-                        RecordEvent::Returned("it waits in provisioning mode".to_owned()),
+                        RecordEvent::Returned(RecordFailure::other("it waits in provisioning mode")),
                     );
                 }
-                self.tell_fleet(SeenHost::Returned(name));
+                self.records.tell_fleet(SeenHost::Returned(name));
             }
             // Nobody could see it. If the broker was down, the server needs time to connect, too.
             (Whereabouts::Running(PingResult::Unknown), _) if phase.is_pending() => {
@@ -317,36 +318,42 @@ impl Rollout {
             (_, RecordPhase::Called) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
             (_, RecordPhase::Called) if is_serving && record.called_back => {
-                self.apply(state, &host, RecordEvent::Unchanged);
-                state.records.postpone(&host, self.now());
-                self.call_failed(state, &host, RenewalResult::Unreachable, "the call had no effect");
+                self.records.apply(state, &host, RecordEvent::Unchanged);
+                state.records.postpone(&host, self.records.now());
+                self.records.call_failed(state, &host, RenewalResult::Unreachable, "the call had no effect");
             }
             _ if is_serving => self.confirm(state, &host),
             (_, RecordPhase::Absent) => drop(state.records.awaited.remove(&host)),
             _ if !is_late => {}
-            (_, RecordPhase::Configuring | RecordPhase::Restarting) => self.time_out(state, &host, NO_ANSWER),
-            (_, RecordPhase::Called | RecordPhase::Returned) => self.time_out(state, &host, NO_RETURN),
+            (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
+                self.time_out(state, &host, RecordFailure::no_answer())
+            }
+            (_, RecordPhase::Called | RecordPhase::Returned) => {
+                self.time_out(state, &host, RecordFailure::no_return())
+            }
             (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
         }
         host
     }
 
     /// Handles a server that was not seen in time.
-    fn time_out(&self, state: &mut RolloutState, host: &Identity, why: &str) {
-        self.settings.recorder.host_unconfirmed(host.as_str(), self.sees_servers() || state.has_seen_restart);
-        if self.sees_servers() {
+    fn time_out(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
+        self.settings
+            .recorder
+            .host_unconfirmed(host.as_str(), self.records.sees_servers() || state.census.has_seen_restart);
+        if self.records.sees_servers() {
             self.lose(state, host, why);
         } else {
-            self.apply(state, host, RecordEvent::Unseen);
+            self.records.apply(state, host, RecordEvent::Unseen);
         }
     }
 
     /// Handles a server that has answered.
-    pub(super) fn confirm(&self, state: &mut RolloutState, host: &Identity) {
+    pub fn confirm(&self, state: &mut RolloutState, host: &Identity) {
         if state.records.get(host).is_some_and(|record| record.is_in_renewal() && !record.called_back) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Renewed, "");
         }
-        self.apply(state, host, RecordEvent::Answered);
+        self.records.apply(state, host, RecordEvent::Answered);
     }
 }
 

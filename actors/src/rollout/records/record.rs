@@ -6,8 +6,9 @@ use quartermaster_proto::choria::{Identity, certificate};
 use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
 
-use super::Percent;
+use super::failure::{RecordFailure, RecordFailureKind};
 use crate::model::HostState;
+use crate::rollout::Percent;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -57,15 +58,15 @@ impl RecordPhase {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerCredential {
-    pub(super) issued: i64,
-    pub(super) expires: Option<i64>,
+    pub issued: i64,
+    pub expires: Option<i64>,
     /// Expiry of the server's provisioning.jwt: `i64::MAX` for never, `None` if unknown.
-    pub(super) provisioning_expires: Option<i64>,
+    pub provisioning_expires: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) ca_expires: Option<i64>,
+    pub ca_expires: Option<i64>,
     /// It resulted from a renewal, but expires no later than the one before, and not because of the CA.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) not_extended: bool,
+    pub not_extended: bool,
 }
 
 impl ServerCredential {
@@ -86,12 +87,12 @@ impl ServerCredential {
     }
 
     /// Describes the token of a running server.
-    pub(super) fn discovered(claims: &StandardClaims) -> Option<Self> {
+    pub fn discovered(claims: &StandardClaims) -> Option<Self> {
         Some(Self { issued: claims.iat?, expires: token_expiry(claims), ..Self::default() })
     }
 
     /// The time at which this share of its life is over.
-    pub(super) fn at(&self, share: Percent) -> Option<i64> {
+    pub fn at(&self, share: Percent) -> Option<i64> {
         let life = self.expires?.saturating_sub(self.issued).max(0);
         Some(self.issued.saturating_add(life.saturating_mul(share.0.into()) / 100))
     }
@@ -102,13 +103,13 @@ fn token_expiry(claims: &StandardClaims) -> Option<i64> {
     claims.exp.into_iter().chain(claims.issexp).min()
 }
 
-pub(super) fn token_digest(token: &str) -> String {
+pub fn token_digest(token: &str) -> String {
     hex::encode(digest(&SHA256, token.as_bytes()))
 }
 
 /// The permission to configure a new machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StagingSlot {
+pub struct StagingSlot {
     /// In a governor, the sequence number of its message.
     pub number: u64,
     /// Only instances of earlier releases use it, and they need it.
@@ -118,7 +119,7 @@ pub(super) struct StagingSlot {
 /// The latest change of a server: a call or a first cycle, and what follows until it serves.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct ServerChange {
+pub struct ServerChange {
     /// Unix milliseconds.
     pub started: i64,
     pub revision: String,
@@ -137,7 +138,7 @@ pub struct PlannedChange {
     pub revision: String,
     pub credential: ServerCredential,
     /// Digest of the token with which the server will sign its replies.
-    pub(super) token: Option<String>,
+    pub token: Option<String>,
     /// The `identity` in its new configuration.
     pub serves_as: Option<Identity>,
 }
@@ -154,43 +155,45 @@ impl PlannedChange {
 pub struct ServerRecord {
     /// Of two records of a server, the one with the higher version counts. A change begins with the Unix time in milliseconds,
     /// and each later event adds one, so an instance that was frozen can't overwrite a newer change. 0: not stored.
-    pub(super) version: i64,
+    pub version: i64,
     /// Missing in the records of earlier releases; see [`Self::upgraded`].
-    pub(super) phase: Option<RecordPhase>,
+    pub phase: Option<RecordPhase>,
     /// Start of the phase, in Unix milliseconds.
-    pub(super) since: i64,
+    pub since: i64,
     /// When it last answered, in Unix milliseconds. An answer alone doesn't cause a write.
-    pub(super) seen: i64,
+    pub seen: i64,
     #[serde(flatten)]
-    pub(super) credential: ServerCredential,
+    pub credential: ServerCredential,
     /// It was called back and has not been configured since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) called_back: bool,
+    pub called_back: bool,
     /// For earlier releases: the phase is `lost`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
-    pub(super) slot: Option<StagingSlot>,
+    pub slot: Option<StagingSlot>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) change: Option<ServerChange>,
+    pub change: Option<ServerChange>,
     /// After a renewal: its change as a new machine, and when that was confirmed. It still counts for its revision.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) admitted: Option<(ServerChange, i64)>,
+    pub admitted: Option<(ServerChange, i64)>,
     /// Digest of the token that its replies must carry.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) token: Option<String>,
+    pub token: Option<String>,
     /// The name under which it serves, if the helper gave it another.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) serves_as: Option<Identity>,
+    pub serves_as: Option<Identity>,
     /// Why it is stranded, or why the last call failed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) failure: Option<String>,
+    pub failure: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure_kind: Option<RecordFailureKind>,
     /// While it is `configuring` or `called`: the record to go back to if nothing is changed.
     #[serde(skip)]
     before: Option<Box<Self>>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum RecordEvent {
+pub enum RecordEvent {
     /// `reprovision` is about to be sent.
     Calling(ServerChange),
     /// `configure` is about to be sent.
@@ -204,12 +207,12 @@ pub(super) enum RecordEvent {
     /// Its time is over, and there is no way to ask it.
     Unseen,
     /// It waits in provisioning mode after a call, for this reason.
-    Returned(String),
+    Returned(RecordFailure),
     /// It has answered as a server.
     Answered,
     /// It has shown a token that it got elsewhere.
     Discovered(ServerCredential),
-    Lost(String),
+    Lost(RecordFailure),
     /// It has been silent for long.
     Silent,
     /// The same, but only since its credentials have expired.
@@ -221,19 +224,25 @@ impl ServerRecord {
         self.phase.unwrap_or_default()
     }
 
+    /// Whether it is out of service through a change of ours, or its credentials have expired. `now` is in Unix seconds.
+    pub fn is_stranded(&self, now: i64) -> bool {
+        let has_expired = self.credential.expires.is_some_and(|expires| expires <= now);
+        self.phase().is_stranded() || (has_expired && self.phase() != RecordPhase::Absent)
+    }
+
     /// Whether a cycle of this process is configuring it.
-    pub(super) fn is_in_cycle(&self) -> bool {
+    pub fn is_in_cycle(&self) -> bool {
         self.phase() == RecordPhase::Configuring && self.before.is_some()
     }
 
     /// Whether we have taken it out of service, and it has not served since.
-    pub(super) fn is_in_renewal(&self) -> bool {
+    pub fn is_in_renewal(&self) -> bool {
         let is_open = self.phase().is_pending() || self.phase().is_stranded();
         self.called_back || (is_open && self.change.as_ref().is_some_and(|change| change.is_renewal))
     }
 
     /// Whether the server has come into service since `old`. A change that was cancelled only brings back an earlier record.
-    pub(super) fn confirms(&self, old: &Self) -> bool {
+    pub fn confirms(&self, old: &Self) -> bool {
         let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
         was_open
             && self.phase() == RecordPhase::Serving
@@ -241,9 +250,17 @@ impl ServerRecord {
     }
 
     /// The record after an event at this Unix time in milliseconds. `None` if nothing is left to know of the server.
-    pub(super) fn after(&self, event: RecordEvent, now: i64) -> Option<Self> {
+    pub fn after(&self, event: RecordEvent, now: i64) -> Option<Self> {
         let version = self.version.saturating_add(1);
-        let same = Self { version, since: now, slot: None, failure: None, before: None, ..self.clone() };
+        let same = Self {
+            version,
+            since: now,
+            slot: None,
+            failure: None,
+            failure_kind: None,
+            before: None,
+            ..self.clone()
+        };
         let before = || {
             Some(Box::new(
                 self.before
@@ -306,9 +323,7 @@ impl ServerRecord {
                 let change = self.change.clone().filter(|_| self.phase() != RecordPhase::Called);
                 (RecordPhase::Unverified, Self { change, ..same })
             }
-            RecordEvent::Returned(why) => {
-                (RecordPhase::Returned, Self { failure: Some(why), seen: now, ..same })
-            }
+            RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..same }.failed(why)),
             RecordEvent::Answered => {
                 (RecordPhase::Serving, Self { called_back: false, token: None, seen: now, ..same })
             }
@@ -316,18 +331,22 @@ impl ServerRecord {
                 let version = version.max(credential.issued.saturating_mul(1000));
                 (RecordPhase::Serving, Self { version, since: now, seen: now, credential, ..Self::default() })
             }
-            RecordEvent::Lost(why) => (RecordPhase::Lost, Self { failure: Some(why), ..same }),
+            RecordEvent::Lost(why) => (RecordPhase::Lost, same.failed(why)),
             RecordEvent::Silent => (RecordPhase::Absent, same),
             RecordEvent::Expired => {
-                let failure = Some("no answer since its credentials expired".to_owned());
-                (RecordPhase::Lost, Self { failure, change: None, ..same })
+                let failure = RecordFailure::other("no answer since its credentials expired");
+                (RecordPhase::Lost, Self { change: None, ..same }.failed(failure))
             }
         };
         Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
     }
 
+    fn failed(self, failure: RecordFailure) -> Self {
+        Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
+    }
+
     /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes nothing, that one counts.
-    pub(super) fn follows(&mut self, other: Self) {
+    pub fn follows(&mut self, other: Self) {
         if let Some(before) = self
             .before
             .as_mut()
@@ -338,13 +357,17 @@ impl ServerRecord {
     }
 
     /// A running server of which nothing else is known. It is not stored.
-    pub(super) fn sighted(now: i64) -> Self {
+    pub fn sighted(now: i64) -> Self {
         Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
     }
 
     /// Completes the record of an earlier release. These keep their slot after they are confirmed, so it only counts if the
     /// change began after `recent`. `unchanged` is the phase of a server that is neither called nor lost.
-    pub(super) fn upgraded(mut self, recent: i64, unchanged: RecordPhase) -> Self {
+    pub fn upgraded(mut self, recent: i64, unchanged: RecordPhase) -> Self {
+        if self.failure_kind.is_none() {
+            self.failure_kind = self.failure.as_deref().map(RecordFailureKind::of_old_text);
+        }
+
         if self.phase.is_none() {
             self.slot = self.slot.filter(|_| self.version > recent && !self.lost);
             (self.since, self.seen) = (self.version, self.version);

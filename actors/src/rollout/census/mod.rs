@@ -1,6 +1,11 @@
 //! Compares the records with the servers that are running: at the start, after a reconnect, and periodically.
+//! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one name.
 
-use std::collections::HashSet;
+mod confirm;
+pub(super) mod duplicates;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -8,10 +13,12 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::text::chain;
 use tokio::time::{sleep, timeout};
 
-use super::record::{RecordEvent, RecordPhase, ServerCredential, ServerRecord};
-use super::schedule::DAY;
-use super::servers::{PingResult, RunningServers};
-use super::{Rollout, RolloutState, millis};
+use crate::rollout::records::Records;
+use crate::rollout::records::RolloutState;
+use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerCredential, ServerRecord};
+use crate::rollout::renewal::schedule::DAY;
+use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::{RolloutSettings, millis};
 
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// After a broker was away, servers need this long to connect again. A second census follows then.
@@ -20,62 +27,86 @@ const RECONNECT_TIME: Duration = Duration::from_secs(30);
 const KEEP_ABSENT: i64 = 30 * DAY;
 const MAX_PINGS: usize = 256;
 
-impl Rollout {
-    pub(super) fn census_interval(&self) -> Duration {
-        (self.settings.staging.confirm_within * 5).min(Duration::from_hours(1))
+#[derive(Default)]
+pub struct CensusState {
+    /// Servers that have not answered the latest censuses, and since when, in Unix milliseconds.
+    pub silent: HashMap<Identity, i64>,
+    /// The names that several machines have answered to in the last census.
+    pub cloned: BTreeSet<Identity>,
+    /// Bound names that have answered in provisioning mode after their restart. That only counts once the machine has shown its key.
+    pub doubted: BTreeSet<Identity>,
+    /// Without the login `fleet`: a startup event has confirmed a server.
+    pub has_seen_restart: bool,
+    /// A census has ended. Until then, a name without a record may well be that of a running server.
+    pub was_taken: bool,
+    /// Why the last census failed.
+    pub error: Option<String>,
+}
+
+/// Finds out which servers are running.
+pub struct CensusTaker {
+    pub settings: Arc<RolloutSettings>,
+    pub records: Arc<Records>,
+}
+
+impl CensusTaker {
+    pub async fn run(&self) {
+        tokio::join!(self.confirm_servers(), self.take_censuses());
     }
 
-    pub(super) async fn take_censuses(&self) {
+    pub async fn take_censuses(&self) {
         let Some(servers) = &self.settings.servers else { return };
         let mut is_new_connection = true;
         loop {
             let reconnected = servers.reconnected();
             // Otherwise, servers whose records are in the bucket would seem unknown.
-            while self.settings.shared.is_some() && !self.lock().bucket.is_read {
+            while self.settings.shared.is_some() && !self.records.lock().bucket.is_read {
                 sleep(Duration::from_millis(200)).await;
             }
             let error = self.take_census(servers.as_ref()).await.err();
             let wait = match &error {
                 Some(_) => RETRY_EVERY,
                 None if is_new_connection => RECONNECT_TIME,
-                None => self.census_interval(),
+                None => self.records.census_interval(),
             };
-            self.lock().census_error = error;
-            is_new_connection = timeout(wait.min(self.census_interval()), reconnected).await.is_ok();
+            self.records.lock().census.error = error;
+            is_new_connection = timeout(wait.min(self.records.census_interval()), reconnected).await.is_ok();
         }
     }
 
     async fn take_census(&self, servers: &dyn RunningServers) -> Result<(), String> {
-        let began = self.now_ms();
+        let began = self.records.now_ms();
         let found = servers.census().await.map_err(|error| chain(&error))?;
         let mut running = HashSet::new();
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
-        self.lock().cloned = found.twice;
+        self.records.lock().census.cloned = found.twice;
         for (name, credential) in found.running {
-            let state = &mut *self.lock();
+            let state = &mut *self.records.lock();
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
             running.insert(host);
         }
-        self.lock().has_census = true;
-        self.records_changed.send_replace(());
+        self.records.lock().census.was_taken = true;
+        self.records.changed.send_replace(());
         // If nobody answers, it is more likely that we can't hear them.
         if running.is_empty() {
             let is_serving =
                 |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
-            let is_expected = self.lock().records.all().values().any(is_serving);
+            let is_expected = self.records.lock().records.all().values().any(is_serving);
             return if is_expected { Err("none of them answers".to_owned()) } else { Ok(()) };
         }
         let missing = self.note_silence(&running, began);
         let ping = async |(host, name): (Identity, Identity)| (host, servers.ping(&name).await);
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((host, result)) = pings.next().await {
-            let state = &mut *self.lock();
+            let state = &mut *self.records.lock();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
-                PingResult::Silent if state.silent.contains_key(&host) => self.found_absent(state, &host),
+                PingResult::Silent if state.census.silent.contains_key(&host) => {
+                    self.found_absent(state, &host)
+                }
                 PingResult::Silent | PingResult::Unknown => {}
             }
         }
@@ -83,14 +114,14 @@ impl Rollout {
     }
 
     /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.
-    pub(super) fn found_running(
+    pub fn found_running(
         &self,
         state: &mut RolloutState,
         host: &Identity,
         credential: Option<ServerCredential>,
         asked: i64,
     ) {
-        state.silent.remove(host);
+        state.census.silent.remove(host);
         let known = state.records.get(host);
         if known.is_some_and(|known| known.phase().is_pending() || known.since > asked)
             || (known.is_none() && state.records.is_full())
@@ -102,8 +133,10 @@ impl Rollout {
             known.is_none_or(|known| known.version == 0 || known.credential.issued < new.issued)
         });
         match (newer, known.map(ServerRecord::phase)) {
-            (Some(credential), _) => self.apply(state, host, RecordEvent::Discovered(credential)),
-            (None, None) => drop(self.adopt(state, host, Some(ServerRecord::sighted(self.now_ms())))),
+            (Some(credential), _) => self.records.apply(state, host, RecordEvent::Discovered(credential)),
+            (None, None) => {
+                drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))))
+            }
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
             // Only a ping shows whether it has the token of its change.
             (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => {
@@ -112,16 +145,16 @@ impl Rollout {
                     .awaited
                     .entry(host.clone())
                     .and_modify(|awaited| awaited.next_check = Some(tokio::time::Instant::now()));
-                self.awaited_changed.notify_one();
+                self.records.awaited_changed.notify_one();
             }
-            (None, Some(_)) => state.records.note(host, Some(self.now_ms()), None),
+            (None, Some(_)) => state.records.note(host, Some(self.records.now_ms()), None),
         }
     }
 
     /// Notes who is missing, and drops those that have been absent for long. Returns those that have been silent long enough to
     /// be absent, with the names under which they run.
     fn note_silence(&self, running: &HashSet<Identity>, began: i64) -> Vec<(Identity, Identity)> {
-        let (state, now) = (&mut *self.lock(), self.now());
+        let (state, now) = (&mut *self.records.lock(), self.records.now());
         let (mut missing, mut gone) = (Vec::new(), Vec::new());
         for (host, record) in state
             .records
@@ -132,12 +165,12 @@ impl Rollout {
             let ServerCredential { issued, expires, .. } = record.credential;
             match record.phase() {
                 RecordPhase::Serving | RecordPhase::Unverified => {
-                    let since = *state.silent.entry(host.clone()).or_insert(began);
-                    if began - since >= millis(self.census_interval()) {
+                    let since = *state.census.silent.entry(host.clone()).or_insert(began);
+                    if began - since >= millis(self.records.census_interval()) {
                         missing.push((host.clone(), state.records.running_name(host)));
                     }
                 }
-                RecordPhase::Absent if !self.is_bound(host) => {
+                RecordPhase::Absent if !self.records.is_bound(host) => {
                     let keep = expires
                         .map_or(KEEP_ABSENT, |expires| expires.saturating_sub(issued).min(KEEP_ABSENT));
                     gone.extend(
@@ -150,23 +183,23 @@ impl Rollout {
         }
         for host in gone {
             self.settings.recorder.absent_dropped(host.as_str());
-            self.replace(state, &host, None);
-            self.tell_fleet(crate::discovery::SeenHost::Elsewhere(host));
+            self.records.replace(state, &host, None);
+            self.records.tell_fleet(crate::discovery::SeenHost::Elsewhere(host));
         }
         missing
     }
 
     fn found_absent(&self, state: &mut RolloutState, host: &Identity) {
         let record = state.records.get(host);
-        let times = record.and_then(|record| record.credential.expires).zip(state.silent.get(host));
+        let times = record.and_then(|record| record.credential.expires).zip(state.census.silent.get(host));
         // A server that fell silent after its expiry was most likely refused, so it stays stranded.
         if times.is_some_and(|(expires, since)| expires <= since / 1000) {
-            self.apply(state, host, RecordEvent::Expired);
+            self.records.apply(state, host, RecordEvent::Expired);
         } else if record.is_some_and(|record| record.version > 0) {
             self.settings.recorder.host_absent(host.as_str());
-            self.apply(state, host, RecordEvent::Silent);
+            self.records.apply(state, host, RecordEvent::Silent);
         } else {
-            self.adopt(state, host, None);
+            self.records.adopt(state, host, None);
         }
     }
 }

@@ -8,9 +8,9 @@ use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::backoff::Backoff;
 
-use super::record::ServerChange;
-use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
-use super::{StagingSettings, millis};
+use crate::rollout::records::record::ServerChange;
+use crate::rollout::records::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use crate::rollout::{StagingSettings, millis};
 
 /// Number of remembered revisions.
 const MAX_REVISIONS: usize = 32;
@@ -23,7 +23,7 @@ const GROWTH: usize = 4;
 
 /// What a revision may do now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Clearance {
+pub enum Clearance {
     /// This many servers may be unconfirmed.
     Open(usize),
     /// It is paused, but one server may test whether that is still right.
@@ -33,7 +33,7 @@ pub(super) enum Clearance {
 
 /// The results of one revision of helper and configuration.
 #[derive(Debug)]
-pub(super) struct Brake {
+pub struct Brake {
     revision: String,
     results: ChangeResults,
     pub limit: usize,
@@ -167,7 +167,7 @@ impl Brake {
 
 /// The brakes of the recent revisions.
 #[derive(Debug, Default)]
-pub(super) struct Brakes {
+pub struct Brakes {
     settings: StagingSettings,
     /// The one that was used last is last.
     all: VecDeque<Brake>,

@@ -1,7 +1,10 @@
 //! Lets cycles configure their servers: new machines in the order of their requests and as far as the brake permits, servers that
 //! were called back at once.
 
-use std::collections::{BTreeMap, HashSet};
+pub(super) mod brake;
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -10,13 +13,17 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::brake::{Brake, Clearance};
-use super::bucket::SharedStore;
-use super::record::{PlannedChange, RecordEvent, RecordPhase, ServerChange, StagingSlot};
-use super::servers::PingResult;
-use super::{Rollout, RolloutState};
-use crate::discovery::SeenHost;
+use self::brake::{Brake, Clearance};
 use crate::link::GovernorUsage;
+use crate::rollout::RolloutSettings;
+use crate::rollout::records::Records;
+use crate::rollout::records::RolloutState;
+use crate::rollout::records::bucket::SharedStore;
+use crate::rollout::records::record::{
+    PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord, StagingSlot,
+};
+use crate::rollout::records::store::OLD_STAGES;
+use crate::rollout::servers::PingResult;
 
 /// How often to look for changes by other instances while servers wait for a slot, and otherwise.
 const POLL_BUSY: Duration = Duration::from_millis(200);
@@ -36,7 +43,7 @@ const MAX_ORPHANS: usize = 2048;
 /// Maximum length of the reason of a pause, in characters. Others may be able to write to the bucket.
 const MAX_REASON: usize = 1000;
 
-pub(super) struct SlotRequest {
+pub struct SlotRequest {
     host: Identity,
     planned: PlannedChange,
     /// It has waited during a pause, so the helper's decision may be the cause of that pause. It is never granted.
@@ -45,16 +52,31 @@ pub(super) struct SlotRequest {
     granted: oneshot::Sender<()>,
 }
 
-impl Rollout {
+#[derive(Default)]
+pub struct StagingState {
+    /// The reason of an automatic pause that an earlier release has stored.
+    pub inherited_pause: Option<String>,
+    /// At most one for each cycle.
+    waiting: VecDeque<SlotRequest>,
+    /// When a request that a pause holds was last sent back to the helper.
+    last_refresh: Option<Instant>,
+}
+
+pub struct Staging {
+    pub settings: Arc<RolloutSettings>,
+    pub records: Arc<Records>,
+}
+
+impl Staging {
     /// Waits until the server may be changed, and stores its record. Returns false if the cycle has to start over later.
     /// [`Self::cycle_ended`] must be called in any case.
-    pub(crate) async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
+    pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
         let (granted, grant) = oneshot::channel();
-        let (is_called, began) = (self.expects(host), Instant::now());
+        let (is_called, began) = (self.records.expects(host), Instant::now());
         {
-            let state = &mut *self.lock();
+            let state = &mut *self.records.lock();
             if let Some(running) = &planned.serves_as {
-                self.move_record(state, running, host);
+                self.records.move_record(state, running, host);
             }
             state.records.pace.cycle_succeeded(host);
             state.records.brakes.using(&planned.revision);
@@ -63,17 +85,20 @@ impl Rollout {
             let slot = record.and_then(|record| record.slot);
             if !self.settings.staging.has_brake()
                 || slot.is_some()
-                || record.is_some_and(super::ServerRecord::is_in_renewal)
+                || record.is_some_and(ServerRecord::is_in_renewal)
             {
                 self.grant(state, request, slot, false);
             } else {
-                state.waiting.push_back(request);
+                state.staging.waiting.push_back(request);
             }
         }
-        self.slots_changed.notify_one();
+        self.records.slots_changed.notify_one();
         let stored = async {
             let is_granted = grant.await.is_ok();
-            while is_granted && self.write_record(host).await.is_err() && self.settings.staging.has_brake() {
+            while is_granted
+                && self.records.write_record(host).await.is_err()
+                && self.settings.staging.has_brake()
+            {
                 sleep(POLL_IDLE).await;
             }
             // A machine that was switched off while it waited would hold its slot for minutes, and then count as lost.
@@ -115,20 +140,20 @@ impl Rollout {
         if known.is_none() && state.records.is_full() {
             return;
         }
-        let was_in_service = |known: &super::ServerRecord| match (known.phase(), known.credential.expires) {
-            (_, Some(expires)) if expires <= self.now() => false,
-            (phase, _) if self.sees_servers() => phase == RecordPhase::Serving,
+        let was_in_service = |known: &ServerRecord| match (known.phase(), known.credential.expires) {
+            (_, Some(expires)) if expires <= self.records.now() => false,
+            (phase, _) if self.records.sees_servers() => phase == RecordPhase::Serving,
             (RecordPhase::Restarting | RecordPhase::Serving | RecordPhase::Unverified, Some(_)) => true,
             _ => false,
         };
         if known.is_some_and(was_in_service) {
             self.settings.recorder.returned_unexpectedly(host.as_str());
         }
-        let is_renewal = known.is_some_and(super::ServerRecord::is_in_renewal);
-        state.has_unknown_returned |= is_renewal && state.has_unknown_token(&host);
+        let is_renewal = known.is_some_and(ServerRecord::is_in_renewal);
+        state.renewal.has_unknown_returned |= is_renewal && state.has_unknown_token(&host);
         let call = known.and_then(|known| known.change.as_ref()).filter(|_| is_renewal);
         let change = ServerChange {
-            started: call.map_or_else(|| self.now_ms(), |call| call.started),
+            started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
             by: self.settings.identity.clone(),
             is_renewal,
             is_probe,
@@ -139,28 +164,28 @@ impl Rollout {
         // Both machines answer a call, so the one that expires first decides when.
         if let Some(first) = known
             .and_then(|known| known.credential.expires)
-            .filter(|_| !is_renewal && state.cloned.contains(&host))
+            .filter(|_| !is_renewal && state.census.cloned.contains(&host))
         {
             planned.credential.expires = planned.credential.expires.map(|expires| expires.min(first));
         }
-        self.apply(state, &host, RecordEvent::Configuring(change, planned, slot));
+        self.records.apply(state, &host, RecordEvent::Configuring(change, planned, slot));
     }
 
-    pub(super) async fn manage_slots(&self) {
+    pub async fn manage_slots(&self) {
         let shared = self.settings.shared.as_ref().filter(|_| self.settings.staging.has_brake());
         if let Some(shared) = shared {
             // Not being connected yet is no reason for a warning.
             shared.link.ready(Duration::from_secs(5)).await;
         }
         loop {
-            self.advance(&mut self.lock());
+            self.advance(&mut self.records.lock());
             self.follow_brake();
             let error = self.grant_slots(shared).await.err();
             if error.is_some() {
                 sleep(POLL_IDLE).await;
             }
-            self.note_error(|bucket| bucket.governor_error = error);
-            let is_idle = self.lock().waiting.is_empty();
+            self.records.note_error(|bucket| bucket.governor_error = error);
+            let is_idle = self.records.lock().staging.waiting.is_empty();
             let poll = match (is_idle, shared) {
                 (false, _) => POLL_BUSY,
                 (true, Some(_)) => POLL_IDLE,
@@ -168,13 +193,13 @@ impl Rollout {
                 (true, None) if self.settings.control.state().paused.is_some() => POLL_IDLE,
                 (true, None) => Duration::from_mins(10),
             };
-            let _ = timeout(poll, self.slots_changed.notified()).await;
+            let _ = timeout(poll, self.records.slots_changed.notified()).await;
             // No cycle waits for the result, so many changes are judged together.
             if !self.settings.staging.has_brake() {
                 sleep(POLL_BUSY).await;
             }
             // Each round looks at all unconfirmed servers. If there are many, it should have many changes to judge.
-            let used = self.lock().records.slots().len();
+            let used = self.records.lock().records.slots().len();
             if used >= MANY_SLOTS {
                 sleep(ROUND_WITH_MANY).await;
             }
@@ -182,21 +207,17 @@ impl Rollout {
     }
 
     /// Lets both brakes draw their conclusions.
-    pub(super) fn advance(&self, state: &mut RolloutState) {
-        let (now, resumed) = (self.now_ms(), state.orders.resumed);
+    pub fn advance(&self, state: &mut RolloutState) {
+        let (now, resumed) = (self.records.now_ms(), state.orders.resumed);
         state.records.brakes.advance(now, resumed);
         state.records.pace.advance(now, resumed, &self.settings.staging);
     }
 
     /// The brake that holds new machines back: that of the latest revision, or of one for which servers wait.
-    pub(super) fn applied_brake<'a>(
-        &self,
-        state: &'a RolloutState,
-        digest: &str,
-    ) -> Option<(&'a Brake, String)> {
+    pub fn applied_brake<'a>(&self, state: &'a RolloutState, digest: &str) -> Option<(&'a Brake, String)> {
         let latest = state.records.brakes.latest(digest);
         let mut revisions: Vec<&str> = Vec::new();
-        for SlotRequest { planned: PlannedChange { revision, .. }, .. } in &state.waiting {
+        for SlotRequest { planned: PlannedChange { revision, .. }, .. } in &state.staging.waiting {
             if !revisions.contains(&revision.as_str()) && revision.starts_with(digest) {
                 revisions.push(revision);
             }
@@ -206,33 +227,47 @@ impl Rollout {
             .filter_map(|revision| state.records.brakes.get(revision));
         brakes
             .into_iter()
-            .find_map(|brake| Some((brake, brake.finding(self.now_ms(), &self.settings.staging)?)))
+            .find_map(|brake| Some((brake, brake.finding(self.records.now_ms(), &self.settings.staging)?)))
     }
 
     /// Why new machines are not provisioned.
     fn pause_reason(&self) -> Option<String> {
-        let (digest, staging) = (self.digest(), &self.settings.staging);
-        let state = self.lock();
+        let (digest, staging) = (self.records.digest(), &self.settings.staging);
+        let state = self.records.lock();
         let own = || {
             self.applied_brake(&state, &digest)
                 .map(|(brake, finding)| format!("{finding}. {}", brake.advice(staging)))
         };
-        state.inherited_pause.clone().or_else(own).filter(|_| staging.has_brake())
+        state.staging.inherited_pause.clone().or_else(own).filter(|_| staging.has_brake())
     }
 
-    /// Whether `resume` would release a brake.
     pub fn is_braked(&self) -> bool {
-        let digest = self.digest();
-        let state = self.lock();
+        let digest = self.records.digest();
+        let state = self.records.lock();
         let hold = state.records.pace.hold(
             &state.records.brakes.latest(&digest),
-            self.now_ms(),
+            self.records.now_ms(),
             &self.settings.staging,
         );
-        state.inherited_pause.is_some()
+        state.staging.inherited_pause.is_some()
             || hold.is_some()
             || state.stops_renewal().is_some()
             || self.applied_brake(&state, &digest).is_some()
+    }
+
+    pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
+        let (is_ordered, is_braked) = (ends_pause && self.records.order_pause(None), self.is_braked());
+        if is_braked {
+            {
+                let state = &mut *self.records.lock();
+                (state.orders.resumed, state.staging.inherited_pause) = (self.records.now_ms() + 1, None);
+                self.advance(state);
+            }
+            self.settings.journal.delete(OLD_STAGES);
+        }
+        self.records.slots_changed.notify_one();
+        self.records.schedule_changed.notify_one();
+        if is_ordered || is_braked { self.records.store_orders().await } else { Ok(()) }
     }
 
     /// Shows the brake in the run state.
@@ -242,7 +277,7 @@ impl Rollout {
         {
             (Some(reason), None) => {
                 self.settings.recorder.paused_automatically(&reason);
-                control.pause_automatically(Some(reason), self.now());
+                control.pause_automatically(Some(reason), self.records.now());
             }
             (Some(reason), Some(pause)) if pause.automatic && pause.why != reason => {
                 control.pause_automatically(Some(reason), pause.since);
@@ -257,10 +292,10 @@ impl Rollout {
 
     async fn grant_slots(&self, shared: Option<&SharedStore>) -> Result<(), String> {
         let mut last = 0;
-        let mut used = self.lock().records.slots().len();
+        let mut used = self.records.lock().records.slots().len();
         if let Some(shared) = shared {
             let usage = self.count_governor(shared).await?;
-            let state = self.lock();
+            let state = self.records.lock();
             let bucket = &state.bucket;
             if !bucket.is_read
                 || bucket.bucket_error.is_some()
@@ -281,7 +316,7 @@ impl Rollout {
                 None => Ok(true),
             };
             let results = join_all(batch.iter().zip(last..).map(take)).await;
-            let (state, mut refused) = (&mut *self.lock(), Vec::new());
+            let (state, mut refused) = (&mut *self.records.lock(), Vec::new());
             for ((request, is_probe), taken) in batch.into_iter().zip(&results) {
                 (used, last) = (used + 1, last + 1);
                 if *taken == Ok(true) {
@@ -291,8 +326,8 @@ impl Rollout {
                 }
             }
             if !refused.is_empty() {
-                refused.into_iter().rev().for_each(|request| state.waiting.push_front(request));
-                self.slots_changed.notify_one();
+                refused.into_iter().rev().for_each(|request| state.staging.waiting.push_front(request));
+                self.records.slots_changed.notify_one();
             } else if !results.is_empty() {
                 continue;
             }
@@ -302,11 +337,11 @@ impl Rollout {
 
     /// Frees the slots that no server holds, whoever took them, and counts the others.
     async fn count_governor(&self, shared: &SharedStore) -> Result<GovernorUsage, String> {
-        let free = self.lock().bucket.free_slots.clone();
+        let free = self.records.lock().bucket.free_slots.clone();
         shared.free_slots(&free).await?;
-        self.lock().bucket.free_slots.drain(..free.len());
+        self.records.lock().bucket.free_slots.drain(..free.len());
         let usage = shared.usage().await?;
-        let RolloutState { records, bucket, .. } = &mut *self.lock();
+        let RolloutState { records, bucket, .. } = &mut *self.records.lock();
         let held: HashSet<_> = records.slots().collect();
         bucket.used = usage.messages;
         bucket.surplus = (bucket.is_read && usage.messages > held.len())
@@ -321,15 +356,16 @@ impl Rollout {
 
     /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each revision that waits.
     fn sort_out_requests(&self) -> BTreeMap<String, Clearance> {
-        if self.lock().waiting.is_empty() {
+        if self.records.lock().staging.waiting.is_empty() {
             return BTreeMap::new();
         }
-        let (digest, is_draining) = (self.digest(), self.settings.control.state().draining);
-        let RolloutState { waiting, records, inherited_pause, last_refresh, .. } = &mut *self.lock();
+        let (digest, is_draining) = (self.records.digest(), self.settings.control.state().draining);
+        let RolloutState { records, staging, .. } = &mut *self.records.lock();
+        let StagingState { waiting, inherited_pause, last_refresh } = staging;
         let (latest, mut clearances) = (records.brakes.latest(&digest), BTreeMap::new());
         let clearance_of = |revision: &str| match records.brakes.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
-            Some(brake) => brake.clearance(self.now_ms(), &self.settings.staging),
+            Some(brake) => brake.clearance(self.records.now_ms(), &self.settings.staging),
             None => Clearance::Open(self.settings.staging.canary),
         };
         let is_replaced = |revision: &str| !revision.starts_with(&digest);
@@ -376,7 +412,7 @@ impl Rollout {
         clearances: &mut BTreeMap<String, Clearance>,
         used: usize,
     ) -> Option<(SlotRequest, bool)> {
-        let waiting = &mut self.lock().waiting;
+        let waiting = &mut self.records.lock().staging.waiting;
         // Later requests wait until the brakes have seen the new results.
         let index = waiting.iter().position(|request| match clearances.get(&request.planned.revision) {
             _ if request.is_outdated => false,
@@ -388,30 +424,5 @@ impl Rollout {
         let probe =
             clearances.get_mut(&request.planned.revision).filter(|clearance| **clearance == Clearance::Probe);
         Some((request, probe.map(|probe| *probe = Clearance::Paused).is_some()))
-    }
-
-    /// Whether this server was called back and has not been configured since. Such a server is provisioned even during a pause.
-    pub fn expects(&self, host: &Identity) -> bool {
-        let state = &mut *self.lock();
-        // A server that the helper has renamed returns under its new name.
-        let recorded = state.records.recorded_name(host).clone();
-        self.move_record(state, &recorded, host);
-        state
-            .records
-            .get(host)
-            .is_some_and(|record| record.called_back && record.phase() != RecordPhase::Serving)
-    }
-
-    /// Continues the record of a server that was called back under another name than the one with which it has returned.
-    fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
-        if let Some(mut record) =
-            state.records.get(from).filter(|record| record.called_back && from != to).cloned()
-        {
-            record.serves_as = None;
-            record.version = record.version.max(state.records.get(to).map_or(0, |old| old.version + 1));
-            self.replace(state, from, None);
-            self.replace(state, to, Some(record));
-            self.tell_fleet(SeenHost::Elsewhere(from.clone()));
-        }
     }
 }

@@ -1,5 +1,10 @@
 //! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
 
+pub(super) mod pace;
+pub(super) mod requests;
+pub(super) mod schedule;
+
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,12 +13,16 @@ use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::pace::Urgency;
-use super::record::{RecordEvent, ServerChange};
-use super::servers::{PingResult, RunningServers};
-use super::{Rollout, RolloutState};
+use self::pace::Urgency;
 use crate::discovery::SeenHost;
-use crate::model::RenewalResult;
+use crate::model::{OwnCredential, RenewalResult};
+use crate::rollout::RolloutSettings;
+use crate::rollout::census::CensusTaker;
+use crate::rollout::records::Records;
+use crate::rollout::records::RolloutState;
+use crate::rollout::records::record::{RecordEvent, ServerChange};
+use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::staging::Staging;
 
 /// How long requests wait for this instance to become responsible again. They must not surprise anybody months later.
 const KEEP_REQUESTS: Duration = Duration::from_mins(10);
@@ -23,8 +32,26 @@ const RECHECK_AFTER: Duration = Duration::from_secs(20);
 const MIN_CANDIDATES: usize = 64;
 const POLL: Duration = Duration::from_secs(1);
 
-impl Rollout {
-    pub(super) async fn renew_servers(self: &Arc<Self>) {
+#[derive(Default)]
+pub struct RenewalState {
+    /// Servers that an operator wants called back, and since when, in Unix seconds.
+    pub requested: BTreeMap<Identity, i64>,
+    /// One of them has returned although its provisioning.jwt was unknown.
+    pub has_unknown_returned: bool,
+    /// Why no token can be issued.
+    pub signer_error: Option<String>,
+    pub logins: Vec<OwnCredential>,
+}
+
+pub struct Renewal {
+    pub settings: Arc<RolloutSettings>,
+    pub records: Arc<Records>,
+    pub staging: Arc<Staging>,
+    pub census: Arc<CensusTaker>,
+}
+
+impl Renewal {
+    pub async fn renew_servers(self: &Arc<Self>) {
         let Some(servers) = &self.settings.servers else { return };
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
         let gap = Duration::from_mins(1) / self.settings.renewal.rate.max(1);
@@ -33,15 +60,15 @@ impl Rollout {
         let mut candidates = VecDeque::new();
         loop {
             sleep_until(next_call).await;
-            if self.is_responsible() {
+            if self.records.is_responsible() {
                 responsible_at = Instant::now();
-            } else if responsible_at.elapsed() > KEEP_REQUESTS && self.cancel_requests() {
+            } else if responsible_at.elapsed() > KEEP_REQUESTS && self.records.cancel_requests() {
                 tracing::warn!(
                     "`reprovision` was cancelled, because another instance calls servers back now: repeat it"
                 );
             }
             if !self.may_call() || servers.problem().is_some() || self.read_signer().await.is_err() {
-                self.lock().records.pace.be_careful(self.now_ms());
+                self.records.lock().records.pace.be_careful(self.records.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
@@ -53,11 +80,11 @@ impl Rollout {
                 chosen_at = Instant::now();
             }
             let Some(first) = candidates.front() else {
-                let _ = timeout(self.idle_time(), self.schedule_changed.notified()).await;
+                let _ = timeout(self.idle_time(), self.records.schedule_changed.notified()).await;
                 continue;
             };
             if !self.is_permitted(first, candidates.len()) {
-                let _ = timeout(POLL, self.schedule_changed.notified()).await;
+                let _ = timeout(POLL, self.records.schedule_changed.notified()).await;
             } else if is_stale {
                 let checks =
                     join_all(candidates.drain(..).map(|host| self.check_candidate(servers, host))).await;
@@ -73,48 +100,43 @@ impl Rollout {
         }
     }
 
-    /// Whether this is the one instance that calls servers back.
-    pub fn is_responsible(&self) -> bool {
-        self.settings.control.state().leading && self.settings.instance.renews()
-    }
-
     fn may_call(&self) -> bool {
         let is_stored = self.settings.shared.is_none() || {
-            let state = self.lock();
+            let state = self.records.lock();
             state.bucket.is_read
                 && state.bucket.bucket_error.is_none()
                 && state.bucket.followed_pause >= state.orders.pause_changed
         };
         is_stored
             && self.settings.control.state().admits()
-            && self.is_responsible()
+            && self.records.is_responsible()
             && self.settings.instance.can_provision()
     }
 
-    pub(super) async fn read_signer(&self) -> Result<(), String> {
+    pub async fn read_signer(&self) -> Result<(), String> {
         let expires = self.settings.instance.signer_expires().await;
-        let state = &mut *self.lock();
-        state.signer_error = expires.clone().err();
+        let state = &mut *self.records.lock();
+        state.renewal.signer_error = expires.clone().err();
         state.records.schedule.signer_expires = expires?;
         Ok(())
     }
 
     fn idle_time(&self) -> Duration {
-        let state = self.lock();
+        let state = self.records.lock();
         let until_due =
-            state.records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.now()));
+            state.records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.records.now()));
         Duration::from_secs(
-            until_due.clamp(1, if state.requested.is_empty() { 300 } else { 1 }).unsigned_abs(),
+            until_due.clamp(1, if state.renewal.requested.is_empty() { 300 } else { 1 }).unsigned_abs(),
         )
     }
 
     /// Adds servers that are due or requested, and sorts them by expiry.
     fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
         let size = (self.settings.renewal.rate.div_ceil(6) as usize).max(MIN_CANDIDATES);
-        let (state, now) = (&mut *self.lock(), self.now());
+        let (state, now) = (&mut *self.records.lock(), self.records.now());
         // These were provisioned since the request.
-        self.drop_requests(state, |state, host| {
-            state.records.get(host).map(|known| &known.credential.issued) > state.requested.get(host)
+        self.records.drop_requests(state, |state, host| {
+            state.records.get(host).map(|known| &known.credential.issued) > state.renewal.requested.get(host)
         });
         let mut all: Vec<_> =
             candidates.drain(..).filter(|host| self.urgency(state, host).is_some()).collect();
@@ -124,7 +146,7 @@ impl Rollout {
             (state.records.get(host).and_then(|known| known.credential.expires), host.clone())
         };
         let mut requested: Vec<_> =
-            state.requested.keys().filter(|host| self.urgency(state, host).is_some()).collect();
+            state.renewal.requested.keys().filter(|host| self.urgency(state, host).is_some()).collect();
         requested.sort_by_cached_key(|host| expiry(host));
         all.extend(requested.into_iter().take(room).cloned());
         // Those without a known expiry go last.
@@ -136,8 +158,8 @@ impl Rollout {
     /// Why the server is to be called back; `None` if it no longer is, or can't be.
     fn urgency(&self, state: &RolloutState, host: &Identity) -> Option<Urgency> {
         let credential = state.records.get(host).map(|record| record.credential).unwrap_or_default();
-        let (schedule, now) = (&state.records.schedule, self.now());
-        let is_requested = state.requested.contains_key(host);
+        let (schedule, now) = (&state.records.schedule, self.records.now());
+        let is_requested = state.renewal.requested.contains_key(host);
         let is_due = || schedule.renews(host, &credential).is_some_and(|at| at <= now);
         ((is_requested || is_due()) && state.obstacle(host, is_requested, now).is_none())
             .then(|| schedule.urgency(&credential, is_requested, now))
@@ -145,20 +167,28 @@ impl Rollout {
 
     /// Whether the brakes permit this call. A server that is no longer to be called needs no permission.
     fn is_permitted(&self, host: &Identity, candidates: usize) -> bool {
-        let digest = self.digest();
-        let state = &mut *self.lock();
-        self.advance(state);
-        let is_suspect = self.applied_brake(state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
+        let digest = self.records.digest();
+        let state = &mut *self.records.lock();
+        self.staging.advance(state);
+        let is_suspect =
+            self.staging.applied_brake(state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
         let revision = state.records.brakes.latest(&digest);
         let needed = state
             .records
             .pace
             .seconds_for(candidates + state.records.schedule.backlog(), &self.settings.staging);
         let expires = state.records.get(host).and_then(|record| record.credential.expires);
-        let is_behind = expires.is_some_and(|expires| expires.saturating_sub(self.now()) / 2 < needed);
+        let is_behind =
+            expires.is_some_and(|expires| expires.saturating_sub(self.records.now()) / 2 < needed);
         let permits = |urgency: Urgency| {
             let urgency = if is_behind { urgency.max(Urgency::Hurried) } else { urgency };
-            state.records.pace.permits(urgency, &revision, is_suspect, self.now_ms(), &self.settings.staging)
+            state.records.pace.permits(
+                urgency,
+                &revision,
+                is_suspect,
+                self.records.now_ms(),
+                &self.settings.staging,
+            )
         };
         self.urgency(state, host).is_none_or(|urgency| {
             permits(urgency) && !state.waits_for_first(host) && state.stops_renewal().is_none()
@@ -171,39 +201,39 @@ impl Rollout {
         servers: &Arc<dyn RunningServers>,
         host: Identity,
     ) -> Option<Identity> {
-        let running = self.lock().records.running_name(&host);
+        let running = self.records.lock().records.running_name(&host);
         match tokio::join!(servers.ping(&running), servers.ping_waiting(&host)) {
             (PingResult::Answered { .. }, PingResult::Silent) => return Some(host),
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
-                let rollout = Arc::clone(self);
+                let renewal = Arc::clone(self);
                 tokio::spawn(async move {
-                    let removed = rollout.remove_duplicate(&host).await;
-                    let state = &mut *rollout.lock();
+                    let removed = renewal.census.remove_duplicate(&host).await;
+                    let state = &mut *renewal.records.lock();
                     match removed {
                         Ok(()) => state.records.plan_again(&host),
-                        Err(why) => rollout.call_failed(state, &host, RenewalResult::Refused, &why),
+                        Err(why) => renewal.records.call_failed(state, &host, RenewalResult::Refused, &why),
                     }
-                    rollout.schedule_changed.notify_one();
+                    renewal.records.schedule_changed.notify_one();
                 });
             }
             (PingResult::Silent, _) => self.found_silent(&host),
-            _ => self.lock().records.plan_again(&host),
+            _ => self.records.lock().records.plan_again(&host),
         }
         None
     }
 
     /// A server that is switched off must not count as lost.
     fn found_silent(&self, host: &Identity) {
-        let state = &mut *self.lock();
+        let state = &mut *self.records.lock();
         if state.records.get(host).is_some() {
-            state.silent.entry(host.clone()).or_insert_with(|| self.now_ms());
+            state.census.silent.entry(host.clone()).or_insert_with(|| self.records.now_ms());
         }
-        self.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
+        self.records.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
     }
 
     /// Records the call and sends it. Returns false if it must not be sent.
     async fn call_back(self: &Arc<Self>, servers: &Arc<dyn RunningServers>, host: Identity) -> bool {
-        let (running, digest) = (self.lock().records.running_name(&host), self.digest());
+        let (running, digest) = (self.records.lock().records.running_name(&host), self.records.digest());
         // A duplicate that has started since the check answers about as quickly as the original.
         let original = async {
             let began = Instant::now();
@@ -228,60 +258,48 @@ impl Rollout {
                 return false;
             }
             PingResult::Unknown => {
-                self.lock().records.plan_again(&host);
+                self.records.lock().records.plan_again(&host);
                 return false;
             }
         };
         {
-            let state = &mut *self.lock();
+            let state = &mut *self.records.lock();
             if self.urgency(state, &host).is_none() {
                 return false;
             }
             let (revision, by) = (state.records.brakes.latest(&digest), self.settings.identity.clone());
             let change = ServerChange {
-                started: self.now_ms(),
+                started: self.records.now_ms(),
                 revision,
                 by,
                 is_renewal: true,
                 ..ServerChange::default()
             };
-            self.apply(state, &host, RecordEvent::Calling(change));
+            self.records.apply(state, &host, RecordEvent::Calling(change));
         }
         self.settings.journal.flushed().await;
-        let stored = self.note_call(&host, &running).await.and(self.write_record(&host).await);
+        let stored =
+            self.records.note_call(&host, &running).await.and(self.records.write_record(&host).await);
         if let Err(error) = &stored {
             self.settings.recorder.call_skipped(host.as_str(), error);
         }
         if stored.is_err() || !self.settings.control.state().admits() {
-            self.apply(&mut self.lock(), &host, RecordEvent::Unchanged);
+            self.records.apply(&mut self.records.lock(), &host, RecordEvent::Unchanged);
             return true;
         }
-        self.drop_request(&mut self.lock(), &host);
+        self.records.drop_request(&mut self.records.lock(), &host);
         self.settings.recorder.calling_back(host.as_str());
         self.settings.control.finish_called(true);
-        let (rollout, servers) = (Arc::clone(self), Arc::clone(servers));
+        let (renewal, servers) = (Arc::clone(self), Arc::clone(servers));
         tokio::spawn(async move {
             let Err(reason) = servers.reprovision(&running, route).await else {
-                return rollout.tell_fleet(SeenHost::CalledBack(host));
+                return renewal.records.tell_fleet(SeenHost::CalledBack(host));
             };
-            let state = &mut *rollout.lock();
-            rollout.apply(state, &host, RecordEvent::Unchanged);
-            state.records.postpone(&host, rollout.now());
-            rollout.call_failed(state, &host, RenewalResult::Refused, &reason);
+            let state = &mut *renewal.records.lock();
+            renewal.records.apply(state, &host, RecordEvent::Unchanged);
+            state.records.postpone(&host, renewal.records.now());
+            renewal.records.call_failed(state, &host, RenewalResult::Refused, &reason);
         });
         true
-    }
-
-    /// Handles a server that was not changed by the attempt to call it back.
-    pub(super) fn call_failed(
-        &self,
-        state: &mut RolloutState,
-        host: &Identity,
-        result: RenewalResult,
-        reason: &str,
-    ) {
-        self.settings.recorder.renewal_ended(host.as_str(), result, reason);
-        self.drop_request(state, host);
-        state.records.note(host, None, Some(reason));
     }
 }

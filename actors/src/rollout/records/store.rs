@@ -7,23 +7,24 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::record::{RecordEvent, RecordPhase, ServerRecord};
-use super::{Rollout, RolloutState, millis};
+use super::{Records, RolloutState};
 use crate::journal::{LastCommand, SavedState};
 use crate::model::PausedBy;
+use crate::rollout::millis;
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
-pub(super) const RECORD: &str = "credential.";
-pub(super) const REQUESTED: &str = "requested.";
-pub(super) const ORDERS: &str = "orders";
+pub const RECORD: &str = "credential.";
+pub const REQUESTED: &str = "requested.";
+pub const ORDERS: &str = "orders";
 /// The state of staging in earlier releases.
-pub(super) const OLD_STAGES: &str = "staging";
+pub const OLD_STAGES: &str = "staging";
 /// Shorter than the timeout of the command line.
 const SHARE_WITHIN: Duration = Duration::from_secs(4);
 
 /// What operators have ordered for all instances. Times are Unix milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct OperatorOrders {
+pub struct OperatorOrders {
     pub pause: Option<PausedBy>,
     /// When `pause` was last set or cleared.
     pub pause_changed: i64,
@@ -44,27 +45,27 @@ impl OperatorOrders {
 /// What still matters of the value of [`OLD_STAGES`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct OldStages {
+pub struct OldStages {
     pub paused: Option<String>,
     pub resumes: u64,
 }
 
-impl Rollout {
-    pub(super) fn read_journal(&self) {
+impl Records {
+    pub fn read_journal(&self) {
         let (journal, state) = (&self.settings.journal, &mut *self.lock());
         state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
-        state.inherited_pause =
+        state.staging.inherited_pause =
             journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
-        state.requested = self.by_host(REQUESTED).collect();
+        state.renewal.requested = self.by_host(REQUESTED).collect();
         for (host, record) in self.by_host::<ServerRecord>(RECORD) {
             let record = record.upgraded(i64::MAX, self.settled_phase());
-            state.has_seen_restart |= record.phase() == RecordPhase::Serving && record.change.is_some();
+            state.census.has_seen_restart |=
+                record.phase() == RecordPhase::Serving && record.change.is_some();
             state.records.set(&host, Some(record));
             state.records.unwritten.extend(self.settings.shared.is_some().then_some(host));
         }
     }
 
-    /// Takes over what earlier releases kept in the roster's row of a server, where they had no way to ask it.
     pub fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
@@ -73,7 +74,7 @@ impl Rollout {
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
             (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
-                state.has_seen_restart |= by_event;
+                state.census.has_seen_restart |= by_event;
                 (RecordEvent::Answered, since_ms)
             }
             (SavedState::Restarting { command: LastCommand::Restart, since_ms, .. }, None) => {
@@ -92,17 +93,17 @@ impl Rollout {
     }
 
     /// The phase of a server whose change went well.
-    pub(super) const fn settled_phase(&self) -> RecordPhase {
+    pub fn settled_phase(&self) -> RecordPhase {
         if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
     }
 
     /// Completes a record that an instance of an earlier release may have written just now.
-    pub(super) fn upgraded(&self, record: ServerRecord) -> ServerRecord {
+    pub fn upgraded(&self, record: ServerRecord) -> ServerRecord {
         record.upgraded(self.now_ms() - millis(self.settings.staging.confirm_within), self.settled_phase())
     }
 
     /// Stores a server's record or its removal soon. `old` is the one before.
-    pub(super) fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
+    pub fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
         let is_useful = |record: &ServerRecord| record.version > 0;
         let is_kept = state.records.get(host).is_some_and(is_useful);
         if !is_kept && !old.is_some_and(is_useful) {
@@ -122,13 +123,12 @@ impl Rollout {
         }
     }
 
-    /// Stores a pause of all instances. This instance's own run state is up to the caller.
     pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
         if self.order_pause(pause) { self.store_orders().await } else { Ok(()) }
     }
 
     /// Returns false if there are no other instances to tell.
-    fn order_pause(&self, pause: Option<PausedBy>) -> bool {
+    pub fn order_pause(&self, pause: Option<PausedBy>) -> bool {
         if self.is_shared() {
             let state = &mut *self.lock();
             state.orders.pause_changed = self.now_ms().max(state.orders.pause_changed + 1);
@@ -137,23 +137,7 @@ impl Rollout {
         self.is_shared()
     }
 
-    /// Releases both brakes, on all instances. `ends_pause`: also ends the pause of all instances.
-    pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
-        let (is_ordered, is_braked) = (ends_pause && self.order_pause(None), self.is_braked());
-        if is_braked {
-            {
-                let state = &mut *self.lock();
-                (state.orders.resumed, state.inherited_pause) = (self.now_ms() + 1, None);
-                self.advance(state);
-            }
-            self.settings.journal.delete(OLD_STAGES);
-        }
-        self.slots_changed.notify_one();
-        self.schedule_changed.notify_one();
-        if is_ordered || is_braked { self.store_orders().await } else { Ok(()) }
-    }
-
-    async fn store_orders(&self) -> Result<(), String> {
+    pub async fn store_orders(&self) -> Result<(), String> {
         let orders = self.lock().orders.clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);
         let written = tokio::time::timeout(SHARE_WITHIN, self.write_orders()).await;

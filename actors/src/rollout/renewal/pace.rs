@@ -5,15 +5,15 @@ use std::collections::HashSet;
 
 use quartermaster_proto::choria::Identity;
 
-use super::results::{ChangeResult, ChangeResults};
-use super::{StagingSettings, millis};
+use crate::rollout::records::results::{ChangeResult, ChangeResults};
+use crate::rollout::{StagingSettings, millis};
 
 /// Maximum number of servers of which it is remembered that their cycles fail.
 const MAX_FAILING: usize = 10_000;
 
 /// Why a server is called back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Urgency {
+pub enum Urgency {
     Due,
     /// An operator has asked for it, or so many are due that `canary` at a time would be too slow.
     Hurried,
@@ -23,7 +23,7 @@ pub(super) enum Urgency {
 
 /// Why renewal is held back.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum RenewalHold {
+pub enum RenewalHold {
     #[error("renewal only calls servers that are about to expire while provisioning fails: {0}")]
     Failing(String),
     #[error("renewal tries single servers, because {0} did not serve again after the call")]
@@ -36,7 +36,7 @@ pub(super) enum RenewalHold {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RenewalPace {
+pub struct RenewalPace {
     results: ChangeResults,
     /// Only confirmations of later calls allow more than one at a time.
     careful_since: i64,

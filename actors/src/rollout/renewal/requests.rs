@@ -6,9 +6,11 @@ use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Renewal;
 use super::schedule::RenewalObstacle;
-use super::store::REQUESTED;
-use super::{Rollout, RolloutState};
+use crate::rollout::records::RolloutState;
+use crate::rollout::records::record::{RecordPhase, ServerRecord};
+use crate::rollout::records::store::REQUESTED;
 
 const EXAMPLES: usize = 5;
 
@@ -39,11 +41,10 @@ pub struct LeftOut {
 }
 
 impl RolloutState {
-    pub(super) fn obstacle(&self, host: &Identity, requested: bool, now: i64) -> Option<RenewalObstacle> {
+    pub fn obstacle(&self, host: &Identity, requested: bool, now: i64) -> Option<RenewalObstacle> {
         let record = self.records.get(host);
-        if record.is_some_and(|record| {
-            record.phase().is_pending() || record.phase() == super::RecordPhase::Returned
-        }) {
+        if record.is_some_and(|record| record.phase().is_pending() || record.phase() == RecordPhase::Returned)
+        {
             return Some(RenewalObstacle::InProgress);
         }
         self.records.schedule.blocks(
@@ -54,23 +55,21 @@ impl RolloutState {
     }
 
     /// Of the servers whose provisioning.jwt is unknown, one goes first.
-    pub(super) fn waits_for_first(&self, host: &Identity) -> bool {
-        let is_away = |(other, record): (&Identity, &super::ServerRecord)| {
+    pub fn waits_for_first(&self, host: &Identity) -> bool {
+        let is_away = |(other, record): (&Identity, &ServerRecord)| {
             record.called_back && record.phase().is_pending() && self.has_unknown_token(other)
         };
-        !self.has_unknown_returned
+        !self.renewal.has_unknown_returned
             && self.has_unknown_token(host)
             && self.records.awaited_records().any(is_away)
     }
 
-    pub(super) fn has_unknown_token(&self, host: &Identity) -> bool {
+    pub fn has_unknown_token(&self, host: &Identity) -> bool {
         self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
     }
 }
 
-impl Rollout {
-    /// Calls these servers back, after those requested earlier that expire sooner. Returns `None` if another instance is
-    /// responsible. The error completes "this instance is …".
+impl Renewal {
     pub async fn reprovision(
         &self,
         hosts: BTreeSet<Identity>,
@@ -85,15 +84,15 @@ impl Rollout {
                     .to_owned(),
             );
         }
-        if !self.is_responsible() {
+        if !self.records.is_responsible() {
             return Ok(None);
         }
         self.read_signer().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
         let mut plan = ReprovisionPlan { dry_run, ..ReprovisionPlan::default() };
         let mut left_out = BTreeMap::<_, LeftOut>::new();
         {
-            let (state, now) = (&mut *self.lock(), self.now());
-            state.has_unknown_returned &= dry_run;
+            let (state, now) = (&mut *self.records.lock(), self.records.now());
+            state.renewal.has_unknown_returned &= dry_run;
             for host in hosts {
                 if let Some(obstacle) = state.obstacle(&host, true, now) {
                     let group = left_out.entry(obstacle).or_default();
@@ -105,46 +104,15 @@ impl Rollout {
                 plan.unknown += usize::from(state.has_unknown_token(&host));
                 if !dry_run {
                     self.settings.journal.put(format!("{REQUESTED}{host}"), &now);
-                    state.requested.insert(host, now);
+                    state.renewal.requested.insert(host, now);
                 }
             }
         }
-        self.schedule_changed.notify_one();
+        self.records.schedule_changed.notify_one();
         self.settings.journal.flushed().await;
         plan.seconds = (plan.hosts as u64 * 60).div_ceil(self.settings.renewal.rate.max(1).into());
         plan.left_out =
             left_out.into_iter().map(|(why, group)| LeftOut { reason: why.to_string(), ..group }).collect();
         Ok(Some(plan))
-    }
-
-    /// Drops the requests for all servers that have not been called yet. Returns false if there were none.
-    pub fn cancel_requests(&self) -> bool {
-        self.drop_requests(&mut self.lock(), |_, _| true) > 0
-    }
-
-    /// A lost server whose provisioning.jwt is unknown may not have a valid one, and then the others of its kind have none either.
-    pub(super) fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
-        if state.has_unknown_token(lost) && state.records.get(lost).is_some_and(|record| record.called_back) {
-            let others = self.drop_requests(state, RolloutState::has_unknown_token);
-            self.settings.recorder.probe_lost(lost.as_str(), others);
-        }
-    }
-
-    pub(super) fn drop_requests(
-        &self,
-        state: &mut RolloutState,
-        select: impl Fn(&RolloutState, &Identity) -> bool,
-    ) -> usize {
-        let hosts: Vec<_> = state.requested.keys().filter(|host| select(state, host)).cloned().collect();
-        for host in &hosts {
-            self.drop_request(state, host);
-        }
-        hosts.len()
-    }
-
-    pub(super) fn drop_request(&self, state: &mut RolloutState, host: &Identity) {
-        if state.requested.remove(host).is_some() {
-            self.settings.journal.delete(&format!("{REQUESTED}{host}"));
-        }
     }
 }

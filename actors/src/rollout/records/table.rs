@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use super::brake::Brakes;
-use super::pace::RenewalPace;
 use super::record::{RecordPhase, ServerRecord};
 use super::results::{ChangeOutcome, ChangeResult};
-use super::schedule::RenewalSchedule;
+use crate::rollout::renewal::pace::RenewalPace;
+use crate::rollout::renewal::schedule::RenewalSchedule;
+use crate::rollout::staging::brake::Brakes;
 
 const MAX_SERVERS: usize = 500_000;
 
 /// A server that is expected to answer, and when to ask it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Awaited {
+pub struct Awaited {
     /// Since when this process has been able to see it in this phase.
     pub since: Instant,
     /// `None` until its first check is planned.
@@ -23,7 +23,7 @@ pub(super) struct Awaited {
 }
 
 #[derive(Default)]
-pub(super) struct RecordTable {
+pub struct RecordTable {
     servers: BTreeMap<Identity, ServerRecord>,
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,

@@ -8,9 +8,11 @@ use quartermaster_proto::choria::Identity;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::servers::{PingResult, RunningServers};
-use super::{DuplicatePolicy, Rollout};
+use super::CensusTaker;
 use crate::discovery::SeenHost;
+use crate::rollout::DuplicatePolicy;
+use crate::rollout::records::record::ServerRecord;
+use crate::rollout::servers::{PingResult, RunningServers};
 
 /// A server stops up to 11 s after `shutdown`.
 const STOP_TRIES: u32 = 8;
@@ -33,7 +35,7 @@ pub struct DuplicateCheck {
     /// Whether the name is known, so that an answer is likely and worth waiting for.
     is_known: bool,
     /// For a check that began before the first census, which may still make the name known.
-    early: Option<(Arc<Rollout>, Identity)>,
+    early: Option<(Arc<CensusTaker>, Identity)>,
     policy: DuplicatePolicy,
 }
 
@@ -45,12 +47,12 @@ impl DuplicateCheck {
             DuplicatePolicy::Shutdown => DuplicateAction::ShutDown,
         };
 
-        if let (Some((rollout, host)), Some(ping)) = (&self.early, &self.ping) {
-            while !ping.is_finished() && !rollout.lock().has_census {
+        if let (Some((census, host)), Some(ping)) = (&self.early, &self.ping) {
+            while !ping.is_finished() && !census.records.lock().census.was_taken {
                 sleep(CENSUS_CHECK_EVERY).await;
             }
-            let state = rollout.lock();
-            self.is_known |= !state.has_census || state.records.get(host).is_some();
+            let state = census.records.lock();
+            self.is_known |= !state.census.was_taken || state.records.get(host).is_some();
         }
 
         let answered = match self.ping {
@@ -83,13 +85,13 @@ pub enum RejectError {
     Refused(String),
 }
 
-impl Rollout {
+impl CensusTaker {
     /// Begins to find out whether a server in provisioning mode is a duplicate.
-    pub(crate) fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
+    pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
-        let early = (!self.lock().has_census).then(|| (Arc::clone(self), host.clone()));
+        let early = (!self.records.lock().census.was_taken).then(|| (Arc::clone(self), host.clone()));
         let (version, is_changing) = {
-            let state = self.lock();
+            let state = self.records.lock();
             let record = state.records.get(state.records.recorded_name(host));
             (
                 record.map(|record| record.version),
@@ -99,15 +101,15 @@ impl Rollout {
         let is_known = version.is_some();
         let is_needed = !is_changing && (is_known || policy != DuplicatePolicy::Allow);
         let ping = self.settings.servers.clone().filter(|_| is_needed).map(|servers| {
-            let (rollout, host) = (Arc::clone(self), host.clone());
+            let (census, host) = (Arc::clone(self), host.clone());
             tokio::spawn(async move {
-                let running = rollout.lock().records.running_name(&host);
+                let running = census.records.lock().records.running_name(&host);
                 let mut original = servers.ping(&running).await;
                 if is_known && matches!(original, PingResult::Silent) {
                     original = servers.ping(&running).await;
                 }
                 if matches!(original, PingResult::Answered { .. }) {
-                    tokio::spawn(rollout.found_original(servers, host, version));
+                    tokio::spawn(census.found_original(servers, host, version));
                 }
                 original
             })
@@ -124,26 +126,25 @@ impl Rollout {
         version: Option<i64>,
     ) {
         let waiting = servers.ping_waiting(&host).await;
-        let state = &mut *self.lock();
+        let state = &mut *self.records.lock();
         match waiting {
             PingResult::Answered { .. } => {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
                 self.settings.recorder.duplicate_found(host.as_str(), is_allowed);
-                state.cloned.extend(is_allowed.then_some(host));
+                state.census.cloned.extend(is_allowed.then_some(host));
             }
             // The sighting was out of date.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
-                self.tell_fleet(SeenHost::Elsewhere(host));
+                self.records.tell_fleet(SeenHost::Elsewhere(host));
             }
             PingResult::Silent | PingResult::Unknown => {}
         }
     }
 
-    /// Shuts down the duplicate of this name. Returns false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
-        let is_called = || self.lock().records.get(host).is_some_and(super::ServerRecord::is_in_renewal);
-        let running = self.lock().records.running_name(host);
+        let is_called = || self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
+        let running = self.records.lock().records.running_name(host);
         let (original, duplicate) = tokio::join!(servers.ping(&running), servers.ping_waiting(host));
         match (original, duplicate) {
             _ if is_called() => Err(RejectError::CalledBack),
@@ -156,7 +157,6 @@ impl Rollout {
         }
     }
 
-    /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer than a shutdown does.
     pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
         for _ in 0..STOP_TRIES {
@@ -169,7 +169,7 @@ impl Rollout {
     }
 
     /// Makes way for a renewal: both machines would answer every request. Returns why the duplicate is still there.
-    pub(super) async fn remove_duplicate(&self, host: &Identity) -> Result<(), String> {
+    pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), String> {
         if self.settings.duplicates == DuplicatePolicy::Allow {
             return Err(format!(
                 "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"

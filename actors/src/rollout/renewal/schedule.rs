@@ -6,14 +6,14 @@ use aws_lc_rs::digest::{SHA256, digest};
 use quartermaster_proto::choria::Identity;
 
 use super::pace::Urgency;
-use super::record::{RecordPhase, ServerCredential, ServerRecord};
-use super::{Percent, RenewalSettings};
+use crate::rollout::records::record::{RecordPhase, ServerCredential, ServerRecord};
+use crate::rollout::{Percent, RenewalSettings};
 
-pub(super) const DAY: i64 = 86_400;
+pub const DAY: i64 = 86_400;
 
 /// Why a server is not called back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(super) enum RenewalObstacle {
+pub enum RenewalObstacle {
     #[error(
         "its provisioning.jwt has expired or is about to, so it could not return; replace the file on the server"
     )]
@@ -37,7 +37,7 @@ pub(super) enum RenewalObstacle {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RenewalSchedule {
+pub struct RenewalSchedule {
     settings: RenewalSettings,
     /// When to consider each server. May contain outdated entries.
     planned: BTreeSet<(i64, Identity)>,
@@ -96,7 +96,7 @@ impl RenewalSchedule {
     }
 
     /// `requested`: an operator has asked for this server.
-    pub(crate) fn obstacle(
+    pub fn obstacle(
         &self,
         credential: &ServerCredential,
         requested: bool,
@@ -124,7 +124,7 @@ impl RenewalSchedule {
 
     /// Like [`Self::obstacle`], but lets one server through now and then to see whether the helper has a new CA: whenever a
     /// quarter of the time is over that the old one had left.
-    pub(crate) fn blocks(
+    pub fn blocks(
         &self,
         credential: &ServerCredential,
         requested: bool,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::record::{RecordPhase, ServerRecord};
 use super::store::{OLD_STAGES, ORDERS, OldStages, OperatorOrders, RECORD};
-use super::{Rollout, RolloutState};
+use super::{Records, RolloutState};
 use crate::link::{
     BucketSpec, CasFault, CasKey, GovernorSpec, GovernorUsage, KvSeen, LinkHandle, watch_rebuilding,
 };
@@ -39,7 +39,7 @@ pub struct SharedStore {
 
 /// What this instance knows about the bucket and the governor.
 #[derive(Default)]
-pub(super) struct BucketState {
+pub struct BucketState {
     /// The sequence number and the version of each stored record.
     stored: HashMap<Identity, (u64, i64)>,
     /// For each removal that is not written yet: the versions that it may delete.
@@ -91,16 +91,16 @@ impl SharedStore {
         self.update(ORDERS, None, |_| None).await.map(drop)
     }
 
-    pub(super) async fn usage(&self) -> Result<GovernorUsage, String> {
+    pub(in crate::rollout) async fn usage(&self) -> Result<GovernorUsage, String> {
         self.link.governor_usage(&self.governor, TIMEOUT).await
     }
 
     /// Takes the slot after number `last`. Returns false if another instance was faster, or the governor is full.
-    pub(super) async fn take_slot(&self, host: &Identity, last: u64) -> Result<bool, String> {
+    pub(in crate::rollout) async fn take_slot(&self, host: &Identity, last: u64) -> Result<bool, String> {
         self.link.governor_enter(&self.governor, host.as_str(), last, TIMEOUT).await
     }
 
-    pub(super) async fn free_slots(&self, slots: &[u64]) -> Result<(), String> {
+    pub(in crate::rollout) async fn free_slots(&self, slots: &[u64]) -> Result<(), String> {
         for slots in slots.chunks(BATCH) {
             try_join_all(slots.iter().map(|slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)))
                 .await?;
@@ -143,9 +143,9 @@ impl SharedStore {
     }
 }
 
-impl Rollout {
+impl Records {
     /// Writes changed records to the bucket, and follows the changes of other instances.
-    pub(super) async fn share_records(&self) {
+    pub async fn share_records(&self) {
         let Some(shared) = &self.settings.shared else { return };
         // Not being connected yet is no reason for a warning.
         shared.link.ready(TIMEOUT).await;
@@ -223,7 +223,7 @@ impl Rollout {
     }
 
     /// Changes why JetStream can't be used, and logs that.
-    pub(super) fn note_error(&self, change: impl FnOnce(&mut BucketState)) {
+    pub fn note_error(&self, change: impl FnOnce(&mut BucketState)) {
         let bucket = &mut self.lock().bucket;
         let before = bucket.error().cloned();
         change(bucket);
@@ -247,11 +247,10 @@ impl Rollout {
     }
 
     /// The servers that other instances have forgotten since the last call.
-    pub(crate) fn take_forgotten(&self) -> HashSet<Identity> {
+    pub fn take_forgotten(&self) -> HashSet<Identity> {
         std::mem::take(&mut self.lock().bucket.forgotten)
     }
 
-    /// Writes all records that have changed.
     pub async fn write_records(&self) -> Result<(), String> {
         let hosts: Vec<_> = self.lock().records.unwritten.iter().cloned().collect();
         for hosts in hosts.chunks(BATCH) {
@@ -264,7 +263,7 @@ impl Rollout {
     }
 
     /// Writes a server's record to the bucket, unless that has a newer one. In the journal, the next flush writes it.
-    pub(super) async fn write_record(&self, host: &Identity) -> Result<(), String> {
+    pub async fn write_record(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         let (own, known) = {
             let state = self.lock();
@@ -300,7 +299,7 @@ impl Rollout {
     }
 
     /// Merges our orders with those in the bucket. After `resume`, also ends the pause of earlier releases.
-    pub(super) async fn write_orders(&self) -> Result<(), String> {
+    pub async fn write_orders(&self) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         let mut has_resumed = false;
         let merge = |stored: &[u8]| {
@@ -344,7 +343,7 @@ impl Rollout {
             return self.unwritten_changed.notify_one();
         }
         if key == OLD_STAGES {
-            state.inherited_pause = decode::<OldStages>(value).ok().and_then(|old| old.paused);
+            state.staging.inherited_pause = decode::<OldStages>(value).ok().and_then(|old| old.paused);
             return self.slots_changed.notify_one();
         }
         let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };
@@ -365,7 +364,7 @@ impl Rollout {
         };
         if record.is_none() && may_be_forgotten {
             state.bucket.forgotten.insert(host.clone());
-            self.records_changed.send_replace(());
+            self.changed.send_replace(());
         }
 
         let is_newer = match (own, &record) {

@@ -8,17 +8,17 @@ use quartermaster_proto::choria::Identity;
 use super::record::{RecordPhase, ServerChange, ServerRecord};
 
 /// Number of finished results that are kept.
-pub(super) const WINDOW: usize = 200;
+pub const WINDOW: usize = 200;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ChangeOutcome {
+pub enum ChangeOutcome {
     Pending,
     Confirmed,
     Lost(String),
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct ChangeResult {
+pub struct ChangeResult {
     pub change: ServerChange,
     pub outcome: ChangeOutcome,
     /// Since when it has this outcome.
@@ -62,7 +62,7 @@ impl ChangeResult {
 
 /// At most one result for each server.
 #[derive(Debug, Default)]
-pub(super) struct ChangeResults {
+pub struct ChangeResults {
     ordered: BTreeMap<(i64, Identity), ChangeResult>,
     started: HashMap<Identity, i64>,
     pending: usize,

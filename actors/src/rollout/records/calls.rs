@@ -1,0 +1,79 @@
+//! What the records say about calls and about the operators' requests for them.
+
+use quartermaster_proto::choria::Identity;
+
+use super::record::RecordPhase;
+use super::store::REQUESTED;
+use super::{Records, RolloutState};
+use crate::discovery::SeenHost;
+use crate::model::RenewalResult;
+
+impl Records {
+    pub fn expects(&self, host: &Identity) -> bool {
+        let state = &mut *self.lock();
+        // A server that the helper has renamed returns under its new name.
+        let recorded = state.records.recorded_name(host).clone();
+        self.move_record(state, &recorded, host);
+        state
+            .records
+            .get(host)
+            .is_some_and(|record| record.called_back && record.phase() != RecordPhase::Serving)
+    }
+
+    /// Continues the record of a server that was called back under another name than the one with which it has returned.
+    pub fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
+        if let Some(mut record) =
+            state.records.get(from).filter(|record| record.called_back && from != to).cloned()
+        {
+            record.serves_as = None;
+            record.version = record.version.max(state.records.get(to).map_or(0, |old| old.version + 1));
+            self.replace(state, from, None);
+            self.replace(state, to, Some(record));
+            self.tell_fleet(SeenHost::Elsewhere(from.clone()));
+        }
+    }
+
+    /// Handles a server that was not changed by the attempt to call it back.
+    pub fn call_failed(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        result: RenewalResult,
+        reason: &str,
+    ) {
+        self.settings.recorder.renewal_ended(host.as_str(), result, reason);
+        self.drop_request(state, host);
+        state.records.note(host, None, Some(reason));
+    }
+
+    pub fn cancel_requests(&self) -> bool {
+        self.drop_requests(&mut self.lock(), |_, _| true) > 0
+    }
+
+    /// A lost server whose provisioning.jwt is unknown may not have a valid one, and then the others of its kind have none either.
+    pub fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
+        if state.has_unknown_token(lost) && state.records.get(lost).is_some_and(|record| record.called_back) {
+            let others = self.drop_requests(state, RolloutState::has_unknown_token);
+            self.settings.recorder.probe_lost(lost.as_str(), others);
+        }
+    }
+
+    pub fn drop_requests(
+        &self,
+        state: &mut RolloutState,
+        select: impl Fn(&RolloutState, &Identity) -> bool,
+    ) -> usize {
+        let hosts: Vec<_> =
+            state.renewal.requested.keys().filter(|host| select(state, host)).cloned().collect();
+        for host in &hosts {
+            self.drop_request(state, host);
+        }
+        hosts.len()
+    }
+
+    pub fn drop_request(&self, state: &mut RolloutState, host: &Identity) {
+        if state.renewal.requested.remove(host).is_some() {
+            self.settings.journal.delete(&format!("{REQUESTED}{host}"));
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Why a server is not serving, as its record stores it.
+
+use serde::{Deserialize, Serialize};
+
+/// What operators read about a server that is lost after its restart.
+pub const NOT_SEEN: &str = "not seen since its restart: check that it runs and can reach its broker";
+
+// Instances of version 0.2.0 store no kind, and recognise these texts.
+const NO_ANSWER: &str = "no answer after the restart";
+const NO_RETURN: &str = "not provisioned again after `reprovision` or an upgrade";
+const PENDING: &str = "it is pending: ";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecordFailureKind {
+    /// It was not seen after its restart.
+    NoAnswer,
+    /// It was not seen after a call or an update.
+    NoReturn,
+    /// It has returned after a call, and its machine is not admitted.
+    Pending,
+    #[serde(other)]
+    Other,
+}
+
+impl RecordFailureKind {
+    /// For the records of earlier releases.
+    pub fn of_old_text(text: &str) -> Self {
+        match text {
+            NO_ANSWER => Self::NoAnswer,
+            NO_RETURN => Self::NoReturn,
+            _ if text.starts_with(PENDING) => Self::Pending,
+            _ => Self::Other,
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct RecordFailure {
+    pub kind: RecordFailureKind,
+    pub text: String,
+}
+
+impl RecordFailure {
+    pub fn no_answer() -> Self {
+        Self { kind: RecordFailureKind::NoAnswer, text: NO_ANSWER.to_owned() }
+    }
+
+    pub fn no_return() -> Self {
+        Self { kind: RecordFailureKind::NoReturn, text: NO_RETURN.to_owned() }
+    }
+
+    pub fn pending(reason: &str) -> Self {
+        Self { kind: RecordFailureKind::Pending, text: format!("{PENDING}{reason}") }
+    }
+
+    pub fn other(text: impl Into<String>) -> Self {
+        Self { kind: RecordFailureKind::Other, text: text.into() }
+    }
+}
