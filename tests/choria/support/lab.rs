@@ -34,6 +34,7 @@ fn build() -> Lab {
     let flags = "-gcflags=github.com/...=-N -l -dwarf=false";
     let built = go(&[
         "build",
+        "-gcflags=all=-dwarf=false",
         flags,
         "-ldflags=-s -w",
         "-buildvcs=false",
@@ -56,6 +57,7 @@ fn go(arguments: &[&str]) -> Command {
     let mut go = Command::new("go");
     go.args(arguments)
         .env("GOGC", "400")
+        .env("CGO_ENABLED", "0")
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/choria/lab"))
         .stdin(Stdio::null());
     go
