@@ -15,9 +15,13 @@ use quartermaster_runtime::child::system_tool;
 /// The parts of a link that uses this machine's network.
 pub(crate) fn link_parts(credentials: Arc<dyn BrokerCredentials>, observer: LinkObserver) -> LinkParts {
     LinkParts {
-        resolver: Arc::new(SystemResolver::with_domain(|| MachineNames.domain())),
+        resolver: Arc::new(resolver()),
         ..LinkParts::real(credentials, Arc::new(quartermaster_runtime::clock::now), observer)
     }
+}
+
+pub(crate) fn resolver() -> SystemResolver {
+    SystemResolver::with_domain(|| MachineNames.domain())
 }
 
 pub fn system_context() -> SystemContext<'static> {

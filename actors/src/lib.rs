@@ -20,6 +20,7 @@ pub mod model;
 pub mod control;
 pub mod journal;
 pub mod metrics;
+pub mod snapshot;
 
 pub mod link;
 pub mod vault;
@@ -35,6 +36,7 @@ pub mod rules;
 pub mod discovery;
 pub mod fleet;
 pub mod host;
+pub mod rehearsal;
 pub mod rollout;
 
 #[cfg(feature = "testing")]

@@ -11,6 +11,7 @@ use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState,
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
+use quartermaster_actors::rehearsal::BindingLookup;
 use quartermaster_actors::rollout::{FleetLogin, Rollout, RolloutSettings};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle, VaultKeeper};
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 
 use super::cluster::{self, ClusterActors};
 use super::providers::ProviderFactory;
+use super::rehearsal::rehearser;
 use super::service::ControlService;
 use super::steps::{site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
@@ -132,7 +134,18 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     };
     let shared =
         config.staging.shared.then(|| rollout::shared_store(config, links.first().unwrap_or(claims_link)));
-    let rollout = Rollout::new(RolloutSettings {
+    let admissions = rollout::admissions(config, shared.as_ref(), &journal, &recorder);
+    let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
+    let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
+    let rehearser = rehearser(
+        config,
+        Arc::clone(&cycle),
+        rules.clone(),
+        bindings,
+        vault.clone(),
+        config.state_dir.as_deref(),
+    );
+    let rollout_settings = RolloutSettings {
         staging: config.staging,
         renewal: config.renewal,
         identity: config.identity.clone(),
@@ -141,7 +154,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         is_partial: config.cluster.mode != ClusterMode::Off && !config.staging.shared,
         token_validity: config.cycle.features.ed25519.then_some(config.vault.server_jwt_validity),
         instance: Arc::new(instance),
-        admissions: rollout::admissions(config, shared.as_ref(), &journal, &recorder),
+        admissions,
         shared,
         servers: config.fleet.is_some().then(|| {
             Arc::new(FleetLogin {
@@ -156,10 +169,11 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         journal: journal.clone(),
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
-    });
+    };
+    let rollout = Rollout::rehearsed(rollout_settings, Arc::new(rehearser));
 
     let cycles = CycleContext {
-        settings: Arc::new(settings::cycle(config, site(config)?, link.reserved_names())),
+        settings: cycle,
         link: Arc::new(link.clone()),
         helper: Arc::new(helper),
         vault: Arc::new(vault.clone()),

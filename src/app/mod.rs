@@ -4,6 +4,7 @@ mod build;
 mod cluster;
 mod connect;
 pub(crate) mod providers;
+pub(crate) mod rehearsal;
 pub(crate) mod responder;
 mod rollout;
 mod service;

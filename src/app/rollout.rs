@@ -155,6 +155,7 @@ impl RevisionDigest {
                 "choria_config",
                 "choria_cfg",
                 "state_dir",
+                "facts_key_file",
                 "listen",
                 "monitor_port",
                 "logfile",

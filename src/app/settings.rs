@@ -88,6 +88,10 @@ pub(crate) fn servers_join_own_network(config: &Config) -> bool {
 /// Reads the rules, if there are some and they have no errors.
 pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
     let Some(path) = &config.rules else { return Default::default() };
+    Rules::open(path, rules_site(config))
+}
+
+pub(crate) fn rules_site(config: &Config) -> RulesSite {
     let listed = |addresses: &[ServerAddress]| {
         // Choria servers only know this scheme, and always use TLS.
         let url = |address: &ServerAddress| address.to_string().replacen("tls://", "nats://", 1);
@@ -102,7 +106,7 @@ pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
             }
             (None, Servers::Srv { .. }) => Vec::new(),
         };
-    Rules::open(path, RulesSite { network: network(config), brokers, is_insecure: config.choria_insecure })
+    RulesSite { network: network(config), brokers, is_insecure: config.choria_insecure }
 }
 
 /// The largest possible number of cycles at the same time.

@@ -8,7 +8,7 @@ use super::keys::Config;
 use super::sections::ClusterMode;
 
 /// Minimum length of the secret, in characters. Servers can read what it has authenticated, and try to guess it.
-const MIN_SECRET: usize = 16;
+pub(super) const MIN_SECRET: usize = 16;
 
 impl Config {
     pub(super) fn complete_admission(&mut self, faults: &mut Faults) {

@@ -139,6 +139,9 @@ section! {
         /// (+) Folder for data that must survive a restart, one for each instance, see docs/configuration.md#the-state-folder.
         /// Default: systemd's `STATE_DIRECTORY`. Without either, this data is in memory only.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
+        /// (+) File with a secret of at least 16 characters, the same on all instances. It encrypts the facts of servers that
+        /// they share, see docs/diff.md#stored-facts. Default: `admission.key_file` or `broker_provisioning_password`.
+        facts_key_file: Option<PathBuf> = None, example "/etc/quartermaster/facts.key";
         /// (+) Treat unknown, duplicate and differently capitalized keys as errors instead of warnings, and refuse replies with
         /// which a server would not come into service.
         strict: bool = false;
@@ -160,6 +163,8 @@ section! {
         security: Security = Security::Insecure;
         /// The name in caller IDs of protocol 1. For protocol 2, the identity.
         certname: String = String::new();
+        /// The secrets that may encrypt the facts of servers, the preferred one first.
+        facts_secrets: Vec<SecretString> = Vec::new();
     }
 }
 

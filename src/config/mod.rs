@@ -8,6 +8,7 @@ mod admission;
 pub mod choria_cfg;
 pub mod compat;
 mod decisions;
+mod facts;
 pub mod keys;
 mod network;
 mod pattern;

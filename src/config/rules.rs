@@ -53,6 +53,7 @@ impl Config {
         self.complete_cluster(faults);
         self.complete_rollout(faults);
         self.complete_admission(faults);
+        self.complete_facts_key(faults);
         self.complete_listen(faults);
         self.complete_web(faults);
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quartermaster_actors::admission::InvitationView;
 use quartermaster_actors::fleet::RetriedHosts;
-use quartermaster_actors::rollout::ReprovisionPlan;
+use quartermaster_actors::rollout::CallPlan;
 use quartermaster_runtime::clock::rfc3339;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -92,7 +92,7 @@ pub struct ChangeEffect {
     /// False if there was nothing to do.
     pub changed: bool,
     pub retried: Option<RetriedHosts>,
-    pub reprovision: Option<ReprovisionPlan>,
+    pub reprovision: Option<CallPlan>,
     pub forgotten: Option<usize>,
     pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
@@ -119,7 +119,7 @@ pub struct ChangeReport {
     pub retried: Option<RetriedHosts>,
     /// Result of `reprovision`. Missing for other changes, and if another instance calls the hosts back.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub reprovision: Option<ReprovisionPlan>,
+    pub reprovision: Option<CallPlan>,
     /// Number of hosts that `forget` has removed by a pattern or a filter. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forgotten: Option<usize>,
@@ -231,7 +231,14 @@ fn detail(fields: &RequestFields, invited: Option<&NewInvitation>) -> Option<Str
     let text = |name, what| Some(format!("{what} {}", fields.get(name)?.as_str()?.escape_debug()));
     let without_key =
         fields.get("without_key").filter(|flag| **flag == true).map(|_| "without key".to_owned());
-    text("key", "key").or_else(|| text("id", "invitation")).or(without_key)
+    text("key", "key").or_else(|| text("id", "invitation")).or(without_key).or_else(|| call_flags(fields))
+}
+
+/// The options of `reprovision` that select servers or skip checks.
+fn call_flags(fields: &RequestFields) -> Option<String> {
+    let is_set = |name: &&str| fields.get(*name).is_some_and(|flag| *flag == true);
+    let flags: Vec<_> = ["all", "outdated", "force"].into_iter().filter(is_set).collect();
+    (!flags.is_empty()).then(|| flags.join(" "))
 }
 
 /// Describes the result of retrying all servers that fail with one cause, without a final period.
@@ -287,7 +294,7 @@ pub struct AuditRecord {
     /// Failure cause or time until expiry, if the hosts are selected by it. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The key that was accepted, or the invitation that was created or cancelled. Missing for other changes.
+    /// The key that was accepted, the invitation that was created or cancelled, or the flags of `reprovision`. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// Person or program that requested the change.

@@ -4,6 +4,7 @@
 mod admission;
 mod change;
 pub mod compat;
+mod diff;
 mod peers;
 mod report;
 mod running;
@@ -31,11 +32,13 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
 pub use self::change::Audit;
 pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
 use self::peers::PeerGap;
 pub use self::peers::Peers;
 pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
 pub(crate) use self::report::{claims_view, election_view};
+pub(crate) use self::running::ProgressReport;
 pub(crate) use self::schema::{FieldKind, RequestField, TypeSchema};
 pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
@@ -129,7 +132,7 @@ impl Operator {
             warnings: [faults, advice.clone()].concat(),
             advice,
             rollout: rollout.view(),
-            outlook: None,
+            outlook: Some(rollout.outlook.summary()),
             run_state: run_state_view(&self.control.state()),
             link: report::link_view(link()),
             election: cluster.election,

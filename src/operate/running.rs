@@ -1,14 +1,15 @@
-//! The verbs that need the login `fleet`: `reprovision` and `reject`.
+//! The verbs that need the login `fleet`: `reprovision`, `progress` and `reject`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::rollout::{CallOptions, CallProgress};
 use quartermaster_proto::choria::Identity;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
+use super::diff::{REHEARSE_FOR, Selection, outdated};
 use super::verb::bad;
 use super::verbs::{HostName, expiring, identity};
 use super::{OperateError, Operator};
@@ -16,18 +17,24 @@ use super::{OperateError, Operator};
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
 
-/// One of `names`, `expires_within`, `expiry_unknown` and `cancel`.
+/// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ReprovisionRequest {
-    /// Names of the servers.
+    /// Names of the servers. `*` stands for any text.
     names: Vec<String>,
+    /// All servers that would get something else now, as `diff` shows.
+    outdated: bool,
+    /// All servers, including those that are switched off.
+    all: bool,
     /// All servers whose token or certificate expires within this time, such as `7d`.
     #[schema(max_length = 40)]
     expires_within: Option<String>,
-    /// All running servers whose expiry date is unknown, such as those of another provisioner.
+    /// All running servers whose expiry date or provisioning.jwt is unknown, such as those of another provisioner.
     expiry_unknown: bool,
-    /// Only show how many servers would be called back, how long it takes, and which are left out.
+    /// Call servers even if the rehearsal says that they would fail. Their stored facts may be stale.
+    force: bool,
+    /// Only show what the servers would get, how long it takes, and which are left out.
     dry_run: bool,
     /// Cancel earlier requests for all servers that have not been called yet.
     cancel: bool,
@@ -38,28 +45,103 @@ pub(super) async fn reprovision(
     request: ReprovisionRequest,
     _: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    let ReprovisionRequest { names, expires_within, expiry_unknown, dry_run, cancel } = request;
+    let ReprovisionRequest { outdated, all, expiry_unknown, cancel, dry_run, force, .. } = request;
+    let choices =
+        [!request.names.is_empty(), outdated, all, request.expires_within.is_some(), expiry_unknown, cancel];
+    if choices.into_iter().filter(|is_chosen| *is_chosen).count() != 1 {
+        return bad(
+            "/names",
+            "give exactly one of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`",
+        );
+    }
+
     let rollout = &operator.rollout;
-    let hosts = match (names.is_empty(), expires_within, expiry_unknown, cancel) {
-        (false, None, false, false) => {
-            let hosts: Result<_, _> = names.iter().map(|name| Identity::parse(name)).collect();
-            hosts.or_else(|error| bad("/names", error.to_string()))?
+    if cancel {
+        let changed = !dry_run && rollout.cancel_requests();
+        let warning = rollout.store_requests().await.err().as_deref().map(may_be_lost);
+        return Ok(ChangeEffect { warning, ..changed.into() });
+    }
+
+    // Every instance refuses a wrong request, whether it would carry it out or not.
+    Selection::among(&[].into(), &request.names)?;
+    request.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
+    if !rollout.takes_requests().await.map_err(|state| OperateError::NotNow { state })? {
+        return Ok(false.into());
+    }
+
+    let Selection { hosts, missing } = select(&operator, request).await?;
+    let unrehearsed = if outdated { 0 } else { rollout.outlook.catch_up(&hosts, REHEARSE_FOR).await };
+
+    let mut options = CallOptions::default();
+    options.dry_run = dry_run;
+    options.is_forced = force;
+    let mut calls = rollout.request_calls(&hosts, options).await;
+    calls.missing = missing;
+
+    let warnings = [
+        (!calls.missing.is_empty()).then(|| not_known(&calls.missing)),
+        calls.unshared.as_deref().map(may_be_lost),
+        (unrehearsed > 0).then(|| {
+            format!("{unrehearsed} of the servers are only rehearsed before their call; `quartermaster diff` does it now")
+        }),
+    ];
+    let warning = warnings.into_iter().flatten().reduce(|all, next| format!("{all}; {next}"));
+    let changed = calls.plan.hosts + calls.held > 0 && !dry_run;
+    Ok(ChangeEffect { warning, reprovision: Some(calls), ..changed.into() })
+}
+
+fn may_be_lost(why: &str) -> String {
+    format!("a failover may lose this request: {why}")
+}
+
+async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Selection, OperateError> {
+    let rollout = &operator.rollout;
+    match request {
+        ReprovisionRequest { outdated: true, .. } => Ok(outdated(operator, REHEARSE_FOR).await?.into()),
+        ReprovisionRequest { all: true, .. } => Ok(rollout.outlook.servers().into()),
+        ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
+        ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(operator, &time)?.into()),
+        ReprovisionRequest { names, .. } => {
+            let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
+            let mut selection = Selection::among(&rollout.outlook.servers(), &patterns)?;
+
+            let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
+            for (name, recorded) in names.iter().zip(rollout.recorded_names(&names).await) {
+                match recorded {
+                    Some(host) => drop(selection.hosts.insert(host)),
+                    None => selection.missing.push(name.to_string()),
+                }
+            }
+            Ok(selection)
         }
-        (true, None, true, false) => rollout.with_unknown_expiry(),
-        (true, Some(time), false, false) => expiring(&operator, &time)?,
-        (true, None, false, true) => return Ok((!dry_run && rollout.cancel_requests()).into()),
-        _ => {
-            return bad(
-                "/names",
-                "give exactly one of `names`, `expires_within`, `expiry_unknown` and `cancel`",
-            );
-        }
-    };
-    let warning = if names.is_empty() { None } else { warn_of_unknown(&operator, &hosts).await };
-    let reprovision =
-        rollout.reprovision(hosts, dry_run).await.map_err(|state| OperateError::NotNow { state })?;
-    let changed = reprovision.as_ref().is_some_and(|plan| plan.hosts > 0 && !dry_run);
-    Ok(ChangeEffect { warning: warning.filter(|_| reprovision.is_some()), reprovision, ..changed.into() })
+    }
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ProgressRequest {
+    /// ID of the request, from the response to `reprovision`.
+    request: i64,
+}
+
+/// How far the hosts of one `reprovision` are.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ProgressReport {
+    /// Identity of the instance.
+    pub instance: String,
+    /// Null if another instance calls the hosts back.
+    pub progress: Option<CallProgress>,
+}
+
+pub(super) async fn progress(
+    operator: Arc<Operator>,
+    ProgressRequest { request }: ProgressRequest,
+) -> Result<ProgressReport, OperateError> {
+    let rollout = &operator.rollout;
+    rollout.wait_for_records().await.map_err(|state| OperateError::NotNow { state })?;
+
+    let progress = rollout.is_responsible().then(|| rollout.progress(request));
+    Ok(ProgressReport { instance: operator.instance.clone(), progress })
 }
 
 pub(super) async fn reject(
@@ -70,9 +152,12 @@ pub(super) async fn reject(
     let host = identity(&name)?;
     let rejected = operator.rollout.reject(&host).await;
     let rejected = rejected.map_err(|error| OperateError::NotNow { state: error.to_string() })?;
-    let warning = if rejected { None } else { warn_of_unknown(&operator, &[host.clone()].into()).await };
+    if !rejected && operator.fleet.host(host.clone()).await?.is_none() {
+        return Err(OperateError::UnknownHost { name });
+    }
+
     tokio::spawn(clear_duplicate(operator, host));
-    Ok(ChangeEffect { warning, ..rejected.into() })
+    Ok(rejected.into())
 }
 
 /// Only an attempt finds that a duplicate is gone and ends its failure, and the next one may be many minutes away.
@@ -86,23 +171,11 @@ async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
     }
 }
 
-/// An unknown name is most often misspelled. It is no error, because a running server is unknown until the next census.
-async fn warn_of_unknown(operator: &Operator, hosts: &BTreeSet<Identity>) -> Option<String> {
-    let mut unknown = Vec::new();
-    for host in hosts {
-        if operator.fleet.host(host.clone()).await.ok()?.is_some() {
-            continue;
-        }
-        if unknown.len() == MAX_NAMED {
-            unknown.push("…".to_owned());
-            break;
-        }
-        unknown.push(format!("`{host}`"));
-    }
-    (!unknown.is_empty()).then(|| {
-        format!(
-            "no server is known as {}. Use the full names that `quartermaster hosts` shows",
-            unknown.join(", ")
-        )
-    })
+fn not_known(names: &[String]) -> String {
+    let named: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
+    let more = if names.len() > MAX_NAMED { ", …" } else { "" };
+    format!(
+        "no server is known as {}{more}. Use the full names of running servers, as `quartermaster hosts` shows them",
+        named.join(", ")
+    )
 }

@@ -41,7 +41,7 @@ pub struct Verb {
     pub is_endpoint: bool,
     /// Whether it is a command of `quartermaster`.
     pub is_command: bool,
-    /// Exactly one of these options must be on the command line. `all` means all instances; the others are fields.
+    /// Exactly one of these options must be on the command line. They are fields, except for `instance` and the `all` of `drain`.
     pub one_of: &'static [&'static str],
     /// HTTP routes below `/api/v1`, with fields of the request in braces. Queries use GET, changes POST.
     pub routes: &'static [&'static str],

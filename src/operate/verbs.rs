@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
-use quartermaster_actors::model::{AttemptResult, FailureReason, HostState};
+use quartermaster_actors::model::{AttemptResult, FailureReason, HostState, Rehearsal};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
@@ -15,8 +15,9 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
+use super::diff::{FilteredHosts, REHEARSE_FOR};
 use super::report::run_state_view;
-use super::running::{reject, reprovision};
+use super::running::{progress, reject, reprovision};
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{OperateError, Operator, StatusReport};
 use crate::operate::compat::states::HostsRequest;
@@ -104,13 +105,22 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             )
         },
         Verb {
-            one_of: &["names", "expires_within", "expiry_unknown", "cancel"],
+            one_of: &["names", "outdated", "all", "expires_within", "expiry_unknown", "cancel"],
             ..Verb::change(
                 "reprovision",
                 "Call running servers back and provision them again, at the rate of `renewal.rate`",
                 &["/reprovision"],
                 None,
                 reprovision,
+            )
+        },
+        Verb {
+            is_command: false,
+            ..Verb::query(
+                "progress",
+                "Show how far the servers of one `reprovision` are",
+                &["/progress"],
+                progress,
             )
         },
         Verb::change(
@@ -136,6 +146,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         ),
     ];
     verbs.extend(super::admission::verbs());
+    verbs.extend(super::diff::verbs());
     verbs
 });
 
@@ -242,6 +253,9 @@ pub struct HostReport {
     /// Its version and facts, and what it was sent. Null if they are not known.
     #[serde(default)]
     pub details: Option<ServerDetails>,
+    /// What it would get if it were called back, as last rehearsed. Null unless it has been configured.
+    #[serde(default)]
+    pub rehearsal: Option<Rehearsal>,
 }
 
 impl HostReport {
@@ -289,12 +303,21 @@ async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, Ope
 
 async fn hosts(
     operator: Arc<Operator>,
-    HostsRequest(query): HostsRequest,
+    FilteredHosts { request: HostsRequest(query), outdated }: FilteredHosts,
 ) -> Result<HostsReport, OperateError> {
     check_cause(query.cause.as_deref())?;
     let fleet = &operator.fleet;
-    let mut page = match &query.expires_within {
-        Some(time) => fleet.hosts_among(expiring(&operator, time)?, query).await?,
+
+    let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
+    if outdated {
+        // Another instance may be asking, and it waits for one second.
+        let mut hosts = super::diff::outdated(&operator, REHEARSE_FOR / 2).await?;
+        hosts.retain(|host| among.as_ref().is_none_or(|expiring| expiring.contains(host)));
+        among = Some(hosts);
+    }
+
+    let mut page = match among {
+        Some(among) => fleet.hosts_among(among, query).await?,
         None => fleet.hosts(query).await?,
     };
     page.hosts.iter_mut().for_each(without_output);
@@ -324,7 +347,16 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         return Err(OperateError::UnknownHost { name });
     }
     let details = operator.journal.details(&identity);
-    Ok(HostReport { instance: operator.instance.clone(), host: name, now, running, history, details })
+    let rehearsal = operator.rollout.outlook.of(&identity);
+    Ok(HostReport {
+        instance: operator.instance.clone(),
+        host: name,
+        now,
+        running,
+        history,
+        details,
+        rehearsal,
+    })
 }
 
 pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {

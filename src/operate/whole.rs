@@ -12,10 +12,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::compat::states::HostsRequest;
+use super::diff::FilteredHosts;
 use super::verb::{bad, query_response, typed};
 use super::{
-    ChangeReport, HostReport, HostsReport, OperateError, Operator, Peers, RequestFields, StatusReply, Verb,
-    VerbFuture, Via,
+    ChangeReport, HostReport, HostsReport, OperateError, Operator, Peers, ProgressReport, RequestFields,
+    StatusReply, Verb, VerbFuture, Via,
 };
 
 /// Hosts per request, few enough for the default message size limit of brokers.
@@ -45,7 +46,10 @@ pub fn run_for_cluster(
             "overview" => request.respond(&request.overview().await?),
             "hosts" => request.respond(&request.hosts().await?),
             "host" => request.respond(&request.host().await?),
-            "retry" | "forget" | "accept" | "remove" => request.respond(&request.change().await?),
+            "progress" => request.respond(&request.progress().await?),
+            "retry" | "forget" | "accept" | "remove" | "reprovision" => {
+                request.respond(&request.change().await?)
+            }
             _ => verb.run(&request.operator, request.fields, Via::Web).await,
         }
     })
@@ -100,8 +104,8 @@ impl ClusterRequest {
     }
 
     async fn hosts(&self) -> Result<HostsReport, OperateError> {
-        let (mut own, HostsRequest(query)): (HostsReport, _) =
-            (self.own().await?, typed(self.fields.clone())?);
+        let mut own: HostsReport = self.own().await?;
+        let FilteredHosts { request: HostsRequest(query), .. } = typed(self.fields.clone())?;
         let pages =
             join_all(self.peers.names().await.into_iter().map(|name| self.page_of(name, &query))).await;
         own.page.join(pages.into_iter().flatten().collect(), &query);
@@ -142,6 +146,13 @@ impl ClusterRequest {
         best.map_or(own, |best| Ok(HostReport { history, details, ..best }))
     }
 
+    /// The answer of the instance that makes the calls.
+    async fn progress(&self) -> Result<ProgressReport, OperateError> {
+        let own = self.own().await?;
+        let others: Vec<ProgressReport> = self.others("progress").await;
+        Ok(others.into_iter().find(|other| other.progress.is_some()).unwrap_or(own))
+    }
+
     /// Makes a change on every instance that knows the servers. Each audits it.
     async fn change(&self) -> Result<ChangeReport, OperateError> {
         let mut all = self.own::<ChangeReport>().await;
@@ -163,6 +174,7 @@ impl ClusterRequest {
                         all.undecided = all.undecided.saturating_add(other.undecided);
                         all.unfinished |= other.unfinished;
                     }
+                    all.reprovision = all.reprovision.or(other.reprovision);
                     // Instances that share their records forget the same servers.
                     all.forgotten = all.forgotten.max(other.forgotten);
                     Ok(ChangeReport { changed: all.changed || other.changed, ..all })

@@ -121,6 +121,20 @@ fn done(verb: &Verb) -> Option<&'static str> {
     }
 }
 
+/// `/outdated`. It shows the latest rehearsals, and starts none.
+pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    const NAMED: usize = 5;
+    let visit = match site.access.reader(&request).await {
+        Ok(visitor) => Visit { site: &site, visitor },
+        Err(denied) => return refusal_page(&site, &denied),
+    };
+
+    let rollout = &site.state.operator.rollout;
+    let groups = rollout.outlook.groups(&rollout.outlook.servers(), NAMED);
+    let content = pages::outdated(groups, rollout.outlook.summary().unrehearsed, rollout.view().is_partial);
+    visit.page(StatusCode::OK, PageKind::Outdated, "Out of date", &content).await
+}
+
 /// `/invitations`
 pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {

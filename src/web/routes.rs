@@ -28,6 +28,7 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         .service(page("/").route(web::to(browse::overview)))
         .service(page("/hosts").route(web::to(browse::hosts)))
         .service(page("/hosts/{name}").route(web::to(browse::host)))
+        .service(page("/outdated").route(web::to(browse::outdated)))
         .service(page("/invitations").route(web::to(browse::invitations)))
         .service(page("/runbook").route(web::to(browse::runbook)))
         .service(

@@ -107,6 +107,22 @@ impl NameInvitation {
 }
 
 impl Applicant {
+    /// The labels with which it would be admitted after a call. `serves_as` is the name that its reply gives it.
+    pub(crate) fn judge_call(
+        &self,
+        settings: &AdmissionSettings,
+        binding: NameBinding,
+        serves_as: Option<(&Identity, NameBinding)>,
+    ) -> Result<Labels, PendingReason> {
+        let binding = NameBinding { is_called: true, ..binding };
+        self.judge(settings, &binding, None, i64::MAX)?;
+
+        if let Some((name, other)) = serves_as {
+            super::may_bind(&other, self).map_err(|_| PendingReason::ServesAsOther(name.clone()))?;
+        }
+        Ok(binding.labels)
+    }
+
     /// The table of docs/admission.md. `invitation` is the one that it shows, if that is known.
     pub(super) fn judge(
         &self,

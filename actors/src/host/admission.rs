@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{EvidenceError, FreshKey};
 use quartermaster_proto::helper::{HelperReply, VerifiedMachine};
 use tokio::time::{Instant, sleep};
@@ -80,7 +79,7 @@ impl Cycle {
         else {
             return Ok(());
         };
-        let serves_as = decision.configuration.get("identity").and_then(|name| Identity::parse(name).ok());
+        let serves_as = decision.serves_as();
         match admissions.admit(applicant, &machine.labels, serves_as.as_ref()).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(CycleOutcome::Interrupted.into()),

@@ -211,7 +211,10 @@ impl Cycle {
                     replaced_keys += 1;
                     (self.server.key, self.decision) = (None, None);
                 }
-                result => return result,
+                result => {
+                    self.keep_input();
+                    return result;
+                }
             }
         }
     }

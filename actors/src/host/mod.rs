@@ -12,6 +12,7 @@ mod provider_steps;
 mod provision;
 mod reply_check;
 mod settings;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +26,7 @@ pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperPort};
 pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
 pub use progress::CycleProgress;
 pub use reply_check::ReplyCheck;
+pub(crate) use reply_check::ReplyRecipient;
 pub use settings::{CycleSettings, FeatureKeys, SiteSteps};
 
 use std::sync::Arc;

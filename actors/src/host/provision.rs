@@ -11,11 +11,11 @@ use quartermaster_proto::choria::agents::{
     MessageReply, ShutdownInput,
 };
 use quartermaster_proto::choria::chain::ServerTokenOrder;
-use quartermaster_proto::choria::csr::{self, CheckedCsr};
+use quartermaster_proto::choria::csr::CheckedCsr;
 use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey};
+use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
-use quartermaster_proto::choria::{Identity, sign};
-use quartermaster_proto::helper::{HelperInput, HelperReply, ReplyTarget, VerifiedMachine};
+use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
@@ -25,7 +25,7 @@ use super::decision::{
     HelperWish, OwnParts, ServerSoftware, configure_request, restart_request, update_request,
 };
 use super::ports::{HelperAnswer, HelperFailure};
-use super::{Material, Resume};
+use super::{Material, ReplyRecipient, Resume};
 use crate::admission::Applicant;
 use crate::journal::ServerDetails;
 use crate::model::{
@@ -47,6 +47,11 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 pub(super) struct ServerData {
     /// The verified provisioning token.
     pub(super) claims: Option<Box<ProvisioningClaims>>,
+    pub(super) provisioning_jwt: Zeroizing<String>,
+    /// The helper's input is complete, and not in the server's record.
+    pub(super) has_unrecorded_input: bool,
+    /// We have signed its certificate.
+    pub(super) is_certified: bool,
     ecdh_public: String,
     pub(super) key: Option<ServerKey>,
     pub(super) inventory: Option<InventoryReply>,
@@ -100,6 +105,7 @@ impl Cycle {
         if let Some(inventory) = &self.server.inventory {
             self.progress.note_details(ServerDetails::reported(inventory, (self.context.wall_ms)() / 1000));
         }
+        self.server.has_unrecorded_input = true;
         let digest = self.context.rollout.digest();
         let decision = self.ask_helper().await?;
         if HelperWish::of(&decision)? == HelperWish::Shutdown {
@@ -150,6 +156,7 @@ impl Cycle {
             return Err(CycleError::Token("it sent no token".to_owned()).into());
         }
         self.server.ecdh_public = reply.ecdh_public;
+        self.server.provisioning_jwt = reply.jwt.clone().into();
         let verified = self.context.vault.verify(reply.jwt).instrument(info_span!("step", step = "token"));
         let claims = self.unless_stopped(verified).await?.map_err(CycleError::Token)?;
         if !claims.chpd {
@@ -194,15 +201,8 @@ impl Cycle {
             CsrInput { token: self.token().into(), cn: self.identity.as_str().into(), ..CsrInput::default() }
                 .to_json();
         let reply: CsrReply = self.call(GENCSR, &input, None).await?;
-        let CheckedCsr { csr, public_key, names, fresh } =
-            csr::check(&reply.csr, &self.identity, &self.context.settings.csr)
-                .map_err(|error| CycleError::Csr(error.to_string()))?;
-        if let Some(name) = names.iter().find(|name| self.context.settings.reserved_names.contains(name)) {
-            let why = format!(
-                "{name} is the name of the provisioner or of a broker; add it to `allow_reserved_names` to provision it"
-            );
-            return Err(CycleError::Csr(why).into());
-        }
+        let CheckedCsr { csr, public_key, fresh, .. } =
+            self.context.settings.check_csr(&self.identity, &reply.csr)?;
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
         self.server.csr_key = Some(fresh);
         Ok(())
@@ -284,20 +284,19 @@ impl Cycle {
 
     /// Ends the cycle if the reply has no configuration, and with `strict` if the server would not come into service with it.
     fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
-        if decision.configuration.is_empty() {
-            return Err(CycleError::EmptyConfiguration);
-        }
-        let (settings, ServerData { claims, key, csr, .. }) = (&self.context.settings, &self.server);
-        let server = ReplyTarget {
+        let recipient = ReplyRecipient {
             identity: &self.identity,
-            token_folder: key.as_ref().map(|key| key.reply.directory.as_str()),
-            csr: csr.as_ref(),
-            organisation: claims.as_ref().map(|claims| claims.ou.as_str()),
-            will_be_certified: settings.certifies(&self.identity, decision)?,
+            key: self.server.key.as_ref().map(|key| &key.reply),
+            csr: self.server.csr.as_ref(),
+            claims: self.server.claims.as_deref(),
         };
-        let provisions_by_default = claims.as_ref().is_some_and(|claims| claims.chpd);
+        let now = (self.context.wall_ms)() / 1000;
 
-        settings.replies.check(decision, &server, provisions_by_default, (self.context.wall_ms)() / 1000)
+        // After its last call, it is here to wait until the reply is corrected.
+        if self.context.rollout.records.is_failure_foreseen(&self.identity) {
+            self.context.settings.require_fit(decision, recipient, now)?;
+        }
+        self.context.settings.check_reply(decision, recipient, now)
     }
 
     /// Adds a certificate if the reply has none and the site lets Quartermaster sign.
@@ -310,6 +309,7 @@ impl Cycle {
         let issued = self.context.vault.certify(self.identity.clone(), csr);
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
         let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
+        self.server.is_certified = true;
         let mut decision = Arc::unwrap_or_clone(decision);
         decision.certificate = certificate;
         if decision.ca.is_empty() {
@@ -363,7 +363,8 @@ impl Cycle {
         let token = token.map(SecretString::expose_secret);
         let credential = ServerCredential::new(decision, token, self.server.claims.as_deref());
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| decision.signs_replies()));
-        change.serves_as = decision.configuration.get("identity").and_then(|name| Identity::parse(name).ok());
+        change.serves_as = decision.serves_as();
+        change.snapshot = self.snapshot(decision, token).await;
         let host = self.identity.clone();
         let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
         let is_granted =

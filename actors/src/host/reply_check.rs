@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
+use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{
-    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply, judge_reply_given,
+    HelperReply, NetworkTrust, ReplyTarget, ServerCertainties, judge_reply_given,
 };
 
+use super::CycleSettings;
 use crate::model::CycleError;
 use crate::vault::KnownNetwork;
 
@@ -29,45 +32,6 @@ impl ReplyCheck {
         Self { network, is_strict, unfit: Mutex::default() }
     }
 
-    pub(super) fn check(
-        &self,
-        reply: &HelperReply,
-        server: &ReplyTarget<'_>,
-        provisions_by_default: bool,
-        now: i64,
-    ) -> Result<(), CycleError> {
-        let network = self.network.current();
-        if network.trust == NetworkTrust::Unknown {
-            return Ok(());
-        }
-
-        let joins_network = self.network.is_destination_of(reply);
-        let certain = ServerCertainties { joins_network, provisions_by_default };
-        let problem = judge_reply_given(reply, server, &network, certain, now).errors.into_iter().next();
-
-        // The brokers may be ours under another name. If the server then stays away, the log has the cause.
-        if problem.is_none()
-            && certain != ServerCertainties::ALL
-            && let Some(doubt) = judge_reply(reply, server, &network, now).errors.first()
-        {
-            tracing::info!(host = %server.identity, "if it does not come into service, this may be why: {doubt}");
-        }
-
-        let mut unfit = self.unfit.lock().unwrap_or_else(PoisonError::into_inner);
-        match problem {
-            None => drop(unfit.remove(server.identity)),
-            Some(problem) if self.is_strict => return Err(CycleError::UnfitReply(problem)),
-            Some(problem) => {
-                tracing::warn!(host = %server.identity, "it will probably not come into service: {problem}");
-                if unfit.len() >= MAX_UNFIT {
-                    unfit.pop_first();
-                }
-                unfit.insert(server.identity.clone(), (now, problem));
-            }
-        }
-        Ok(())
-    }
-
     /// For `status`. `now` is in Unix seconds.
     pub fn warning(&self, now: i64) -> Option<String> {
         let mut unfit = self.unfit.lock().unwrap_or_else(PoisonError::into_inner);
@@ -80,5 +44,98 @@ impl ReplyCheck {
         Some(format!(
             "{name} got a reply with which it will probably not come into service{others}: {problem}. `strict: true` refuses such replies"
         ))
+    }
+}
+
+/// What a server has sent, as far as the check of its reply needs it.
+#[derive(Clone, Copy)]
+pub struct ReplyRecipient<'a> {
+    pub identity: &'a Identity,
+    pub key: Option<&'a Gen25519Reply>,
+    pub csr: Option<&'a CsrReply>,
+    pub claims: Option<&'a ProvisioningClaims>,
+}
+
+enum Fitness {
+    Fit,
+    /// It is only a problem if the reply's brokers are ours under another name.
+    Doubtful(String),
+    Unfit(String),
+}
+
+impl CycleSettings {
+    /// Fails if the server would certainly not come into service with this reply. It has no side effects.
+    pub(crate) fn require_fit(
+        &self,
+        reply: &HelperReply,
+        server: ReplyRecipient<'_>,
+        now: i64,
+    ) -> Result<(), CycleError> {
+        match self.fitness(reply, server, now)? {
+            Fitness::Unfit(problem) => Err(CycleError::UnfitReply(problem)),
+            Fitness::Fit | Fitness::Doubtful(_) => Ok(()),
+        }
+    }
+
+    /// The same with `strict`. Otherwise the problem is remembered for a warning.
+    pub(super) fn check_reply(
+        &self,
+        reply: &HelperReply,
+        server: ReplyRecipient<'_>,
+        now: i64,
+    ) -> Result<(), CycleError> {
+        let fitness = self.fitness(reply, server, now)?;
+        if let Fitness::Doubtful(doubt) = &fitness {
+            tracing::info!(host = %server.identity, "if it does not come into service, this may be why: {doubt}");
+        }
+
+        let mut unfit = self.replies.unfit.lock().unwrap_or_else(PoisonError::into_inner);
+        match fitness {
+            Fitness::Fit | Fitness::Doubtful(_) => drop(unfit.remove(server.identity)),
+            Fitness::Unfit(problem) if self.replies.is_strict => return Err(CycleError::UnfitReply(problem)),
+            Fitness::Unfit(problem) => {
+                tracing::warn!(host = %server.identity, "it will probably not come into service: {problem}");
+                if unfit.len() >= MAX_UNFIT {
+                    unfit.pop_first();
+                }
+                unfit.insert(server.identity.clone(), (now, problem));
+            }
+        }
+        Ok(())
+    }
+
+    fn fitness(
+        &self,
+        reply: &HelperReply,
+        server: ReplyRecipient<'_>,
+        now: i64,
+    ) -> Result<Fitness, CycleError> {
+        if reply.configuration.is_empty() {
+            return Err(CycleError::EmptyConfiguration);
+        }
+        let target = ReplyTarget {
+            identity: server.identity,
+            token_folder: server.key.map(|key| key.directory.as_str()),
+            csr: server.csr,
+            organisation: server.claims.map(|claims| claims.ou.as_str()),
+            will_be_certified: self.certifies(server.identity, reply)?,
+        };
+
+        let network = self.replies.network.current();
+        if network.trust == NetworkTrust::Unknown {
+            return Ok(Fitness::Fit);
+        }
+
+        let certain = ServerCertainties {
+            joins_network: self.replies.network.is_destination_of(reply),
+            provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
+        };
+        let problem_given =
+            |certain| judge_reply_given(reply, &target, &network, certain, now).errors.into_iter().next();
+        Ok(match problem_given(certain) {
+            Some(problem) => Fitness::Unfit(problem),
+            None if certain == ServerCertainties::ALL => Fitness::Fit,
+            None => problem_given(ServerCertainties::ALL).map_or(Fitness::Fit, Fitness::Doubtful),
+        })
     }
 }

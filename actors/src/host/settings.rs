@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::csr::CsrPolicy;
+use quartermaster_proto::choria::csr::{self, CheckedCsr, CsrPolicy};
 use quartermaster_proto::helper::{Features, HelperReply};
 use quartermaster_providers::steps::StepSpec;
 use quartermaster_runtime::section;
@@ -43,10 +43,28 @@ impl CycleSettings {
     pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
         let is_needed =
             reply.certificate.is_empty() && reply.key.is_none() && !reply.configuration.is_empty();
-        match self.certified_names.as_ref().filter(|_| is_needed) {
+        Ok(is_needed && self.may_certify(name)?)
+    }
+
+    /// Whether Quartermaster signs certificates. Fails if this name may not get one.
+    pub(crate) fn may_certify(&self, name: &Identity) -> Result<bool, CycleError> {
+        match &self.certified_names {
             None => Ok(false),
             Some(names) if names.iter().any(|pattern| name.matches(pattern)) => Ok(true),
             Some(_) => Err(CycleError::Csr(format!("{name} matches none of `certificates.names`"))),
+        }
+    }
+
+    /// Checks a certificate request, and encodes it again.
+    pub(crate) fn check_csr(&self, server: &Identity, text: &str) -> Result<CheckedCsr, CycleError> {
+        let checked =
+            csr::check(text, server, &self.csr).map_err(|error| CycleError::Csr(error.to_string()))?;
+
+        match checked.names.iter().find(|name| self.reserved_names.contains(name)) {
+            None => Ok(checked),
+            Some(name) => Err(CycleError::Csr(format!(
+                "{name} is the name of the provisioner or of a broker; add it to `allow_reserved_names` to provision it"
+            ))),
         }
     }
 

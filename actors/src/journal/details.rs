@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use super::{Journal, JournalHandle};
 
 const PREFIX: &str = "details.";
-const REDACTED: &str = "[redacted]";
+pub const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
 const MAX_LIST: usize = 8 << 10;
 /// Maximum length of a name or a value, in characters.
@@ -148,16 +148,27 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Adds an entry if there is room. A value is redacted if it looks like a private key, a JWT, an address with a login or `password=…`.
+/// Whether a value looks like a private key, a JWT, an address with a login or `password=…`.
+fn looks_secret(text: &str) -> bool {
+    let has_login = text.split_once('@').is_some_and(|(before, _)| before.contains(':'));
+    let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
+    has_login || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ")
+}
+
+/// Whether operators may see this value of one of Choria's settings.
+pub fn is_open_setting(name: &str, value: &str) -> bool {
+    OPEN_SETTINGS.contains(&name) && !looks_secret(value)
+}
+
+/// Adds an entry if there is room, and redacts its value if that looks secret.
 fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: &str) -> bool {
     if *room == 0 {
         return false;
     }
-    let has_login = text.split_once('@').is_some_and(|(before, _)| before.contains(':'));
-    let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
-    let is_secret = has_login || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ");
-    let (name, text) =
-        (escape_bounded(name, MAX_TEXT), escape_bounded(if is_secret { REDACTED } else { text }, MAX_TEXT));
+    let (name, text) = (
+        escape_bounded(name, MAX_TEXT),
+        escape_bounded(if looks_secret(text) { REDACTED } else { text }, MAX_TEXT),
+    );
     *room = room.saturating_sub(name.len() + text.len());
     list.insert(name, text);
     true

@@ -274,6 +274,11 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
     Ok(Seal::new(&key))
 }
 
+/// The key in this state folder, if it has one that we may read.
+pub fn existing_key(folder: &Path) -> Option<Seal> {
+    Seal::new(&quartermaster_runtime::file::read_bytes(&folder.join(KEY), KEY_BYTES as u64).ok()?)
+}
+
 /// Formats a UTC time for a file name. The names sort by time.
 fn stamp(now_ms: i64) -> String {
     let format = format_description!("[year][month][day]T[hour][minute][second].[subsecond digits:3]Z");

@@ -22,8 +22,10 @@ mod unreadable;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
+pub(crate) use details::{REDACTED, is_open_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
+pub(crate) use folder::existing_key;
 pub use folder::{StateDirError, examine, is_in_use, read_key};
 pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
 pub use keeper::JournalKeeper;

@@ -35,7 +35,11 @@ impl Seal {
 
     /// Encrypts `secret` for this host. Returns the nonce followed by the ciphertext.
     pub fn close(&self, host: &str, secret: &str) -> Option<Vec<u8>> {
-        let mut bytes = secret.as_bytes().to_vec();
+        self.close_bytes(host, secret.as_bytes())
+    }
+
+    pub(crate) fn close_bytes(&self, host: &str, secret: &[u8]) -> Option<Vec<u8>> {
+        let mut bytes = secret.to_vec();
         let nonce = self.0.seal_in_place_append_tag(Aad::from(host.as_bytes()), &mut bytes).ok()?;
         let mut sealed = nonce.as_ref().to_vec();
         sealed.append(&mut bytes);
@@ -44,11 +48,17 @@ impl Seal {
 
     /// Decrypts a secret of this host. Returns `None` if it belongs to another host or was encrypted with another key.
     pub fn open(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<String>> {
+        let secret = self.open_bytes(host, sealed)?;
+        std::str::from_utf8(&secret).ok().map(|secret| Zeroizing::new(secret.to_owned()))
+    }
+
+    pub(crate) fn open_bytes(&self, host: &str, sealed: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
         let (nonce, bytes) = sealed.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let mut bytes = Zeroizing::new(bytes.to_vec());
-        let secret = self.0.open_in_place(nonce, Aad::from(host.as_bytes()), &mut bytes).ok()?;
-        std::str::from_utf8(secret).ok().map(|secret| Zeroizing::new(secret.to_owned()))
+        let length = self.0.open_in_place(nonce, Aad::from(host.as_bytes()), &mut bytes).ok()?.len();
+        bytes.truncate(length);
+        Some(bytes)
     }
 }
 

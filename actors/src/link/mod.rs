@@ -18,6 +18,7 @@ mod servers;
 mod settings;
 mod subscriptions;
 mod values;
+mod whereto;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -37,12 +38,15 @@ pub use messages::{
 };
 pub use nats::NatsBroker;
 pub use resolver::SystemResolver;
+#[cfg(test)]
+pub(crate) use servers::SrvError;
 pub(crate) use servers::SrvResolver;
 pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, SrvTarget, candidates};
 pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
+pub(crate) use whereto::{Destination, destination};
 
 pub use crate::vault::Login;
 

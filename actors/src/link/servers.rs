@@ -178,6 +178,15 @@ pub async fn candidates(
     resolver: &dyn SrvResolver,
     random: &dyn Fn() -> u32,
 ) -> Candidates {
+    candidates_with(servers, resolver, &random).await
+}
+
+/// Its future can be sent to another thread if `random` can.
+pub(super) async fn candidates_with(
+    servers: &Servers,
+    resolver: &dyn SrvResolver,
+    random: &impl Fn() -> u32,
+) -> Candidates {
     let (domain, services, fallback) = match servers {
         Servers::List(list) => return Candidates { addresses: shuffled(list, random), trouble: None },
         Servers::Srv { domain, services, fallback } => (domain, services, fallback),

@@ -3,7 +3,7 @@
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::model::{EXPIRY_DAYS, PausedBy, RenewalResult, RolloutView};
+use crate::model::{EXPIRY_DAYS, FleetOutlook, PausedBy, RehearsalReason, RenewalResult, RolloutView};
 
 metric_group! {
     RolloutMetrics {
@@ -19,6 +19,12 @@ metric_group! {
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
         /// Servers whose credentials have expired, or that are not serving since they were configured or called back
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
+        /// Servers that would get something else if they were provisioned now
+        outdated: IntGauge = gauge("quartermaster_hosts_outdated"),
+        /// Servers whose call back would fail, by reason
+        would_fail: IntGaugeVec = gauge_family("quartermaster_hosts_would_fail", &["reason"]),
+        /// Absent servers whose certificate has expired, so that they cannot connect again
+        locked_out: IntGauge = gauge("quartermaster_hosts_locked_out"),
         /// Seconds until the signing token (signer), the CA (ca) or the file of a login (its configuration key) expires. +Inf if there is none
         issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),
         /// Running servers that are not renewed, because their expiry date or their provisioning.jwt is unknown
@@ -38,6 +44,16 @@ metric_group! {
 }
 
 impl RolloutMetrics {
+    pub(super) fn count_outlook(&self, outlook: &FleetOutlook) {
+        set(&self.outdated, outlook.outdated);
+        set(&self.locked_out, outlook.locked_out);
+
+        for reason in RehearsalReason::ALL.into_iter().filter(|reason| reason.is_failure()) {
+            let group = outlook.reasons.iter().find(|group| group.rehearsal.reason == Some(reason));
+            set(&self.would_fail.with_label_values(&[reason.name()]), group.map_or(0, |group| group.hosts));
+        }
+    }
+
     pub(super) fn count(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
         let credentials = &view.credentials;
         set(&self.unconfirmed, view.unconfirmed);
@@ -90,6 +106,23 @@ impl Recorder {
         } else {
             log_event!(self, info, "staging"; "JetStream can be used");
         }
+    }
+
+    pub(crate) fn outlook_counted(&self, outlook: &FleetOutlook) {
+        self.metrics.rollout.count_outlook(outlook);
+    }
+
+    pub(crate) fn call_would_fail(&self, host: &str, reason: &str) {
+        log_event!(self, warn, host, reason; "Calling {host} back would fail: {reason}");
+    }
+
+    pub(crate) fn last_call(&self, host: &str) {
+        log_event!(self, warn, host; "The credentials of {host} are about to expire, so it is called back although that will probably fail");
+    }
+
+    pub(crate) fn host_retired(&self, host: &str) {
+        self.metrics.rollout.renewals.with_label_values(&[RenewalResult::Retired.name()]).inc();
+        log_event!(self, info, host; "{host} was shut down after its call, and counts as retired");
     }
 
     pub(crate) fn calling_back(&self, host: &str) {

@@ -122,6 +122,16 @@ pub struct PartChange {
     pub to: Option<String>,
 }
 
+impl PartChange {
+    pub(crate) fn shutdown() -> Self {
+        Self {
+            name: "(state)".to_owned(),
+            from: Some("serving".to_owned()),
+            to: Some("shut down".to_owned()),
+        }
+    }
+}
+
 impl fmt::Display for PartChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
@@ -158,6 +168,14 @@ impl Rehearsal {
             None => RehearsalResult::Same,
         };
         Self { result, reason, detail: detail.unwrap_or_default(), changes }
+    }
+
+    pub(crate) fn not_yet() -> Self {
+        Self::new(Some((RehearsalReason::NotRehearsed, "not rehearsed yet".to_owned())), Vec::new())
+    }
+
+    pub(crate) fn shuts_down(&self) -> bool {
+        self.changes == [PartChange::shutdown()]
     }
 
     pub fn would_fail(&self) -> bool {
@@ -213,6 +231,13 @@ impl RehearsalGroup {
 
         groups.sort_by_key(|group| (group.rehearsal.result, std::cmp::Reverse(group.hosts)));
         groups
+    }
+
+    /// Drops all but this many groups, and keeps their order. Failures stay first, and then the largest.
+    pub fn keep_most_important(groups: &mut Vec<Self>, most: usize) {
+        groups.sort_by_key(|group| std::cmp::Reverse((group.rehearsal.would_fail(), group.hosts)));
+        groups.truncate(most);
+        groups.sort_by_key(|group| group.rehearsal.result);
     }
 }
 

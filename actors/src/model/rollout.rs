@@ -96,5 +96,6 @@ named_enum! {
         Refused = "refused",
         Unreachable = "unreachable",
         Lost = "lost",
+        Retired = "retired",
     }
 }

@@ -8,9 +8,11 @@
 //! | `records` | changes the records, and stores or shares them |
 //! | `staging` | lets cycles go on while few enough servers are unconfirmed |
 //! | `census` | finds out which servers are running |
+//! | `outlook` | keeps the latest rehearsal of each server |
 //! | `renewal` | calls servers back |
 
 mod census;
+mod outlook;
 mod records;
 mod renewal;
 mod report;
@@ -24,10 +26,12 @@ mod tests;
 
 pub use census::duplicates::RejectError;
 pub(crate) use census::duplicates::{DuplicateAction, DuplicateCheck};
+pub use outlook::Outlook;
+pub use outlook::port::{Decider, RehearsalCase, RehearsalPort};
 pub use records::bucket::SharedStore;
 pub(crate) use records::failure::NOT_SEEN;
 pub(crate) use records::record::{PlannedChange, ServerCredential};
-pub use renewal::requests::ReprovisionPlan;
+pub use renewal::requests::{CallOptions, CallPlan, CallProgress, LeftOut, ReprovisionPlan};
 pub use servers::{FleetLogin, RunningServers};
 pub use settings::{DuplicatePolicy, Percent, RenewalSettings, StagingSettings};
 
@@ -102,24 +106,37 @@ pub struct Rollout {
     pub(crate) records: Arc<Records>,
     pub(crate) staging: Arc<Staging>,
     pub(crate) census: Arc<CensusTaker>,
+    pub outlook: Arc<Outlook>,
     renewal: Arc<Renewal>,
 }
 
 impl Rollout {
     /// Continues with the records in the journal. The owner has to supervise [`Self::child`].
     pub fn new(settings: RolloutSettings) -> Arc<Self> {
+        Self::build(settings, None)
+    }
+
+    /// The same, but every call is rehearsed first.
+    pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
+        Self::build(settings, Some(rehearser))
+    }
+
+    fn build(settings: RolloutSettings, rehearser: Option<Arc<dyn RehearsalPort>>) -> Arc<Self> {
         let settings = Arc::new(settings);
         let records = Arc::new(Records::open(Arc::clone(&settings)));
         let staging = Arc::new(Staging { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let census = Arc::new(CensusTaker { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let outlook =
+            Arc::new(Outlook { settings: Arc::clone(&settings), records: Arc::clone(&records), rehearser });
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
             records: Arc::clone(&records),
             staging: Arc::clone(&staging),
             census: Arc::clone(&census),
+            outlook: Arc::clone(&outlook),
         });
 
-        Arc::new(Self { settings, records, staging, census, renewal })
+        Arc::new(Self { settings, records, staging, census, outlook, renewal })
     }
 
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
@@ -130,6 +147,7 @@ impl Rollout {
                 tokio::join!(
                     rollout.staging.manage_slots(),
                     rollout.census.run(),
+                    rollout.outlook.run(),
                     rollout.renewal.renew_servers(),
                     rollout.records.run(),
                     rollout.report(),
@@ -205,7 +223,39 @@ impl Rollout {
         hosts: BTreeSet<Identity>,
         dry_run: bool,
     ) -> Result<Option<ReprovisionPlan>, String> {
-        self.renewal.reprovision(hosts, dry_run).await
+        if !self.takes_requests().await? {
+            return Ok(None);
+        }
+        Ok(Some(self.request_calls(&hosts, CallOptions { dry_run, is_forced: false }).await.plan))
+    }
+
+    /// Whether [`Self::request_calls`] may be used here. The error completes "this instance is …".
+    pub async fn takes_requests(&self) -> Result<bool, String> {
+        self.renewal.takes_requests().await
+    }
+
+    /// Stores the request to call these servers back. The plan follows from their latest rehearsals.
+    pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
+        self.renewal.request_calls(hosts, options).await
+    }
+
+    /// Waits a moment until requests and cancellations would survive a failover.
+    pub async fn store_requests(&self) -> Result<(), String> {
+        self.renewal.store_requests().await
+    }
+
+    /// Waits a moment for the shared records after a start. The error completes "this instance is …".
+    pub async fn wait_for_records(&self) -> Result<(), String> {
+        self.records.wait_until_read().await
+    }
+
+    /// For each name, the one in the record of its server. `None` if there is no record, and nobody answers to it.
+    pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
+        self.renewal.recorded_names(names).await
+    }
+
+    pub fn progress(&self, request: i64) -> CallProgress {
+        self.renewal.progress(request)
     }
 
     /// Shuts down the duplicate of this name. Returns false if there is none.

@@ -40,12 +40,14 @@ impl Rollout {
             .brakes
             .get(&revision)
             .map_or(staging.canary.min(staging.max_unconfirmed), |brake| brake.limit);
+        let has_work =
+            (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested.is_empty();
         RolloutView {
             limit: staging.has_brake().then_some(limit),
             unconfirmed: state.records.slots().len().max(state.bucket.used) + renewing,
             not_serving: lost.take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect(),
-            requested: state.renewal.requested.len(),
-            renewal_held: self.renewal_hold(state, &digest),
+            requested: state.records.requested.len(),
+            renewal_held: if has_work { self.renewal_hold(state, &digest) } else { None },
             is_partial: self.settings.is_partial,
             has_admission: self.admissions().is_some(),
             pending_after_call: state.pending_after_call().count(),
@@ -71,11 +73,7 @@ impl Rollout {
         let pending = state.stops_renewal().map(|host| {
             format!("renewal has stopped, because {host} is pending since it was called back: see `quartermaster host {host}`")
         });
-        signer
-            .or(pending)
-            .or(hold)
-            .or(suspect)
-            .filter(|_| self.settings.renewal.enabled || !state.renewal.requested.is_empty())
+        signer.or(pending).or(hold).or(suspect)
     }
 
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
@@ -115,19 +113,27 @@ impl Rollout {
         view
     }
 
-    /// The servers whose credentials expire within this time, and those that are stranded.
+    /// The servers whose credentials expire within this time, and those that are stranded or locked out.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let (now, until) = (self.records.now(), self.records.now().saturating_add(seconds(within)));
         let expires =
             |record: &ServerRecord| record.credential.expires.is_some_and(|expires| expires <= until);
         self.select(|record| {
-            record.is_stranded(now) || (expires(record) && record.phase() != RecordPhase::Absent)
+            record.is_stranded(now)
+                || self.records.is_locked_out(record, now)
+                || (expires(record) && record.phase() != RecordPhase::Absent)
         })
     }
 
-    /// The running servers without a record.
+    /// The running servers that are not renewed, because their expiry or that of their provisioning.jwt is unknown.
     pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
-        self.select(|record| self.records.has_unknown_expiry(record))
+        let has_unknown_jwt = |record: &ServerRecord| {
+            let is_discovered = record.credential.expires.is_some() && record.change.is_none();
+            (is_discovered || self.settings.renewal.enabled)
+                && record.credential.provisioning_expires.is_none()
+                && record.phase() == RecordPhase::Serving
+        };
+        self.select(|record| self.records.has_unknown_expiry(record) || has_unknown_jwt(record))
     }
 
     fn select(&self, matches: impl Fn(&ServerRecord) -> bool) -> BTreeSet<Identity> {
@@ -212,7 +218,7 @@ impl Rollout {
         }
         if token_unknown > 0 && self.settings.renewal.enabled {
             warnings.push(format!(
-                "{token_unknown} servers are not renewed, because somebody else provisioned them: `reprovision` them once, such as with `--expires-within 1y`"
+                "{token_unknown} servers are not renewed, because somebody else provisioned them: run `quartermaster reprovision --expiry-unknown --why REASON`"
             ));
         }
         if state.records.is_full() {
@@ -282,6 +288,7 @@ impl Rollout {
                 is_blocked,
                 self.records.now(),
             );
+            self.settings.recorder.outlook_counted(&self.outlook.summary());
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }
     }

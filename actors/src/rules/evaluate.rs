@@ -41,24 +41,26 @@ impl fmt::Display for RuleVerdict {
 impl RuleSet {
     pub(super) async fn decide(&self, input: &[u8], site: &RulesSite) -> RulesDecision {
         let mut verdicts = Vec::new();
-        let reply = self.first_match(input, site, &mut verdicts).await;
+        let reply = match serde_json::from_slice(input) {
+            Ok(input) => self.first_match(&input, site, &mut verdicts).await,
+            Err(error) => Err(RulesError::Input(error)),
+        };
         RulesDecision { verdicts, reply }
     }
 
-    async fn first_match(
+    pub(super) async fn first_match(
         &self,
-        input: &[u8],
+        input: &HelperInput,
         site: &RulesSite,
         verdicts: &mut Vec<RuleVerdict>,
     ) -> Result<RulesReply, RulesError> {
-        let input: HelperInput = serde_json::from_slice(input).map_err(RulesError::Input)?;
         let name = Identity::parse(&input.identity).ok();
         let is_named = |rule: &Rule| {
             rule.names.is_empty()
                 || name.as_ref().is_some_and(|name| rule.names.iter().any(|pattern| name.matches(pattern)))
         };
         let mut scope = Scope::known(Members::from([
-            ("server".to_owned(), self.server(&input)?),
+            ("server".to_owned(), self.server(input)?),
             ("machine".to_owned(), input.machine.clone().unwrap_or_default().value()),
         ]));
         for rule in &self.rules {
@@ -84,7 +86,7 @@ impl RuleSet {
                 continue;
             }
             note(true, "matches");
-            return reply(&rule.title, rule.value(&scope, || site.defaults(&input))?);
+            return reply(&rule.title, rule.value(&scope, || site.defaults(input))?);
         }
         reply(
             "no rule",

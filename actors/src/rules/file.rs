@@ -118,7 +118,7 @@ impl SettingType for RuleKeys {
 
 impl RuleSet {
     /// Returns no rules if there are errors.
-    pub(super) fn read(path: &Path) -> (Option<Self>, Faults, SeenFiles) {
+    pub(super) fn read(path: &Path, table: Option<&Path>) -> (Option<Self>, Faults, SeenFiles) {
         let schema = ConfigSchema {
             unknown_key_help: "remove it; docs/rules.md lists the keys",
             ..ConfigSchema::default()
@@ -126,7 +126,7 @@ impl RuleSet {
         let (mut faults, mut seen) = (Faults::of(schema, path, Path::new("")), SeenFiles::default());
         faults.strict = true;
         seen.add(path);
-        let set = Self::parse(path, &mut faults, &mut seen);
+        let set = Self::parse(path, table, &mut faults, &mut seen);
         if let Some(set) = &set {
             set.check(&mut faults);
         }
@@ -134,12 +134,12 @@ impl RuleSet {
         (set.filter(|_| faults.may_start()), faults, seen)
     }
 
-    fn parse(path: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
+    fn parse(path: &Path, table: Option<&Path>, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
         let text = read_text(path, MAX_FILE, faults)?;
         let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
         prepare(&mut root, &text, path, faults);
         let mut map = Map::open("", root, faults)?;
-        let lookup: Option<LookupKeys> = map.read("lookup");
+        let mut lookup: Option<LookupKeys> = map.read("lookup");
         let all: ReplyKeys = map.read("all").unwrap_or_default();
         let written: Vec<RuleKeys> = map.read("rules").unwrap_or_default();
         map.close();
@@ -149,6 +149,16 @@ impl RuleSet {
                 "there are no rules",
                 "add one, such as `rules: [{names: ['*.example.net']}]`",
             );
+        }
+        if let Some(table) = table {
+            let Some(file) = lookup.as_mut().and_then(|keys| keys.file.as_mut()) else {
+                return faults.reject(
+                    "lookup",
+                    "these rules read no table",
+                    "set `lookup.file`, or leave out --table",
+                );
+            };
+            table.clone_into(file);
         }
         // Without a look-up, `row` is an unknown name.
         let roots: &[&str] =

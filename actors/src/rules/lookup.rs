@@ -139,6 +139,10 @@ impl LookupKeys {
 }
 
 impl RowLookup {
+    pub(super) const fn is_over_http(&self) -> bool {
+        matches!(self.source, RowSource::Http(_))
+    }
+
     /// The columns, if all rows have the same.
     pub(super) fn columns(&self) -> Option<Vec<&str>> {
         match &self.source {

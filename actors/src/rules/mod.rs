@@ -8,6 +8,7 @@ mod check;
 mod evaluate;
 mod file;
 mod lookup;
+mod pinned;
 mod reply;
 mod spreadsheet;
 mod table;
@@ -15,6 +16,7 @@ mod table;
 mod tests;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use tokio::time::sleep;
 
 pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
 use self::file::RuleSet;
+pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
 use crate::vault::Stamp;
 
@@ -66,7 +69,11 @@ impl SeenFiles {
 
 pub struct Rules {
     path: PathBuf,
+    /// Takes the place of `lookup.file`.
+    table: Option<PathBuf>,
     site: RulesSite,
+    /// How often changed files have come into use.
+    readings: AtomicU64,
     /// The rules in use, and what is wrong with the files if they are newer.
     current: RwLock<(Arc<RuleSet>, Option<String>)>,
     /// Locked while changed files are read.
@@ -76,10 +83,17 @@ pub struct Rules {
 impl Rules {
     /// Reads the rules and their table. Returns `None` if they have errors. The faults have warnings too.
     pub fn open(path: &Path, site: RulesSite) -> (Option<Self>, Faults) {
-        let (set, faults, seen) = RuleSet::read(path);
+        Self::open_with_table(path, None, site)
+    }
+
+    /// The same with another file for `lookup.file`.
+    pub fn open_with_table(path: &Path, table: Option<&Path>, site: RulesSite) -> (Option<Self>, Faults) {
+        let (set, faults, seen) = RuleSet::read(path, table);
         let rules = set.map(|set| Self {
             path: path.to_owned(),
+            table: table.map(Path::to_owned),
             site,
+            readings: AtomicU64::new(0),
             current: RwLock::new((Arc::new(set), None)),
             seen: Mutex::new(seen),
         });
@@ -90,6 +104,21 @@ impl Rules {
     pub async fn decide(&self, input: &[u8]) -> RulesDecision {
         self.refresh().await;
         self.in_use().decide(input, &self.site).await
+    }
+
+    pub(crate) async fn pin(&self) -> PinnedRules<'_> {
+        self.refresh().await;
+        PinnedRules::new(self.in_use(), &self.site)
+    }
+
+    /// A number that changes with the rules or their table.
+    pub(crate) async fn readings(&self) -> u64 {
+        self.refresh().await;
+        self.readings.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn looks_up_over_http(&self) -> bool {
+        self.in_use().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
     }
 
     /// The digest of the rules in use, without their table: a new row is not a new revision.
@@ -130,7 +159,10 @@ impl Rules {
             return;
         }
         let path = self.path.clone();
-        let Ok((set, faults, read)) = tokio::task::spawn_blocking(move || RuleSet::read(&path)).await else {
+        let table = self.table.clone();
+        let Ok((set, faults, read)) =
+            tokio::task::spawn_blocking(move || RuleSet::read(&path, table.as_deref())).await
+        else {
             return;
         };
         if read.now() != read {
@@ -142,6 +174,7 @@ impl Rules {
             tracing::info!("read the changed rules {}", self.path.display());
             faults.warnings().for_each(|fault| tracing::warn!("{fault}"));
             *current = (Arc::new(set), None);
+            self.readings.fetch_add(1, Ordering::SeqCst);
         } else {
             let first = faults.errors().next().map(ToString::to_string).unwrap_or_default();
             let warning = format!("the changed rules have errors, so the previous ones stay in use: {first}");

@@ -22,7 +22,7 @@ mod verifier;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::certificates::CA_CERTIFICATE;
+pub(crate) use self::certificates::{CA_CERTIFICATE, TrialCertificate};
 pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, VaultPki};
 pub use self::expiry::LoginFile;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
@@ -64,6 +64,9 @@ pub use quartermaster_runtime::tls::Unverified;
 
 /// How long callers wait for a response. Many times what a full queue needs.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(20);
+
+/// The name in the tokens and certificates that rehearsals sign. They never leave this process.
+const TRIAL_NAME: &str = "rehearsal.invalid";
 
 /// The credentials in a NATS CONNECT message. Missing fields are not sent.
 #[derive(Clone, Default)]
@@ -209,6 +212,26 @@ impl VaultHandle {
             Some(remote) => remote.probe().await,
             None => Ok(()),
         }
+    }
+
+    /// Shows whether a token can be issued, with one for a key that nobody has.
+    pub(crate) async fn trial_token(&self) -> Result<SecretString, VaultError> {
+        self.issue_server_token(ServerTokenOrder {
+            identity: TRIAL_NAME.to_owned(),
+            public_key: hex::encode(rand::random::<[u8; 32]>()),
+            collectives: vec![TRIAL_NAME.to_owned()],
+            ou: TRIAL_NAME.to_owned(),
+            permissions: None,
+            pub_subjects: Vec::new(),
+            exp: None,
+        })
+        .await
+    }
+
+    /// Shows whether a certificate can be issued. Vault is only asked whether it would let us.
+    pub(crate) async fn trial_certificate(&self) -> Result<TrialCertificate, VaultError> {
+        self.probe_certificates().await?;
+        self.ask(|store| store.certifier()?.try_signing()).await
     }
 
     /// Encrypts a private key (PEM) for the host with this public key (64 hexadecimal digits).

@@ -166,6 +166,11 @@ impl Authority {
         self.issue(name, CertificateUse::Client, &SubjectPublicKeyInfo::from_der(&key)?, terms)
     }
 
+    /// Shows whether it can sign, with a certificate for a key that is thrown away.
+    pub fn try_signing(&self, name: &str, terms: CertificateTerms) -> Result<String, AuthorityError> {
+        self.issue(name, CertificateUse::Client, &KeyPair::generate()?, terms)
+    }
+
     fn sign(
         &self,
         mut params: CertificateParams,

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::error::X509Error;
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::pem::{Block, PemError, all_blocks, find_block};
@@ -39,6 +39,18 @@ pub fn first_damaged(pem: &str) -> Option<PemError> {
     let is_damaged = |block: &Block| block.label() == CERTIFICATE && parse(block.der()).is_none();
     let damaged = all_blocks(pem).find(|(_, block)| block.as_ref().map_or(true, is_damaged));
     damaged.map(|(line, _)| PemError::Damaged { line })
+}
+
+/// The name of the authority that has signed the first certificate, and the ID of its key, which may be empty.
+pub fn signer(pem: &str) -> Option<(String, Vec<u8>)> {
+    let der = blocks(pem, CERTIFICATE).into_iter().next()?;
+    let certificate = parse(&der)?;
+
+    let key_id = certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(id) => Some(id.key_identifier.as_ref()?.0.to_vec()),
+        _ => None,
+    });
+    Some((certificate.issuer().to_string(), key_id.unwrap_or_default()))
 }
 
 /// A DER certificate in PEM.

@@ -2,6 +2,7 @@
 
 mod input;
 mod needs;
+mod policy;
 mod reply;
 
 pub use input::{ATTRS, FactsError, Features, HelperInput, PROVISION, VerifiedMachine, schema_problems};
@@ -9,6 +10,7 @@ pub use needs::{
     NetworkTrust, OwnBrokers, ReplyProblems, ReplyTarget, ServerCertainties, ServerNetwork,
     judge_certificate, judge_reply, judge_reply_given,
 };
+pub use policy::denies_call_back;
 pub use reply::{HelperReply, HelperReplyError, decode_reply, reply_of_outputs};
 
 // Paths of earlier releases.

@@ -13,6 +13,7 @@ use serde_json::Deserializer;
 use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
+use crate::choria::Identity;
 use crate::choria::chain::ServerClaimsOrder;
 use crate::choria::token::ServerPermissions;
 
@@ -54,6 +55,11 @@ impl HelperReply {
     pub fn disables(&self, key: &str) -> bool {
         let value = self.configuration.get(key).map(|value| value.to_ascii_lowercase());
         matches!(value.as_deref(), Some("0" | "false" | "f" | "no" | "n" | "off"))
+    }
+
+    /// The name under which a server with this configuration runs, if it sets one.
+    pub fn serves_as(&self) -> Option<Identity> {
+        Identity::parse(self.configuration.get("identity")?).ok()
     }
 
     /// Whether a server with this configuration signs its replies with its token.

@@ -16,13 +16,15 @@ use quartermaster_runtime::telemetry::plain_text;
 use serde_json::Value;
 
 use super::ask::Instances;
+use super::diff::DiffArgs;
+use super::reprovision::ReprovisionArgs;
 use super::route;
 use crate::machine;
 use crate::operate::compat::states::hidden_values;
 use crate::operate::{FieldKind, RequestField, RequestFields, VERBS, Verb, find_verb};
 
 /// Options of all these commands.
-#[derive(Debug, Clone, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 #[command(
     next_help_heading = "Connection options",
     after_help = "It succeeds if every instance that was asked did it."
@@ -91,11 +93,20 @@ pub struct WatchArgs {
     pub access: AccessArgs,
 }
 
+/// The options that a command follows itself, instead of sending them to the instances.
+#[derive(Debug, Clone)]
+pub enum LocalOptions {
+    None,
+    Diff(DiffArgs),
+    Reprovision(ReprovisionArgs),
+}
+
 /// The command of a verb, with its request.
 #[derive(Debug, Clone)]
 pub struct VerbCommand {
     pub verb: &'static Verb,
     pub fields: RequestFields,
+    pub options: LocalOptions,
     pub access: AccessArgs,
 }
 
@@ -119,15 +130,21 @@ impl FromArgMatches for VerbCommand {
         let Some((verb, matches)) = chosen else {
             return Err(clap::Error::new(ErrorKind::MissingSubcommand));
         };
-        let given = verb.fields.iter().filter_map(|field| {
+        let given = fields_with_options(verb).filter_map(|field| {
             let value = match field.kind {
-                FieldKind::Flag => matches.get_flag(&field.name).into(),
+                // Instances of earlier releases refuse a flag that they don't know, even if it is false.
+                FieldKind::Flag => matches.get_flag(&field.name).then_some(Value::Bool(true))?,
                 FieldKind::List => matches.get_many::<String>(&field.name)?.cloned().collect(),
                 _ => field.value(matches.get_one::<String>(&field.name)?),
             };
             Some((field.name.clone(), value))
         });
-        Ok(Self { verb, fields: given.collect(), access: AccessArgs::from_arg_matches(matches)? })
+        let options = match verb.name {
+            "diff" => LocalOptions::Diff(DiffArgs::from_arg_matches(matches)?),
+            "reprovision" => LocalOptions::Reprovision(ReprovisionArgs::from_arg_matches(matches)?),
+            _ => LocalOptions::None,
+        };
+        Ok(Self { verb, options, fields: given.collect(), access: AccessArgs::from_arg_matches(matches)? })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -136,14 +153,29 @@ impl FromArgMatches for VerbCommand {
     }
 }
 
+/// `diff` turns the pages by itself.
+fn fields_with_options(verb: &'static Verb) -> impl Iterator<Item = &'static RequestField> {
+    verb.fields.iter().filter(|field| verb.name != "diff" || field.name == "names")
+}
+
 fn definition(verb: &'static Verb) -> Command {
-    let mut command = Command::new(verb.name).args(verb.fields.iter().map(argument));
+    let mut command = Command::new(verb.name).args(fields_with_options(verb).map(argument));
+    if verb.name == "diff" {
+        command = DiffArgs::augment_args(command);
+    }
+    if verb.name == "reprovision" {
+        command = ReprovisionArgs::augment_args(command).mut_arg("why", |why| {
+            why.required(false)
+                .required_unless_present("dry_run")
+                .default_value_if("dry_run", "true", "dry run")
+        });
+    }
     if verb.name == "invite" {
         // The command makes the secret itself.
         command = command.mut_arg("why", |why| why.required(false).default_value("new machines"));
         command = command.mut_arg("digest", |digest| digest.hide(true));
     }
-    if verb.one_of.contains(&"all") {
+    if verb.one_of.contains(&"all") && verb.field("all").is_none() {
         let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
         command = command.arg(all.help(format!("Apply `{}` to all instances", verb.name)));
     }

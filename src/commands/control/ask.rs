@@ -1,17 +1,20 @@
 //! Sends requests to instances and collects their replies.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Message, StatusCode};
 use futures::StreamExt as _;
 use quartermaster_runtime::exit::Exit;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
+use crate::config::Config;
 use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A long timeout
@@ -107,7 +110,9 @@ impl AskFault {
 
 /// A connection to running instances.
 pub(super) struct Instances<'a> {
-    access: &'a AccessArgs,
+    pub access: &'a AccessArgs,
+    /// The configuration whose login is used.
+    pub config: Option<Arc<Config>>,
     prefix: String,
     pub client: ControlClient,
 }
@@ -115,17 +120,40 @@ pub(super) struct Instances<'a> {
 impl<'a> Instances<'a> {
     /// Connects. Requires a running actix system. The error is a message for users.
     pub async fn connect(access: &'a AccessArgs, route: &Route, prefix: String) -> Result<Self, String> {
-        Ok(Self { access, prefix, client: ControlClient::open(route, access.timeout).await? })
+        let config = match route {
+            Route::Instance(config) => Some(Arc::clone(config)),
+            Route::Server(_) => None,
+        };
+        Ok(Self { access, config, prefix, client: ControlClient::open(route, access.timeout).await? })
     }
 
     /// Sends a request to the instances that the options select. If one of them knows a host, the others' `unknown_host` errors are
     /// removed.
     pub async fn ask(&self, verb: &'static str, fields: RequestFields) -> Result<InstanceReplies, AskFault> {
-        let mut replies = self.request(self.access.instance.as_deref(), verb, fields).await?;
+        let mut replies =
+            self.request(self.access.instance.as_deref(), verb, fields, self.access.timeout).await?;
         if replies.bodies().next().is_some() {
             replies.replies.retain(|reply| !reply.is_unknown_host());
         }
         Ok(replies)
+    }
+
+    /// Asks one instance, which may need `extra` time. The error is a message for users.
+    pub async fn ask_one<T: DeserializeOwned>(
+        &self,
+        instance: &str,
+        verb: &str,
+        fields: &RequestFields,
+        extra: Duration,
+    ) -> Result<T, String> {
+        let failed =
+            |why: String| quartermaster_runtime::telemetry::plain_text(&format!("{instance}: {why}"), false);
+        let replies = self.request(Some(instance), verb, fields.clone(), self.access.timeout + extra).await;
+        let reply = replies.map_err(|fault| failed(fault.to_string()))?.replies.pop();
+
+        let body = reply.ok_or_else(|| failed("it did not answer".to_owned()))?.body;
+        let body = body.map_err(|error| failed(error.message))?;
+        serde_json::from_value(body).map_err(|error| failed(format!("its reply cannot be read: {error}")))
     }
 
     /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is accompanied by a ping, which
@@ -135,6 +163,7 @@ impl<'a> Instances<'a> {
         instance: Option<&str>,
         verb: &str,
         fields: RequestFields,
+        timeout: Duration,
     ) -> Result<InstanceReplies, AskFault> {
         let disconnected = || AskFault::Broker("the connection was lost".to_owned());
         let client = self.client.client().ok_or_else(disconnected)?;
@@ -153,7 +182,7 @@ impl<'a> Instances<'a> {
         }
         client.flush().await.map_err(AskFault::broker)?;
 
-        let (end, mut last) = (Instant::now() + self.access.timeout, Instant::now());
+        let (end, mut last) = (Instant::now() + timeout, Instant::now());
         let quiet = QUIET.max(self.access.timeout / 20);
         let mut replies: Vec<InstanceReply> = Vec::new();
         let mut present: BTreeSet<String> = BTreeSet::new();
@@ -201,7 +230,8 @@ impl<'a> Instances<'a> {
                 let Some(next) = body.get("next").filter(|next| !next.is_null() && left > 0) else { break };
                 fields.insert("after".to_owned(), next.clone());
                 fields.insert("most".to_owned(), left.min(HOSTS_PER_MESSAGE).into());
-                let more = self.request(Some(&reply.instance), "hosts", fields.clone()).await;
+                let more =
+                    self.request(Some(&reply.instance), "hosts", fields.clone(), self.access.timeout).await;
                 let mut more = match more.ok().and_then(|replies| replies.replies.into_iter().next()) {
                     Some(InstanceReply { body: Ok(more), .. }) => more,
                     Some(error) => {

@@ -85,6 +85,15 @@ pub(super) fn host(report: &HostReport) -> String {
     if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {
         let _ = writeln!(out, "  Choria {}; --json shows its facts and what it was sent", details.version);
     }
+    if let Some(rehearsal) = &report.rehearsal {
+        let _ = writeln!(out, "  last rehearsal: {}", rehearsal.result.name().replace('_', " "));
+        for line in rehearsal.lines() {
+            let _ = writeln!(out, "    {line}");
+        }
+        if let Some(reason) = rehearsal.reason.filter(|reason| reason.is_failure()) {
+            let _ = writeln!(out, "    what to do: {}", reason.remedy(&report.host));
+        }
+    }
     let mut attempts: Vec<_> = report.history.iter().chain(&report.running).collect();
     if Terminal::of_stdout().is_some() {
         attempts.reverse();

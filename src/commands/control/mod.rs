@@ -6,7 +6,10 @@
 mod admission;
 mod args;
 mod ask;
+mod diff;
 mod hosts;
+mod input;
+mod reprovision;
 mod show;
 mod status;
 
@@ -20,8 +23,9 @@ use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use secrecy::SecretString;
 use serde_json::Value;
 
-use self::args::similar_host;
 pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
+use self::args::{LocalOptions, similar_host};
+pub(crate) use self::input::real_input;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::cli::screen::REDRAW;
 use quartermaster_runtime::exit::Exit;
@@ -75,7 +79,7 @@ fn listener_hint(route: &Route) -> String {
 
 /// Sends the request of a command to running instances and prints their replies.
 pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> Exit {
-    let VerbCommand { verb, fields, access } = command;
+    let VerbCommand { verb, fields, options, access } = command;
     let mut fields = fields.clone();
     if verb.kind == EndpointKind::Command && !fields.contains_key("who") {
         fields.insert("who".to_owned(), user(system).into());
@@ -89,6 +93,11 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
     let host = fields.get("name").and_then(Value::as_str).map(str::to_owned);
     let needs_plan = verb.name == "reprovision" && fields.get("cancel") != Some(&Value::Bool(true));
     connected(access, system, out, async |instances, out| {
+        if let LocalOptions::Diff(args) = options {
+            let compared = diff::run(args, &fields, instances, system, out).await;
+            return compared.unwrap_or_else(|why| failed(access, &why, out));
+        }
+
         let replies = match verb.name {
             "hosts" => instances.hosts(fields).await,
             name => instances.ask(name, fields).await,
@@ -98,8 +107,9 @@ pub fn run(command: &VerbCommand, system: &SystemContext<'_>, out: &mut Out) -> 
             Err(fault) => return failed(access, &fault.to_string(), out),
         };
         show::report_unreadable(verb.name, &mut replies);
-        if needs_plan {
+        if needs_plan && let LocalOptions::Reprovision(args) = options {
             replies.require_reprovision_plan();
+            return reprovision::follow(args, &replies, instances, out).await;
         }
         let answers = replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok());
         for invited in answers.filter_map(|answer| answer.get_mut("invited")?.as_object_mut()) {

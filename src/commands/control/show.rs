@@ -1,9 +1,7 @@
 //! Formats replies as text or JSON.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
-use quartermaster_actors::rollout::ReprovisionPlan;
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::plain_text;
@@ -11,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::ask::{InstanceReplies, InstanceReply};
-use super::{admission, hosts, status};
+use super::{admission, hosts, reprovision, status};
 use crate::operate::compat::json::with_exit;
 use crate::operate::{
     ChangeReport, ConfigReply, HostReport, HostsReport, InvitationsReport, StatusReply, retry_summary,
@@ -126,9 +124,11 @@ fn change(report: &ChangeReport) -> String {
         .as_ref()
         .map(|warning| format!("{instance}: warning: {warning}\n"))
         .unwrap_or_default();
-    if let Some(summary) = report.retried.map(retry_summary).or_else(|| report.reprovision.as_ref().map(plan))
-    {
-        let waits = if says == "working" { String::new() } else { format!("; now {says}") };
+    let waits = if says == "working" { String::new() } else { format!("; now {says}") };
+    if let Some(calls) = &report.reprovision {
+        return format!("{instance}: {}{warning}", reprovision::plan(calls, &waits));
+    }
+    if let Some(summary) = report.retried.map(retry_summary) {
         return format!("{instance}: {summary}{waits}\n{warning}");
     }
     let host = report.host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
@@ -142,32 +142,6 @@ fn change(report: &ChangeReport) -> String {
         many => format!("; {many} servers in progress"),
     };
     format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.verb)
-}
-
-fn plan(plan: &ReprovisionPlan) -> String {
-    let verb = if plan.dry_run { "would call" } else { "calling" };
-    let time = span(plan.seconds.saturating_mul(1000));
-    let mut text = match plan.hosts {
-        0 => "no server to call back".to_owned(),
-        hosts => format!("{verb} back {}, which takes at least {time}", servers(hosts)),
-    };
-    if plan.unknown > 0 {
-        let _ = write!(
-            text,
-            "\n  the provisioning.jwt of {} is unknown. Quartermaster tries one such server first, and continues when it has returned",
-            servers(plan.unknown)
-        );
-    }
-    for group in &plan.left_out {
-        let _ = write!(
-            text,
-            "\n  {} left out, such as {}: {}",
-            servers(group.hosts),
-            group.examples.join(", "),
-            group.reason
-        );
-    }
-    text
 }
 
 pub(super) fn span(ms: u64) -> String {

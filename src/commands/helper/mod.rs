@@ -34,9 +34,10 @@ use secrecy::ExposeSecret as _;
 use zeroize::Zeroizing;
 
 use self::outcome::{HelperDecision, ReplyContext, ServerInput};
-use self::report::HelperReport;
+use self::report::{HelperReport, InputOrigin};
 use crate::app::settings;
 use crate::commands::check::{Style, render};
+use crate::commands::control::real_input;
 use crate::config::{Config, HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file, load};
 
 const NO_FILE: &str = "/dev/null";
@@ -56,9 +57,12 @@ pub struct HelperTestArgs {
     /// Use this recorded input for the helper, unchanged (- is standard input)
     #[arg(long, value_name = "FILE", group = "whom")]
     pub server: Option<PathBuf>,
-    /// Generate the input of a sample server with this name, according to the configured features
+    /// Use this server's real input if an instance has it, otherwise a sample with invented facts
     #[arg(long, value_name = "NAME", group = "whom")]
     pub identity: Option<String>,
+    /// Use the sample without asking an instance
+    #[arg(long, requires = "identity", conflicts_with = "server")]
+    pub sample: bool,
     /// Show tokens, keys and passwords
     #[arg(long)]
     pub show_secrets: bool,
@@ -140,9 +144,10 @@ fn configuration(args: &HelperTestArgs) -> Option<Config> {
 }
 
 fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestError> {
-    let (input, server) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
+    let (input, server, origin) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
+    report.note_origin(origin);
     let reply = match config.helper_protocol {
         _ if config.rules.is_some() => apply_rules(config, &input, &mut report)?,
         HelperProtocol::Exec => {
@@ -244,18 +249,31 @@ fn input(
     args: &HelperTestArgs,
     config: &Config,
     now: i64,
-) -> Result<(Zeroizing<Vec<u8>>, ServerInput), TestError> {
+) -> Result<(Zeroizing<Vec<u8>>, ServerInput, InputOrigin), TestError> {
     if let Some(file) = &args.server {
         let bytes = read(file).map_err(|source| TestError::Read { file: file.clone(), source })?;
         let server = serde_json::from_slice(&bytes)
             .map_err(|source| TestError::Input { file: file.clone(), source })?;
-        return Ok((bytes, server));
+        return Ok((bytes, server, InputOrigin::AsAsked));
     }
     let identity = Identity::parse(args.identity.as_deref().unwrap_or_default())?;
-    let sample = sample::input(&identity, *config.cycle.features, config.cycle.token.expose_secret(), now)?;
-    let bytes = Zeroizing::new(sample.to_json());
+    let sample = || sample::input(&identity, *config.cycle.features, config.cycle.token.expose_secret(), now);
+    let has_login = config.choria_file != Path::new(NO_FILE) || config.control.has_login();
+    let (mut input, origin) = match (has_login && !args.sample).then(|| real_input(config, &identity)) {
+        Some(Ok((input, from))) => (input, InputOrigin::Real(from)),
+        Some(Err(why)) => (sample()?, InputOrigin::Invented(why)),
+        None if args.sample => (sample()?, InputOrigin::AsAsked),
+        None => {
+            (sample()?, InputOrigin::Invented("without --choria-config, no instance can be asked".to_owned()))
+        }
+    };
+    if !config.cycle.features.admission && config.rules.is_none() {
+        input.machine = None;
+    }
+
+    let bytes = Zeroizing::new(input.to_json());
     let server = serde_json::from_slice(&bytes)?;
-    Ok((bytes, server))
+    Ok((bytes, server, origin))
 }
 
 fn read(file: &Path) -> std::io::Result<Zeroizing<Vec<u8>>> {

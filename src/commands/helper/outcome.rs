@@ -8,7 +8,7 @@ use quartermaster_proto::choria::chain::{MIN_VALIDITY, ServerTokenOrder};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::helper::{
-    HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, judge_reply_given,
+    HelperReply, ReplyTarget, ServerCertainties, ServerNetwork, denies_call_back, judge_reply_given,
 };
 use quartermaster_runtime::suggest::{hint, near};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -175,29 +175,11 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
 
 /// Warns if a server with this configuration would refuse to be called back.
 pub(crate) fn missing_policy(reply: &HelperReply, caller: Option<&str>) -> Option<String> {
-    // `*`, groups and patterns may stand for any caller.
-    let may_be_us = |word: &str| {
-        caller.is_none_or(|caller| word == caller) || !word.contains('=') || word.starts_with('/')
-    };
-    let allows = |line: &str| match line
-        .trim()
-        .split('\t')
-        .filter(|field| !field.is_empty())
-        .collect::<Vec<_>>()[..]
-    {
-        ["allow", callers, actions, _, ..] => {
-            callers.split(' ').any(may_be_us)
-                && actions.split(' ').any(|action| ["*", "reprovision"].contains(&action))
-        }
-        _ => line.split_whitespace().eq(["policy", "default", "allow"]),
-    };
     let policy = ["choria_provision.policy", "default.policy"]
         .iter()
         .find_map(|name| reply.action_policies.get(*name));
-    let is_needed = !reply.configuration.is_empty()
-        && !reply.disables("rpcauthorization")
-        && reply.configuration.get("rpcauthprovider").is_none_or(|provider| provider == "action_policy");
-    (is_needed && !policy.is_some_and(|policy| policy.lines().any(allows))).then(|| {
+    let is_needed = !reply.configuration.is_empty() && reply.uses_action_policies();
+    (is_needed && policy.is_none_or(|policy| denies_call_back(policy, caller))).then(|| {
         let whom = caller.map(|caller| format!(" for {caller}")).unwrap_or_default();
         format!("`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed; see docs/renewal.md")
     })

@@ -33,11 +33,23 @@ enum HelperEnd {
     Unknown,
 }
 
+pub enum InputOrigin {
+    /// The file or the sample that the command line names.
+    AsAsked,
+    /// From this instance and time.
+    Real(String),
+    /// A sample, for this reason.
+    Invented(String),
+}
+
 #[derive(Debug, Serialize)]
 pub struct HelperReport {
     command: Vec<String>,
     identity: String,
     input_from: String,
+    /// Why a sample stands in for the real server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    invented_because: Option<String>,
     /// The decoded JSON, or a string if it isn't JSON.
     input: Value,
     /// The duration of the run, without starting the process of a provider.
@@ -69,6 +81,7 @@ impl HelperReport {
             command,
             identity: identity.to_string(),
             input_from,
+            invented_because: None,
             input: decoded(input),
             took: Duration::ZERO,
             ended: HelperEnd::Unknown,
@@ -77,6 +90,14 @@ impl HelperReport {
             stderr: Vec::new(),
             rules: None,
             outcome: HelperOutcome::default(),
+        }
+    }
+
+    pub fn note_origin(&mut self, origin: InputOrigin) {
+        match origin {
+            InputOrigin::AsAsked => {}
+            InputOrigin::Real(from) => self.input_from = from,
+            InputOrigin::Invented(why) => self.invented_because = Some(why),
         }
     }
 
@@ -161,6 +182,12 @@ impl HelperReport {
             lines.push(format!("\nclaims of the server token\n{}", indented(token)));
         }
         lines.push(String::new());
+        if let Some(why) = &self.invented_because {
+            lines.push(format!(
+                "note: the facts are invented, so a real server may get something else ({})",
+                printable(why)
+            ));
+        }
         lines.extend(self.outcome.warnings.iter().map(|warning| format!("warning: {}", printable(warning))));
         lines.extend(self.outcome.errors.iter().map(|error| format!("error: {}", printable(error))));
         format!("{}\n{}\n", lines.join("\n"), self.verdict())

@@ -174,6 +174,7 @@ pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
     let now = html! {
         @if let Some(host) = &report.now { (current_state(host, newest, report.details.as_ref())) }
         @else { p.calm { "This server is not in the fleet now; this is its history." } }
+        @if let Some(rehearsal) = &report.rehearsal { (super::outdated::of_host(rehearsal, &report.host)) }
         @if let Some(known) = &report.details { (details(known)) }
     };
     // Expand the last finished attempt as well as the running one, because it explains why there is another.

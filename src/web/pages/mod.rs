@@ -3,12 +3,14 @@
 mod admission;
 mod chart;
 mod hosts;
+mod outdated;
 mod overview;
 mod verdict;
 
 pub(super) use self::admission::invitations;
 pub(super) use self::chart::chart;
 pub(super) use self::hosts::{host, host_parts, hosts, list};
+pub(super) use self::outdated::outdated;
 pub(crate) use self::overview::{PageData, Part, host_link};
 pub(super) use self::overview::{overview, parts, slowest_step, title};
 pub(super) use self::verdict::runbooks;
@@ -28,6 +30,8 @@ pub(super) enum PageKind {
     Host,
     /// It has no live updates.
     Invitations,
+    /// It has no live updates.
+    Outdated,
     /// Any other page. It has no live updates.
     Other,
 }
@@ -66,7 +70,11 @@ impl Shell<'_> {
         };
         document(
             &title,
-            if matches!(self.place, PageKind::Other | PageKind::Invitations) { "still" } else { "live" },
+            if matches!(self.place, PageKind::Other | PageKind::Invitations | PageKind::Outdated) {
+                "still"
+            } else {
+                "live"
+            },
             &body,
         )
     }
@@ -85,6 +93,7 @@ impl Shell<'_> {
             nav aria-label="Pages" {
                 a href="/" aria-current=(current(PageKind::Fleet)) { "Fleet" } " "
                 a href="/hosts" aria-current=(current(PageKind::Hosts)) { "Servers" } " "
+                a href="/outdated" aria-current=(current(PageKind::Outdated)) { "Out of date" } " "
                 @if data.status.rollout.has_admission {
                     a href="/invitations" aria-current=(current(PageKind::Invitations)) { "Invitations" } " "
                 }

@@ -159,6 +159,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
     let host = samples::hosts().into_iter().find(|host| host.identity.as_str() == name);
     let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
+        rehearsal: None,
         instance: "prov1.example.net".to_owned(),
         host: name.to_owned(),
         now: Some(now),

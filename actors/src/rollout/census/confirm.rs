@@ -78,7 +78,9 @@ impl CensusTaker {
             self.believe_serving(state, host);
         }
         let phase = state.records.get(host).filter(|record| record.called_back).map(ServerRecord::phase);
+        let is_foreseen = phase.is_some() && state.records.get(host).is_some_and(ServerRecord::is_foreseen);
         if let CycleOutcome::Failed(error) = outcome
+            && !is_foreseen
             && (error.is_ours() || (phase.is_some() && matches!(error, CycleError::Token(_))))
         {
             state.records.pace.cycle_failed(host, error.message(), self.records.now_ms());
@@ -91,7 +93,8 @@ impl CensusTaker {
             Some(RecordPhase::Called | RecordPhase::Returned)
                 if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
             {
-                self.lose(state, host, RecordFailure::other("shut down by the helper after its return"));
+                self.settings.recorder.host_retired(host.as_str());
+                self.records.apply(state, host, RecordEvent::Retired);
             }
             Some(RecordPhase::Called | RecordPhase::Lost) if is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "the helper defers it".to_owned());
@@ -139,6 +142,13 @@ impl CensusTaker {
     /// and if the server was expected: by its record, or by the roster (`may_have_left`).
     pub fn announced(&self, host: &Identity, may_have_left: bool) {
         let state = &mut *self.records.lock();
+        // An event may be forged, so the server stays silent until it has answered.
+        let recorded = state.records.recorded_name(host).clone();
+        if state.census.silent.contains_key(&recorded) && state.renewal.resting.remove(&recorded).is_some() {
+            state.records.plan_again(&recorded);
+            self.records.schedule_changed.notify_one();
+        }
+
         if self.check_soon(state, host) {
             return;
         }
@@ -318,9 +328,7 @@ impl CensusTaker {
             (_, RecordPhase::Called) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
             (_, RecordPhase::Called) if is_serving && record.called_back => {
-                self.records.apply(state, &host, RecordEvent::Unchanged);
-                state.records.postpone(&host, self.records.now());
-                self.records.call_failed(state, &host, RenewalResult::Unreachable, "the call had no effect");
+                self.records.call_refused(state, &host, RenewalResult::Unreachable, "the call had no effect");
             }
             _ if is_serving => self.confirm(state, &host),
             (_, RecordPhase::Absent) => drop(state.records.awaited.remove(&host)),

@@ -76,6 +76,29 @@ impl CensusTaker {
 
     async fn take_census(&self, servers: &dyn RunningServers) -> Result<(), String> {
         let began = self.records.now_ms();
+        let missing = self.count_running(servers).await?;
+
+        let ping = async |(host, name): (Identity, Identity)| (host, servers.ping(&name).await);
+        let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
+        while let Some((host, result)) = pings.next().await {
+            let state = &mut *self.records.lock();
+            match result {
+                PingResult::Answered { .. } => self.found_running(state, &host, None, began),
+                PingResult::Silent if state.census.silent.contains_key(&host) => {
+                    self.found_absent(state, &host)
+                }
+                PingResult::Silent | PingResult::Unknown => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks all servers at once, and notes who answers. Returns the result of [`Self::note_silence`].
+    pub async fn count_running(
+        &self,
+        servers: &dyn RunningServers,
+    ) -> Result<Vec<(Identity, Identity)>, String> {
+        let began = self.records.now_ms();
         let found = servers.census().await.map_err(|error| chain(&error))?;
         let mut running = HashSet::new();
         if let Some(example) = found.twice.first() {
@@ -95,22 +118,9 @@ impl CensusTaker {
             let is_serving =
                 |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
             let is_expected = self.records.lock().records.all().values().any(is_serving);
-            return if is_expected { Err("none of them answers".to_owned()) } else { Ok(()) };
+            return if is_expected { Err("none of them answers".to_owned()) } else { Ok(Vec::new()) };
         }
-        let missing = self.note_silence(&running, began);
-        let ping = async |(host, name): (Identity, Identity)| (host, servers.ping(&name).await);
-        let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
-        while let Some((host, result)) = pings.next().await {
-            let state = &mut *self.records.lock();
-            match result {
-                PingResult::Answered { .. } => self.found_running(state, &host, None, began),
-                PingResult::Silent if state.census.silent.contains_key(&host) => {
-                    self.found_absent(state, &host)
-                }
-                PingResult::Silent | PingResult::Unknown => {}
-            }
-        }
-        Ok(())
+        Ok(self.note_silence(&running, began))
     }
 
     /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.
@@ -121,7 +131,12 @@ impl CensusTaker {
         credential: Option<ServerCredential>,
         asked: i64,
     ) {
-        state.census.silent.remove(host);
+        if state.census.silent.remove(host).is_some() {
+            state.renewal.resting.remove(host);
+            state.records.plan_again(host);
+            self.records.schedule_changed.notify_one();
+        }
+
         let known = state.records.get(host);
         if known.is_some_and(|known| known.phase().is_pending() || known.since > asked)
             || (known.is_none() && state.records.is_full())

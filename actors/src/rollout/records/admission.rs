@@ -19,7 +19,9 @@ impl RolloutState {
 
     /// A server because of which no other is called back, since the next one would most likely be pending too.
     pub fn stops_renewal(&self) -> Option<&Identity> {
-        let unheeded = self.pending_after_call().filter(|(_, record)| record.since >= self.orders.resumed);
+        let unheeded = self
+            .pending_after_call()
+            .filter(|(_, record)| record.since >= self.orders.resumed && !record.is_foreseen());
         unheeded.map(|(host, _)| host).min()
     }
 }

@@ -243,7 +243,18 @@ impl Records {
         let lacking: Vec<_> = lacking.map(|(host, _)| host.clone()).collect();
         state.records.unwritten.extend(lacking);
         state.bucket.is_read = true;
+        self.convert_requests(state);
         self.slots_changed.notify_one();
+    }
+
+    /// Waits a moment for the records of other instances after a start. The error completes "this instance is …".
+    pub async fn wait_until_read(&self) -> Result<(), String> {
+        let read = async {
+            while self.is_shared() && !self.lock().bucket.is_read {
+                sleep(GATHER).await;
+            }
+        };
+        timeout(3 * QUIET, read).await.map_err(|_| "still reading the shared records: try again".to_owned())
     }
 
     /// The servers that other instances have forgotten since the last call.

@@ -1,8 +1,9 @@
 //! What the records say about calls and about the operators' requests for them.
 
 use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
 
-use super::record::RecordPhase;
+use super::record::{CallRequest, RecordEvent, RecordPhase, ServerRecord};
 use super::store::REQUESTED;
 use super::{Records, RolloutState};
 use crate::discovery::SeenHost;
@@ -42,8 +43,55 @@ impl Records {
         reason: &str,
     ) {
         self.settings.recorder.renewal_ended(host.as_str(), result, reason);
-        self.drop_request(state, host);
         state.records.note(host, None, Some(reason));
+        if state.records.get(host).is_some() {
+            state.renewal.resting.insert(host.clone(), Instant::now() + self.census_interval());
+        }
+    }
+
+    /// Handles a server that has refused or ignored its call.
+    pub fn call_refused(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        result: RenewalResult,
+        reason: &str,
+    ) {
+        if state.records.phase(host) != Some(RecordPhase::Called) {
+            return;
+        }
+        self.apply(state, host, RecordEvent::Unchanged);
+        // A call that had no effect may have been lost on its way.
+        if result == RenewalResult::Refused {
+            self.apply(state, host, RecordEvent::Refused(reason.to_owned()));
+        }
+
+        state.records.postpone(host, self.now());
+        self.call_failed(state, host, result, reason);
+    }
+
+    /// Whether the server was called back although that was expected to fail.
+    pub fn is_failure_foreseen(&self, host: &Identity) -> bool {
+        self.lock().records.get(host).is_some_and(|record| record.called_back && record.is_foreseen())
+    }
+
+    pub fn request(&self, state: &mut RolloutState, host: &Identity, request: CallRequest) {
+        if state.records.get(host).is_none() {
+            state.records.set(host, Some(ServerRecord::sighted(self.now_ms())));
+        }
+        self.apply(state, host, RecordEvent::Requested(Some(request)));
+    }
+
+    /// Moves the requests that earlier releases kept beside the records into them. The records must have been read.
+    pub fn convert_requests(&self, state: &mut RolloutState) {
+        for (host, since) in self.by_host::<i64>(REQUESTED) {
+            let is_met =
+                |record: &ServerRecord| record.credential.issued > since || record.phase().is_pending();
+            if !state.records.get(&host).is_some_and(is_met) {
+                self.request(state, &host, CallRequest { at: since.saturating_mul(1000), is_forced: false });
+            }
+            self.settings.journal.delete(&format!("{REQUESTED}{host}"));
+        }
     }
 
     pub fn cancel_requests(&self) -> bool {
@@ -58,22 +106,16 @@ impl Records {
         }
     }
 
-    pub fn drop_requests(
+    fn drop_requests(
         &self,
         state: &mut RolloutState,
         select: impl Fn(&RolloutState, &Identity) -> bool,
     ) -> usize {
         let hosts: Vec<_> =
-            state.renewal.requested.keys().filter(|host| select(state, host)).cloned().collect();
+            state.records.requested.iter().filter(|host| select(state, host)).cloned().collect();
         for host in &hosts {
-            self.drop_request(state, host);
+            self.apply(state, host, RecordEvent::Requested(None));
         }
         hosts.len()
-    }
-
-    pub fn drop_request(&self, state: &mut RolloutState, host: &Identity) {
-        if state.renewal.requested.remove(host).is_some() {
-            self.settings.journal.delete(&format!("{REQUESTED}{host}"));
-        }
     }
 }

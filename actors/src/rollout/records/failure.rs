@@ -19,6 +19,8 @@ pub enum RecordFailureKind {
     NoReturn,
     /// It has returned after a call, and its machine is not admitted.
     Pending,
+    /// The rules or the helper have shut it down after a call.
+    Retired,
     #[serde(other)]
     Other,
 }
@@ -52,6 +54,13 @@ impl RecordFailure {
 
     pub fn pending(reason: &str) -> Self {
         Self { kind: RecordFailureKind::Pending, text: format!("{PENDING}{reason}") }
+    }
+
+    pub fn retired() -> Self {
+        Self {
+            kind: RecordFailureKind::Retired,
+            text: "retired: shut down by the rules or the helper".to_owned(),
+        }
     }
 
     pub fn other(text: impl Into<String>) -> Self {

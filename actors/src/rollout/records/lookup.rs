@@ -103,9 +103,19 @@ impl Records {
             && record.phase() == RecordPhase::Serving
     }
 
+    /// Whether its certificate has expired while it was absent. With an expired token, it would return by itself.
+    pub fn is_locked_out(&self, record: &ServerRecord, now: i64) -> bool {
+        let has_expired = record.credential.expires.is_some_and(|expires| expires <= now);
+        let has_certificate = self.settings.token_validity.is_none();
+        has_certificate && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
+    }
+
     pub fn record(&self, host: &Identity) -> Option<RecordView> {
         let (state, now) = (self.lock(), self.now());
         let (record, schedule) = (state.records.get(host)?, &state.records.schedule);
+        let outlook = record.is_configured().then(|| state.outlook_of(host, record, now)).flatten();
+        let would_fail =
+            outlook.as_ref().filter(|found| found.would_fail()).map(|found| found.detail.clone());
         let credential = record.credential.expires.map(|expires| {
             let renews = schedule.renews(host, &record.credential);
             // What will prevent the renewal when it is due.
@@ -114,7 +124,13 @@ impl Records {
                 Some(why) if record.phase().is_stranded() => {
                     Some(format!("it is not serving since it was configured or called back: {why}"))
                 }
-                failure => obstacle.map(|obstacle| obstacle.to_string()).or_else(|| failure.clone()),
+                retired if record.is_retired() => retired.clone(),
+                _ if self.is_locked_out(record, now) => {
+                    Some("its certificate expired while it was absent, so it cannot connect again".to_owned())
+                }
+                failure => would_fail
+                    .or_else(|| obstacle.map(|obstacle| obstacle.to_string()))
+                    .or_else(|| failure.clone()),
             };
             CredentialView {
                 issued: record.credential.issued,
@@ -125,6 +141,7 @@ impl Records {
             }
         });
         let note = match (record.phase(), record.failure_kind) {
+            (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("it has not answered for long"),
             (RecordPhase::Called, _) if record.called_back => Some("called back into provisioning mode"),
             (RecordPhase::Called, _) => Some("updating itself; it will return with the new version"),

@@ -6,6 +6,7 @@
 mod admission;
 pub(super) mod bucket;
 mod calls;
+mod credential;
 pub(super) mod failure;
 mod lookup;
 pub(super) mod record;
@@ -142,7 +143,11 @@ impl Records {
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
         let old = state.records.set(host, record);
-        state.census.silent.remove(host);
+        let since = |record: &ServerRecord| (record.phase, record.since);
+        if old.as_ref().map(since) != state.records.get(host).map(since) {
+            state.census.silent.remove(host);
+        }
+        state.renewal.resting.remove(host);
         state.census.doubted.remove(host);
         if old.as_ref().zip(state.records.get(host)).is_some_and(|(old, new)| new.confirms(old)) {
             self.tell_fleet(SeenHost::Confirmed(host.clone()));
@@ -180,7 +185,7 @@ impl Records {
 
     pub fn forget(&self, host: &Identity) -> bool {
         let state = &mut *self.lock();
-        self.drop_request(state, host);
+        state.records.rehearsals.recent.remove(host);
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);
         is_known

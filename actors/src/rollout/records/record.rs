@@ -1,14 +1,15 @@
 //! The record of a server, and the only function that changes it: [`ServerRecord::after`]. ARCHITECTURE.md draws its phases.
 
-use aws_lc_rs::digest::{SHA256, digest};
-use quartermaster_proto::choria::token::{ProvisioningClaims, StandardClaims, parse_server};
-use quartermaster_proto::choria::{Identity, certificate};
-use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
+pub use super::credential::{ServerCredential, token_digest};
 use super::failure::{RecordFailure, RecordFailureKind};
 use crate::model::HostState;
-use crate::rollout::Percent;
+use crate::snapshot::SealedSnapshot;
+
+/// How long `--force` holds, in seconds. Whoever gave it knew the site as it was then.
+const FORCED_FOR: i64 = 86_400;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -54,59 +55,6 @@ impl RecordPhase {
     }
 }
 
-/// What is known of a server's token or certificate. Contains no secret. Times are Unix seconds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServerCredential {
-    pub issued: i64,
-    pub expires: Option<i64>,
-    /// Expiry of the server's provisioning.jwt: `i64::MAX` for never, `None` if unknown.
-    pub provisioning_expires: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ca_expires: Option<i64>,
-    /// It resulted from a renewal, but expires no later than the one before, and not because of the CA.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub not_extended: bool,
-}
-
-impl ServerCredential {
-    /// Describes what a server is about to get.
-    pub fn new(reply: &HelperReply, token: Option<&str>, provisioning: Option<&ProvisioningClaims>) -> Self {
-        let token = token.and_then(|token| token_expiry(&parse_server(token).ok()?.standard));
-        let mut chain = certificate::expiry_dates(&reply.certificate);
-        let certificate = chain.next();
-        // A bundle may still contain the old CA next to the new one.
-        let ca = certificate.and_then(|_| chain.chain(certificate::expiry_dates(&reply.ca).max()).min());
-        Self {
-            expires: [token, certificate, ca].into_iter().flatten().min(),
-            provisioning_expires: provisioning
-                .map(|claims| token_expiry(&claims.standard).unwrap_or(i64::MAX)),
-            ca_expires: ca,
-            ..Self::default()
-        }
-    }
-
-    /// Describes the token of a running server.
-    pub fn discovered(claims: &StandardClaims) -> Option<Self> {
-        Some(Self { issued: claims.iat?, expires: token_expiry(claims), ..Self::default() })
-    }
-
-    /// The time at which this share of its life is over.
-    pub fn at(&self, share: Percent) -> Option<i64> {
-        let life = self.expires?.saturating_sub(self.issued).max(0);
-        Some(self.issued.saturating_add(life.saturating_mul(share.0.into()) / 100))
-    }
-}
-
-/// A token is also refused once the token of its signer has expired.
-fn token_expiry(claims: &StandardClaims) -> Option<i64> {
-    claims.exp.into_iter().chain(claims.issexp).min()
-}
-
-pub fn token_digest(token: &str) -> String {
-    hex::encode(digest(&SHA256, token.as_bytes()))
-}
-
 /// The permission to configure a new machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagingSlot {
@@ -130,6 +78,28 @@ pub struct ServerChange {
     pub is_probe: bool,
     /// Its revision was proven when it began.
     pub is_proven: bool,
+    /// It was called although it was not expected to serve again, so its failure says nothing about other servers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_foreseen: bool,
+    /// The request that it has met.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<i64>,
+}
+
+/// An operator wants the server called back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CallRequest {
+    /// Unix milliseconds. It is the same for all servers of one command.
+    pub at: i64,
+    pub is_forced: bool,
+}
+
+impl CallRequest {
+    /// Whether the call is made even if it would fail. `now` is in Unix seconds.
+    pub const fn forces(self, now: i64) -> bool {
+        self.is_forced && now < self.at / 1000 + FORCED_FOR
+    }
 }
 
 /// What a cycle is about to give to its server.
@@ -141,11 +111,12 @@ pub struct PlannedChange {
     pub token: Option<String>,
     /// The `identity` in its new configuration.
     pub serves_as: Option<Identity>,
+    pub snapshot: Option<SealedSnapshot>,
 }
 
 impl PlannedChange {
     pub fn new(revision: String, credential: ServerCredential, token: Option<&str>) -> Self {
-        Self { revision, credential, token: token.map(token_digest), serves_as: None }
+        Self { revision, credential, token: token.map(token_digest), ..Self::default() }
     }
 }
 
@@ -187,6 +158,15 @@ pub struct ServerRecord {
     pub failure: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_kind: Option<RecordFailureKind>,
+    /// What it reported in its last cycle, and what it was sent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<SealedSnapshot>,
+    /// It stays until the server is configured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<CallRequest>,
+    /// Why its last call had no effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
     /// While it is `configuring` or `called`: the record to go back to if nothing is changed.
     #[serde(skip)]
     before: Option<Box<Self>>,
@@ -217,6 +197,14 @@ pub enum RecordEvent {
     Silent,
     /// The same, but only since its credentials have expired.
     Expired,
+    /// It was shut down after its call.
+    Retired,
+    /// An operator has asked for a call, or has cancelled that.
+    Requested(Option<CallRequest>),
+    /// Its call had no effect, for this reason.
+    Refused(String),
+    /// Its snapshot is encrypted with another key.
+    Rekeyed(SealedSnapshot),
 }
 
 impl ServerRecord {
@@ -228,6 +216,20 @@ impl ServerRecord {
     pub fn is_stranded(&self, now: i64) -> bool {
         let has_expired = self.credential.expires.is_some_and(|expires| expires <= now);
         self.phase().is_stranded() || (has_expired && self.phase() != RecordPhase::Absent)
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.failure_kind == Some(RecordFailureKind::Retired)
+    }
+
+    /// Whether it has what we last sent it, as far as we know. It may be switched off.
+    pub fn is_configured(&self) -> bool {
+        use RecordPhase::{Absent, Restarting, Serving, Unverified};
+        matches!(self.phase(), Restarting | Serving | Unverified | Absent) && !self.is_retired()
+    }
+
+    pub fn is_foreseen(&self) -> bool {
+        self.change.as_ref().is_some_and(|change| change.is_foreseen)
     }
 
     /// Whether a cycle of this process is configuring it.
@@ -261,49 +263,11 @@ impl ServerRecord {
             before: None,
             ..self.clone()
         };
-        let before = || {
-            Some(Box::new(
-                self.before
-                    .as_deref()
-                    .filter(|_| self.phase() == RecordPhase::Configuring)
-                    .unwrap_or(self)
-                    .clone(),
-            ))
-        };
+
         let (phase, record) = match event {
-            RecordEvent::Calling(change) => {
-                let first =
-                    self.change.clone().filter(|first| !first.is_renewal && !self.phase().is_stranded());
-                let admitted = first.map(|first| (first, self.since)).or_else(|| self.admitted.clone());
-                let (version, change) = (version.max(now), Some(change));
-                (
-                    RecordPhase::Called,
-                    Self {
-                        version,
-                        change,
-                        admitted,
-                        called_back: true,
-                        seen: now,
-                        before: before(),
-                        ..same
-                    },
-                )
-            }
-            RecordEvent::Configuring(
-                change,
-                PlannedChange { mut credential, token, serves_as, .. },
-                slot,
-            ) => {
-                let before = before();
-                let old =
-                    before.as_ref().filter(|old| old.called_back).and_then(|old| old.credential.expires);
-                credential.issued = now / 1000;
-                credential.not_extended =
-                    old.is_some() && credential.expires <= old && credential.expires != credential.ca_expires;
-                let (version, change) = (version.max(now), Some(change));
-                let record =
-                    Self { version, change, credential, token, serves_as, slot, seen: now, before, ..same };
-                (RecordPhase::Configuring, Self { called_back: false, ..record })
+            RecordEvent::Calling(change) => (RecordPhase::Called, self.called(change, same, now)),
+            RecordEvent::Configuring(change, planned, slot) => {
+                (RecordPhase::Configuring, self.configuring(change, planned, Self { slot, ..same }, now))
             }
             RecordEvent::Unchanged => match self.before.as_deref() {
                 Some(before) if before.phase.is_none() => return None,
@@ -313,9 +277,12 @@ impl ServerRecord {
                 None => (RecordPhase::Serving, Self { called_back: false, change: None, ..same }),
             },
             RecordEvent::Updating => {
-                let Self { credential, called_back, .. } =
+                let Self { credential, called_back, snapshot, request, .. } =
                     self.before.as_deref().cloned().unwrap_or_default();
-                (RecordPhase::Called, Self { credential, called_back, slot: self.slot, token: None, ..same })
+                (
+                    RecordPhase::Called,
+                    Self { credential, called_back, snapshot, request, slot: self.slot, token: None, ..same },
+                )
             }
             RecordEvent::Configured => (RecordPhase::Restarting, Self { slot: self.slot, ..same }),
             RecordEvent::Unseen => {
@@ -329,7 +296,11 @@ impl ServerRecord {
             }
             RecordEvent::Discovered(credential) => {
                 let version = version.max(credential.issued.saturating_mul(1000));
-                (RecordPhase::Serving, Self { version, since: now, seen: now, credential, ..Self::default() })
+                let request = self.request.filter(|request| credential.issued <= request.at / 1000);
+                (
+                    RecordPhase::Serving,
+                    Self { version, since: now, seen: now, credential, request, ..Self::default() },
+                )
             }
             RecordEvent::Lost(why) => (RecordPhase::Lost, same.failed(why)),
             RecordEvent::Silent => (RecordPhase::Absent, same),
@@ -337,8 +308,71 @@ impl ServerRecord {
                 let failure = RecordFailure::other("no answer since its credentials expired");
                 (RecordPhase::Lost, Self { change: None, ..same }.failed(failure))
             }
+            RecordEvent::Retired => {
+                let change = self.change.clone().map(|change| self.meeting_request(change));
+                let record = Self { change, called_back: false, snapshot: None, request: None, ..same };
+                (RecordPhase::Absent, record.failed(RecordFailure::retired()))
+            }
+            RecordEvent::Requested(request) => {
+                (self.phase(), Self { version: version.max(now), request, ..self.clone() })
+            }
+            RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
+            RecordEvent::Rekeyed(new) => {
+                (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
+            }
         };
         Some(Self { phase: Some(phase), lost: phase == RecordPhase::Lost, ..record })
+    }
+
+    /// The record to go back to if a change that begins now has no effect.
+    fn fallback(&self) -> Box<Self> {
+        match &self.before {
+            Some(before) if self.phase() == RecordPhase::Configuring => before.clone(),
+            _ => Box::new(self.clone()),
+        }
+    }
+
+    fn called(&self, change: ServerChange, next: Self, now: i64) -> Self {
+        let first = self.change.clone().filter(|first| !first.is_renewal && !self.phase().is_stranded());
+        Self {
+            version: next.version.max(now),
+            change: Some(change),
+            admitted: first.map(|first| (first, self.since)).or_else(|| self.admitted.clone()),
+            called_back: true,
+            seen: now,
+            before: Some(self.fallback()),
+            ..next
+        }
+    }
+
+    fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: i64) -> Self {
+        let PlannedChange { mut credential, token, serves_as, snapshot, .. } = planned;
+        let before = self.fallback();
+
+        let old = before.credential.expires;
+        let ends_no_later = before.called_back && old.is_some() && credential.expires <= old;
+        credential.issued = now / 1000;
+        credential.not_extended = ends_no_later && credential.expires != credential.ca_expires;
+
+        Self {
+            version: next.version.max(now),
+            change: Some(self.meeting_request(change)),
+            credential,
+            token,
+            serves_as,
+            snapshot,
+            called_back: false,
+            request: None,
+            refusal: None,
+            seen: now,
+            before: Some(before),
+            ..next
+        }
+    }
+
+    fn meeting_request(&self, change: ServerChange) -> ServerChange {
+        let earlier = self.change.as_ref().and_then(|change| change.request);
+        ServerChange { request: self.request.map(|request| request.at).or(earlier), ..change }
     }
 
     fn failed(self, failure: RecordFailure) -> Self {

@@ -15,6 +15,7 @@ pub enum ChangeOutcome {
     Pending,
     Confirmed,
     Lost(String),
+    Retired,
 }
 
 #[derive(Debug, Clone)]
@@ -27,7 +28,12 @@ pub struct ChangeResult {
 
 impl ChangeResult {
     pub fn of(record: &ServerRecord) -> Option<Self> {
+        if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
+            return None;
+        }
+
         let outcome = match record.phase() {
+            _ if record.is_retired() => ChangeOutcome::Retired,
             RecordPhase::Called | RecordPhase::Configuring | RecordPhase::Restarting => {
                 ChangeOutcome::Pending
             }

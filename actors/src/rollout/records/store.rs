@@ -56,13 +56,15 @@ impl Records {
         state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
         state.staging.inherited_pause =
             journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
-        state.renewal.requested = self.by_host(REQUESTED).collect();
         for (host, record) in self.by_host::<ServerRecord>(RECORD) {
             let record = record.upgraded(i64::MAX, self.settled_phase());
             state.census.has_seen_restart |=
                 record.phase() == RecordPhase::Serving && record.change.is_some();
             state.records.set(&host, Some(record));
             state.records.unwritten.extend(self.settings.shared.is_some().then_some(host));
+        }
+        if !self.is_shared() {
+            self.convert_requests(state);
         }
     }
 
@@ -87,7 +89,7 @@ impl Records {
         self.store(state, host, old.as_ref());
     }
 
-    fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
+    pub fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
         let values = self.settings.journal.values(prefix).into_iter();
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }

@@ -7,9 +7,11 @@ use tokio::time::Instant;
 
 use super::record::{RecordPhase, ServerRecord};
 use super::results::{ChangeOutcome, ChangeResult};
+use crate::rollout::outlook::Rehearsals;
 use crate::rollout::renewal::pace::RenewalPace;
 use crate::rollout::renewal::schedule::RenewalSchedule;
 use crate::rollout::staging::brake::Brakes;
+use crate::snapshot::SealedSnapshot;
 
 const MAX_SERVERS: usize = 500_000;
 
@@ -36,6 +38,11 @@ pub struct RecordTable {
     pub brakes: Brakes,
     pub pace: RenewalPace,
     pub schedule: RenewalSchedule,
+    pub rehearsals: Rehearsals,
+    /// Servers that an operator wants called back, and that have not been called yet.
+    pub requested: BTreeSet<Identity>,
+    /// The size of all snapshots.
+    pub snapshot_bytes: usize,
     /// Servers whose record has changed here and is not in the bucket yet.
     pub unwritten: BTreeSet<Identity>,
     /// Counts the changes, so that readers know when to count again.
@@ -121,6 +128,7 @@ impl RecordTable {
     /// Replaces or removes a server's record, and returns the previous one.
     pub fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
         self.generation += 1;
+        self.index_calls(host, new.as_ref());
         let old = self.servers.remove(host);
         if let Some(name) = old.as_ref().and_then(|old| old.serves_as.as_ref()) {
             self.renamed.remove(name);
@@ -149,7 +157,7 @@ impl RecordTable {
         if let Some(name) = &new.serves_as {
             // A census may have found it before this record arrived.
             if self.get(name).is_some_and(|sighted| sighted.version == 0) {
-                self.servers.remove(name);
+                self.discard(name);
             }
             self.renamed.insert(name.clone(), host.clone());
         }
@@ -163,9 +171,31 @@ impl RecordTable {
         old
     }
 
+    /// Updates requests and rehearsals for a record that is about to be replaced.
+    fn index_calls(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        let old = self.servers.get(host);
+        let size = |record: Option<&ServerRecord>| {
+            record.and_then(|record| record.snapshot.as_ref()).map_or(0, SealedSnapshot::size)
+        };
+        self.snapshot_bytes = self.snapshot_bytes + size(new) - size(old);
+
+        match (old, new) {
+            (_, None) => self.rehearsals.remove(host),
+            (Some(old), Some(new)) if old.snapshot == new.snapshot => {}
+            (_, Some(_)) => self.rehearsals.reset(host),
+        }
+
+        if new.is_some_and(|new| new.request.is_some() && !new.called_back) {
+            self.requested.insert(host.clone());
+        } else {
+            self.requested.remove(host);
+        }
+    }
+
     /// Removes a record that says nothing worth keeping. Its result still counts.
     pub fn discard(&mut self, host: &Identity) {
         self.generation += 1;
+        self.index_calls(host, None);
         if let Some(name) = self.servers.remove(host).and_then(|old| old.serves_as) {
             self.renamed.remove(&name);
         }

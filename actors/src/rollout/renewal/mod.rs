@@ -1,11 +1,13 @@
 //! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
+//!
+//! `schedule.rs` and `requests.rs` say who is wanted, `choice.rs` who of them is next, and `pace.rs` how many may be away.
 
+mod choice;
 pub(super) mod pace;
 pub(super) mod requests;
 pub(super) mod schedule;
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,30 +16,34 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::pace::Urgency;
+use super::RolloutSettings;
+use super::census::CensusTaker;
+use super::outlook::Outlook;
+use super::records::Records;
+use super::records::record::{RecordEvent, ServerChange};
+use super::servers::{PingResult, RunningServers};
+use super::staging::Staging;
 use crate::discovery::SeenHost;
 use crate::model::{OwnCredential, RenewalResult};
-use crate::rollout::RolloutSettings;
-use crate::rollout::census::CensusTaker;
-use crate::rollout::records::Records;
-use crate::rollout::records::RolloutState;
-use crate::rollout::records::record::{RecordEvent, ServerChange};
-use crate::rollout::servers::{PingResult, RunningServers};
-use crate::rollout::staging::Staging;
 
-/// How long requests wait for this instance to become responsible again. They must not surprise anybody months later.
-const KEEP_REQUESTS: Duration = Duration::from_mins(10);
 /// Candidates that have waited this long are chosen and checked again.
 const RECHECK_AFTER: Duration = Duration::from_secs(20);
-/// So many servers are checked together at least, so that those that are switched off don't delay the others.
-const MIN_CANDIDATES: usize = 64;
+/// If this many candidates have fallen silent together, a census finds the others that have, but at most this often.
+const MANY_SILENT: usize = 16;
+const CENSUS_EVERY: Duration = Duration::from_secs(30);
+/// The shortest and the longest time between two pings of a silent server.
+const MIN_REST: Duration = Duration::from_secs(5);
+const MAX_REST: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct RenewalState {
-    /// Servers that an operator wants called back, and since when, in Unix seconds.
-    pub requested: BTreeMap<Identity, i64>,
-    /// One of them has returned although its provisioning.jwt was unknown.
+    /// Servers that were silent or have refused their call, and when to try again.
+    pub resting: HashMap<Identity, Instant>,
+    /// A server has returned although little was known of it.
     pub has_unknown_returned: bool,
+    /// When silent candidates last caused a census.
+    counted_at: Option<Instant>,
     /// Why no token can be issued.
     pub signer_error: Option<String>,
     pub logins: Vec<OwnCredential>,
@@ -48,6 +54,15 @@ pub struct Renewal {
     pub records: Arc<Records>,
     pub staging: Arc<Staging>,
     pub census: Arc<CensusTaker>,
+    pub outlook: Arc<Outlook>,
+}
+
+enum CallAttempt {
+    /// It counts against the rate.
+    Made,
+    Skipped,
+    /// The server was switched off since its check, as the other candidates may have been.
+    Silent,
 }
 
 impl Renewal {
@@ -55,47 +70,51 @@ impl Renewal {
         let Some(servers) = &self.settings.servers else { return };
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
         let gap = Duration::from_mins(1) / self.settings.renewal.rate.max(1);
-        let (mut next_call, mut responsible_at) = (Instant::now() + gap, Instant::now());
-        let (mut chosen_at, mut checked_at) = (Instant::now(), None::<Instant>);
+        let mut next_call = Instant::now() + gap;
+        let mut chosen_at = Instant::now();
+        let mut checked_at = None::<Instant>;
         let mut candidates = VecDeque::new();
+
         loop {
             sleep_until(next_call).await;
-            if self.records.is_responsible() {
-                responsible_at = Instant::now();
-            } else if responsible_at.elapsed() > KEEP_REQUESTS && self.records.cancel_requests() {
-                tracing::warn!(
-                    "`reprovision` was cancelled, because another instance calls servers back now: repeat it"
-                );
-            }
-            if !self.may_call() || servers.problem().is_some() || self.read_signer().await.is_err() {
+
+            // Rehearsals notice a broken signer too, and still let a server's last call through.
+            let lacks_signer = self.read_signer().await.is_err() && self.outlook.rehearser.is_none();
+            if !self.may_call() || servers.problem().is_some() || lacks_signer {
                 self.records.lock().records.pace.be_careful(self.records.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
             }
+
             checked_at.take_if(|at| candidates.is_empty() || at.elapsed() > RECHECK_AFTER);
             let is_stale = checked_at.is_none();
             if is_stale && (candidates.is_empty() || chosen_at.elapsed() > RECHECK_AFTER) {
                 self.choose_candidates(&mut candidates);
                 chosen_at = Instant::now();
             }
-            let Some(first) = candidates.front() else {
+
+            if candidates.is_empty() {
                 let _ = timeout(self.idle_time(), self.records.schedule_changed.notified()).await;
                 continue;
-            };
-            if !self.is_permitted(first, candidates.len()) {
+            }
+            let Some(position) = self.next_permitted(&candidates) else {
                 let _ = timeout(POLL, self.records.schedule_changed.notified()).await;
-            } else if is_stale {
-                let checks =
-                    join_all(candidates.drain(..).map(|host| self.check_candidate(servers, host))).await;
-                (candidates, checked_at) = (checks.into_iter().flatten().collect(), Some(Instant::now()));
+                continue;
+            };
+
+            if is_stale {
+                candidates = self.check_candidates(servers, candidates.into()).await;
+                checked_at = Some(Instant::now());
                 if candidates.is_empty() {
-                    next_call = Instant::now() + gap;
+                    next_call = Instant::now() + gap.min(POLL);
                 }
-            } else if let Some(host) = candidates.pop_front()
-                && self.call_back(servers, host).await
-            {
-                next_call = Instant::now() + gap;
+            } else if let Some(host) = candidates.remove(position) {
+                match self.call_back(servers, host).await {
+                    CallAttempt::Made => next_call = Instant::now() + gap,
+                    CallAttempt::Silent => checked_at = None,
+                    CallAttempt::Skipped => {}
+                }
             }
         }
     }
@@ -122,77 +141,38 @@ impl Renewal {
     }
 
     fn idle_time(&self) -> Duration {
-        let state = self.records.lock();
+        let records = &self.records.lock().records;
         let until_due =
-            state.records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.records.now()));
-        Duration::from_secs(
-            until_due.clamp(1, if state.renewal.requested.is_empty() { 300 } else { 1 }).unsigned_abs(),
-        )
+            records.schedule.next_due().map_or(i64::MAX, |at| at.saturating_sub(self.records.now()));
+        let longest = if records.requested.is_empty() { 300 } else { 1 };
+        Duration::from_secs(until_due.clamp(1, longest).unsigned_abs())
     }
 
-    /// Adds servers that are due or requested, and sorts them by expiry.
-    fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
-        let size = (self.settings.renewal.rate.div_ceil(6) as usize).max(MIN_CANDIDATES);
-        let (state, now) = (&mut *self.records.lock(), self.records.now());
-        // These were provisioned since the request.
-        self.records.drop_requests(state, |state, host| {
-            state.records.get(host).map(|known| &known.credential.issued) > state.renewal.requested.get(host)
-        });
-        let mut all: Vec<_> =
-            candidates.drain(..).filter(|host| self.urgency(state, host).is_some()).collect();
-        let room = size.saturating_sub(all.len());
-        all.extend(std::iter::from_fn(|| state.records.take_due(now)).take(room));
-        let expiry = |host: &Identity| {
-            (state.records.get(host).and_then(|known| known.credential.expires), host.clone())
-        };
-        let mut requested: Vec<_> =
-            state.renewal.requested.keys().filter(|host| self.urgency(state, host).is_some()).collect();
-        requested.sort_by_cached_key(|host| expiry(host));
-        all.extend(requested.into_iter().take(room).cloned());
-        // Those without a known expiry go last.
-        all.sort_by_cached_key(|host| (expiry(host).0.is_none(), expiry(host)));
-        all.dedup();
-        *candidates = all.into();
+    fn is_wanted(&self, host: &Identity) -> bool {
+        self.records.lock().urgency(host, self.records.now()).is_some()
     }
 
-    /// Why the server is to be called back; `None` if it no longer is, or can't be.
-    fn urgency(&self, state: &RolloutState, host: &Identity) -> Option<Urgency> {
-        let credential = state.records.get(host).map(|record| record.credential).unwrap_or_default();
-        let (schedule, now) = (&state.records.schedule, self.records.now());
-        let is_requested = state.renewal.requested.contains_key(host);
-        let is_due = || schedule.renews(host, &credential).is_some_and(|at| at <= now);
-        ((is_requested || is_due()) && state.obstacle(host, is_requested, now).is_none())
-            .then(|| schedule.urgency(&credential, is_requested, now))
-    }
+    /// Returns the candidates that are running and have passed a rehearsal.
+    async fn check_candidates(
+        self: &Arc<Self>,
+        servers: &Arc<dyn RunningServers>,
+        hosts: Vec<Identity>,
+    ) -> VecDeque<Identity> {
+        let count_silent = || self.records.lock().census.silent.len();
+        let silent_before = count_silent();
+        let checks = join_all(hosts.into_iter().map(|host| self.check_candidate(servers, host))).await;
 
-    /// Whether the brakes permit this call. A server that is no longer to be called needs no permission.
-    fn is_permitted(&self, host: &Identity, candidates: usize) -> bool {
-        let digest = self.records.digest();
-        let state = &mut *self.records.lock();
-        self.staging.advance(state);
-        let is_suspect =
-            self.staging.applied_brake(state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
-        let revision = state.records.brakes.latest(&digest);
-        let needed = state
-            .records
-            .pace
-            .seconds_for(candidates + state.records.schedule.backlog(), &self.settings.staging);
-        let expires = state.records.get(host).and_then(|record| record.credential.expires);
-        let is_behind =
-            expires.is_some_and(|expires| expires.saturating_sub(self.records.now()) / 2 < needed);
-        let permits = |urgency: Urgency| {
-            let urgency = if is_behind { urgency.max(Urgency::Hurried) } else { urgency };
-            state.records.pace.permits(
-                urgency,
-                &revision,
-                is_suspect,
-                self.records.now_ms(),
-                &self.settings.staging,
-            )
-        };
-        self.urgency(state, host).is_none_or(|urgency| {
-            permits(urgency) && !state.waits_for_first(host) && state.stops_renewal().is_none()
-        })
+        let may_count = self.records.lock().renewal.counted_at.is_none_or(|at| at.elapsed() >= CENSUS_EVERY);
+        if may_count && count_silent() >= silent_before + MANY_SILENT {
+            let counted = self.census.count_running(servers.as_ref()).await;
+            let state = &mut *self.records.lock();
+            state.census.error = counted.err();
+            state.renewal.counted_at = Some(Instant::now());
+        }
+
+        let running: Vec<_> = checks.into_iter().flatten().collect();
+        self.outlook.rehearse(&running).await;
+        running.into_iter().filter(|host| self.is_wanted(host)).collect()
     }
 
     /// Returns the server if it is running, and no other machine with its name waits in provisioning mode.
@@ -203,7 +183,12 @@ impl Renewal {
     ) -> Option<Identity> {
         let running = self.records.lock().records.running_name(&host);
         match tokio::join!(servers.ping(&running), servers.ping_waiting(&host)) {
-            (PingResult::Answered { .. }, PingResult::Silent) => return Some(host),
+            (PingResult::Answered { .. }, PingResult::Silent) => {
+                let state = &mut *self.records.lock();
+                state.census.silent.remove(&host);
+                state.renewal.resting.remove(&host);
+                return Some(host);
+            }
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
                 let renewal = Arc::clone(self);
                 tokio::spawn(async move {
@@ -224,58 +209,41 @@ impl Renewal {
 
     /// A server that is switched off must not count as lost.
     fn found_silent(&self, host: &Identity) {
+        let now = self.records.now_ms();
         let state = &mut *self.records.lock();
-        if state.records.get(host).is_some() {
-            state.census.silent.entry(host.clone()).or_insert_with(|| self.records.now_ms());
+        if state.records.get(host).is_none() {
+            return;
         }
         self.records.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
+
+        let since = *state.census.silent.entry(host.clone()).or_insert(now);
+        let silence = Duration::from_millis(now.abs_diff(since));
+        state.renewal.resting.insert(host.clone(), Instant::now() + (silence / 4).clamp(MIN_REST, MAX_REST));
     }
 
-    /// Records the call and sends it. Returns false if it must not be sent.
-    async fn call_back(self: &Arc<Self>, servers: &Arc<dyn RunningServers>, host: Identity) -> bool {
-        let (running, digest) = (self.records.lock().records.running_name(&host), self.records.digest());
-        // A duplicate that has started since the check answers about as quickly as the original.
-        let original = async {
-            let began = Instant::now();
-            let answer = servers.ping(&running).await;
-            sleep(began.elapsed().min(POLL / 10)).await;
-            answer
-        };
-        let duplicate = async {
-            if !matches!(servers.ping_waiting(&host).await, PingResult::Answered { .. }) {
-                std::future::pending::<()>().await;
-            }
-        };
-        let answer = tokio::select! {
-            biased;
-            () = duplicate => PingResult::Unknown,
-            answer = original => answer,
-        };
-        let route = match answer {
+    /// Rehearses the call, records it and sends it.
+    async fn call_back(self: &Arc<Self>, servers: &Arc<dyn RunningServers>, host: Identity) -> CallAttempt {
+        // The table may have changed while the server waited for its turn.
+        self.outlook.rehearse(std::slice::from_ref(&host)).await;
+        if !self.is_wanted(&host) {
+            return CallAttempt::Skipped;
+        }
+
+        let running = self.records.lock().records.running_name(&host);
+        let route = match ping_original(servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, .. } => route,
             PingResult::Silent => {
                 self.found_silent(&host);
-                return false;
+                return CallAttempt::Silent;
             }
             PingResult::Unknown => {
                 self.records.lock().records.plan_again(&host);
-                return false;
+                return CallAttempt::Skipped;
             }
         };
-        {
-            let state = &mut *self.records.lock();
-            if self.urgency(state, &host).is_none() {
-                return false;
-            }
-            let (revision, by) = (state.records.brakes.latest(&digest), self.settings.identity.clone());
-            let change = ServerChange {
-                started: self.records.now_ms(),
-                revision,
-                by,
-                is_renewal: true,
-                ..ServerChange::default()
-            };
-            self.records.apply(state, &host, RecordEvent::Calling(change));
+
+        if !self.record_call(&host) {
+            return CallAttempt::Skipped;
         }
         self.settings.journal.flushed().await;
         let stored =
@@ -285,21 +253,62 @@ impl Renewal {
         }
         if stored.is_err() || !self.settings.control.state().admits() {
             self.records.apply(&mut self.records.lock(), &host, RecordEvent::Unchanged);
-            return true;
+            return CallAttempt::Made;
         }
-        self.records.drop_request(&mut self.records.lock(), &host);
+
         self.settings.recorder.calling_back(host.as_str());
         self.settings.control.finish_called(true);
-        let (renewal, servers) = (Arc::clone(self), Arc::clone(servers));
+        let records = Arc::clone(&self.records);
+        let servers = Arc::clone(servers);
         tokio::spawn(async move {
-            let Err(reason) = servers.reprovision(&running, route).await else {
-                return renewal.records.tell_fleet(SeenHost::CalledBack(host));
-            };
-            let state = &mut *renewal.records.lock();
-            renewal.records.apply(state, &host, RecordEvent::Unchanged);
-            state.records.postpone(&host, renewal.records.now());
-            renewal.records.call_failed(state, &host, RenewalResult::Refused, &reason);
+            match servers.reprovision(&running, route).await {
+                Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
+                Err(why) => records.call_refused(&mut records.lock(), &host, RenewalResult::Refused, &why),
+            }
         });
+        CallAttempt::Made
+    }
+
+    /// Returns false if the server is no longer to be called.
+    fn record_call(&self, host: &Identity) -> bool {
+        let digest = self.records.digest();
+        let state = &mut *self.records.lock();
+        let Some(urgency) = state.urgency(host, self.records.now()) else { return false };
+        if urgency == Urgency::LastCall {
+            self.settings.recorder.last_call(host.as_str());
+        }
+
+        let change = ServerChange {
+            started: self.records.now_ms(),
+            revision: state.records.brakes.latest(&digest),
+            by: self.settings.identity.clone(),
+            is_renewal: true,
+            is_foreseen: state.is_foreseen(host, urgency),
+            ..ServerChange::default()
+        };
+        self.records.apply(state, host, RecordEvent::Calling(change));
         true
+    }
+}
+
+/// Pings a running server. The result is unknown if a duplicate has started since its check.
+async fn ping_original(servers: &dyn RunningServers, host: &Identity, running: &Identity) -> PingResult {
+    // A duplicate answers about as quickly as the original.
+    let original = async {
+        let began = Instant::now();
+        let answer = servers.ping(running).await;
+        sleep(began.elapsed().min(POLL / 10)).await;
+        answer
+    };
+    let duplicate = async {
+        if !matches!(servers.ping_waiting(host).await, PingResult::Answered { .. }) {
+            std::future::pending::<()>().await;
+        }
+    };
+
+    tokio::select! {
+        biased;
+        () = duplicate => PingResult::Unknown,
+        answer = original => answer,
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use quartermaster_proto::choria::Identity;
 
-use crate::rollout::records::results::{ChangeResult, ChangeResults};
+use crate::rollout::records::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::rollout::{StagingSettings, millis};
 
 /// Maximum number of servers of which it is remembered that their cycles fail.
@@ -19,6 +19,8 @@ pub enum Urgency {
     Hurried,
     /// It is about to expire, so a call can't make things much worse.
     Expiring,
+    /// Its cycle would fail, but waiting in provisioning mode is better than being locked out.
+    LastCall,
 }
 
 /// Why renewal is held back.
@@ -33,6 +35,11 @@ pub enum RenewalHold {
          Correct the helper or the configuration, or run `quartermaster resume --why REASON`"
     )]
     Stopped(usize, Identity),
+    #[error(
+        "renewal only calls servers that are about to expire, because the last {0} were shut down after their call, such as {1}. \
+         If that is intended, run `quartermaster resume --why REASON`"
+    )]
+    Retiring(usize, Identity),
 }
 
 #[derive(Debug, Default)]
@@ -128,8 +135,20 @@ impl RenewalPace {
         match (latest, self.recent_failure(now, settings)) {
             (Some(host), _) if lost >= settings.canary => Some(RenewalHold::Stopped(lost, host)),
             (_, Some(why)) => Some(RenewalHold::Failing(why.clone())),
-            (host, None) => host.map(RenewalHold::Probing),
+            (host, None) => self.retiring(revision, settings).or_else(|| host.map(RenewalHold::Probing)),
         }
+    }
+
+    /// A mistake in the rules or the helper must not shut the whole fleet down.
+    fn retiring(&self, revision: &str, settings: &StagingSettings) -> Option<RenewalHold> {
+        let ended = self.results.iter().rev().filter(|(_, result)| !result.is_pending());
+        let mut retired = ended.take_while(|(_, result)| {
+            result.outcome == ChangeOutcome::Retired && result.change.revision == revision
+        });
+
+        let (latest, _) = retired.next()?;
+        let count = retired.count() + 1;
+        (count >= settings.canary.max(2)).then(|| RenewalHold::Retiring(count, latest.clone()))
     }
 
     /// Whether another server may be called now. `is_suspect`: the revision is unproven and has harmed new machines.
@@ -143,6 +162,10 @@ impl RenewalPace {
     ) -> bool {
         let pending = self.results.values().filter(|result| result.is_pending()).count();
         let hold = self.hold(revision, now, settings);
+        if urgency == Urgency::LastCall && !matches!(hold, Some(RenewalHold::Stopped(..))) {
+            return pending < settings.max_unconfirmed;
+        }
+
         if hold.is_none() && !is_suspect {
             let counts = |result: &&ChangeResult| {
                 result.change.started >= self.careful_since && result.change.revision == revision
@@ -164,6 +187,6 @@ impl RenewalPace {
         let is_hopeless =
             matches!(hold, Some(RenewalHold::Stopped(..))) && self.recent_failure(now, settings).is_some();
         pending == 0
-            && (may_probe || (urgency == Urgency::Expiring && !is_hopeless && (has_waited || has_recovered)))
+            && (may_probe || (urgency >= Urgency::Expiring && !is_hopeless && (has_waited || has_recovered)))
     }
 }

@@ -1,18 +1,28 @@
-//! An operator's requests to call servers back.
+//! An operator's requests to call servers back. Each is stored in the records of its servers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::Renewal;
-use super::schedule::RenewalObstacle;
-use crate::rollout::records::RolloutState;
-use crate::rollout::records::record::{RecordPhase, ServerRecord};
-use crate::rollout::records::store::REQUESTED;
+use super::pace::RenewalHold;
+use crate::model::{Rehearsal, RehearsalGroup};
+use crate::rollout::records::record::CallRequest;
+use crate::rollout::servers::PingResult;
 
 const EXAMPLES: usize = 5;
+/// Maximum number of groups in a response.
+const MAX_GROUPS: usize = 50;
+/// Maximum number of unknown names that one request has pinged.
+const MAX_PINGED: usize = 2048;
+/// The time for each of the two slow parts of a request. Both are shorter together than the timeout of the command line.
+const PART_WITHIN: Duration = Duration::from_millis(1200);
+const WOULD_FAIL: &str = "the call would fail, so it is made when the cause is gone, or with --force";
 
 /// Hosts that `reprovision` calls back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -40,41 +50,79 @@ pub struct LeftOut {
     pub examples: Vec<String>,
 }
 
-impl RolloutState {
-    pub fn obstacle(&self, host: &Identity, requested: bool, now: i64) -> Option<RenewalObstacle> {
-        let record = self.records.get(host);
-        if record.is_some_and(|record| record.phase().is_pending() || record.phase() == RecordPhase::Returned)
-        {
-            return Some(RenewalObstacle::InProgress);
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct CallOptions {
+    pub dry_run: bool,
+    /// Call servers even if that would fail.
+    pub is_forced: bool,
+}
+
+/// What `reprovision` does, and what its rehearsal has found.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CallPlan {
+    /// Hosts that are called back.
+    #[serde(flatten)]
+    pub plan: ReprovisionPlan,
+    /// ID of the request, for `progress`. Null after a dry run.
+    #[serde(default)]
+    pub request: Option<i64>,
+    /// Number of hosts in `left_out` whose call would fail. The request holds for them too.
+    #[serde(default)]
+    pub held: usize,
+    /// The latest rehearsals of the hosts, in at most 50 groups.
+    #[serde(default)]
+    pub rehearsal: Vec<RehearsalGroup>,
+    /// Names and patterns that match no host.
+    #[serde(default)]
+    pub missing: Vec<String>,
+    /// Why a failover may lose the request.
+    #[serde(skip)]
+    pub unshared: Option<String>,
+}
+
+/// How far the hosts of one `reprovision` are. Those that were forgotten, cancelled or requested again are not counted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CallProgress {
+    /// Number of hosts that wait for their call.
+    pub waiting: usize,
+    /// Number of hosts that were called, and are expected to serve soon.
+    pub away: usize,
+    /// Number of hosts that were provisioned and seen serving.
+    pub done: usize,
+    /// Number of hosts that were shut down by the rules or the helper.
+    pub retired: usize,
+    /// All other hosts, grouped by reason.
+    pub stuck: Vec<LeftOut>,
+    /// True if no further host is called until an operator acts.
+    pub is_stopped: bool,
+}
+
+#[derive(Default)]
+struct LeftOutGroups(BTreeMap<String, LeftOut>);
+
+impl LeftOutGroups {
+    fn add(&mut self, host: &Identity, reason: &str) {
+        let has_room = self.0.len() < MAX_GROUPS || self.0.contains_key(reason);
+        let reason = if has_room { reason } else { "other reasons" };
+
+        let group = self.0.entry(reason.to_owned()).or_default();
+        group.hosts += 1;
+        if group.hosts <= EXAMPLES {
+            group.examples.push(host.to_string());
         }
-        self.records.schedule.blocks(
-            &record.map(|record| record.credential).unwrap_or_default(),
-            requested,
-            now,
-        )
     }
 
-    /// Of the servers whose provisioning.jwt is unknown, one goes first.
-    pub fn waits_for_first(&self, host: &Identity) -> bool {
-        let is_away = |(other, record): (&Identity, &ServerRecord)| {
-            record.called_back && record.phase().is_pending() && self.has_unknown_token(other)
-        };
-        !self.renewal.has_unknown_returned
-            && self.has_unknown_token(host)
-            && self.records.awaited_records().any(is_away)
-    }
-
-    pub fn has_unknown_token(&self, host: &Identity) -> bool {
-        self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
+    fn into_list(self) -> Vec<LeftOut> {
+        self.0.into_iter().map(|(reason, group)| LeftOut { reason, ..group }).collect()
     }
 }
 
 impl Renewal {
-    pub async fn reprovision(
-        &self,
-        hosts: BTreeSet<Identity>,
-        dry_run: bool,
-    ) -> Result<Option<ReprovisionPlan>, String> {
+    /// Returns false if another instance is responsible.
+    pub async fn takes_requests(&self) -> Result<bool, String> {
         if self.settings.servers.is_none() {
             return Err("without a login for running servers: add `fleet` to its configuration".to_owned());
         }
@@ -85,34 +133,131 @@ impl Renewal {
             );
         }
         if !self.records.is_responsible() {
-            return Ok(None);
+            return Ok(false);
         }
+
+        self.records.wait_until_read().await?;
         self.read_signer().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
-        let mut plan = ReprovisionPlan { dry_run, ..ReprovisionPlan::default() };
-        let mut left_out = BTreeMap::<_, LeftOut>::new();
-        {
-            let (state, now) = (&mut *self.records.lock(), self.records.now());
-            state.renewal.has_unknown_returned &= dry_run;
-            for host in hosts {
-                if let Some(obstacle) = state.obstacle(&host, true, now) {
-                    let group = left_out.entry(obstacle).or_default();
-                    group.hosts += 1;
-                    group.examples.extend((group.hosts <= EXAMPLES).then(|| host.to_string()));
-                    continue;
-                }
-                plan.hosts += 1;
-                plan.unknown += usize::from(state.has_unknown_token(&host));
-                if !dry_run {
-                    self.settings.journal.put(format!("{REQUESTED}{host}"), &now);
-                    state.renewal.requested.insert(host, now);
-                }
+        Ok(true)
+    }
+
+    pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
+        let mut calls = self.plan_calls(hosts, options);
+        calls.plan.dry_run = options.dry_run;
+        calls.plan.seconds =
+            (calls.plan.hosts as u64 * 60).div_ceil(self.settings.renewal.rate.max(1).into());
+
+        if !options.dry_run {
+            calls.unshared = self.store_requests().await.err();
+        }
+        calls
+    }
+
+    fn plan_calls(
+        &self,
+        hosts: &BTreeSet<Identity>,
+        CallOptions { dry_run, is_forced }: CallOptions,
+    ) -> CallPlan {
+        let mut calls = CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
+        RehearsalGroup::keep_most_important(&mut calls.rehearsal, MAX_GROUPS);
+
+        let now = self.records.now();
+        let request = CallRequest { at: self.records.now_ms(), is_forced };
+        let mut left_out = LeftOutGroups::default();
+        let state = &mut *self.records.lock();
+        state.renewal.has_unknown_returned &= dry_run;
+
+        for host in hosts {
+            let would_fail = state.records.rehearsals.get(host).is_some_and(Rehearsal::would_fail);
+            // What a rehearsal has found may pass, so it comes before the obstacles that drop the request.
+            if let Some(obstacle) = state.obstacle(host, true, is_forced || would_fail, now) {
+                left_out.add(host, &obstacle.to_string());
+                continue;
+            }
+
+            if would_fail && !is_forced {
+                calls.held += 1;
+                left_out.add(host, WOULD_FAIL);
+            } else {
+                calls.plan.hosts += 1;
+                calls.plan.unknown += usize::from(state.has_unknown_token(host));
+            }
+            if !dry_run {
+                self.records.request(state, host, request);
             }
         }
-        self.records.schedule_changed.notify_one();
+
+        calls.request = (!dry_run).then_some(request.at);
+        calls.plan.left_out = left_out.into_list();
+        calls
+    }
+
+    pub async fn store_requests(&self) -> Result<(), String> {
         self.settings.journal.flushed().await;
-        plan.seconds = (plan.hosts as u64 * 60).div_ceil(self.settings.renewal.rate.max(1).into());
-        plan.left_out =
-            left_out.into_iter().map(|(why, group)| LeftOut { reason: why.to_string(), ..group }).collect();
-        Ok(Some(plan))
+        let written = timeout(PART_WITHIN, self.records.write_records()).await;
+        written.unwrap_or_else(|_| Err("JetStream has not stored all of it yet".to_owned()))
+    }
+
+    pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
+        let recorded = |name: &Identity| {
+            let records = &self.records.lock().records;
+            let host = records.recorded_name(name);
+            records.get(host).map(|_| host.clone())
+        };
+
+        let asked = self.records.now_ms();
+        let unknown = names.iter().filter(|name| recorded(name).is_none()).take(MAX_PINGED);
+        let pings: Vec<_> = unknown.map(|name| timeout(PART_WITHIN, self.look_for(name, asked))).collect();
+        join_all(pings).await;
+
+        names.iter().map(recorded).collect()
+    }
+
+    /// A server that somebody else has provisioned has no record until the next census.
+    async fn look_for(&self, name: &Identity, asked: i64) {
+        let Some(servers) = &self.settings.servers else { return };
+        if matches!(servers.ping(name).await, PingResult::Answered { .. }) {
+            self.census.found_running(&mut self.records.lock(), name, None, asked);
+        }
+    }
+
+    pub fn progress(&self, request: i64) -> CallProgress {
+        let digest = self.records.digest();
+        let now = self.records.now();
+        let state = self.records.lock();
+        let mut progress = CallProgress::default();
+        let mut stuck = LeftOutGroups::default();
+
+        for (host, record) in state.records.all() {
+            let is_open = record.request.is_some_and(|open| open.at == request);
+            let is_met = record.change.as_ref().is_some_and(|change| change.request == Some(request));
+            if !is_open && !is_met {
+                continue;
+            }
+
+            let failure = record.failure.as_deref().unwrap_or_default();
+            if record.phase().is_pending() {
+                progress.away += 1;
+            } else if record.phase().is_stranded() {
+                stuck.add(host, &format!("it is not serving: {failure}"));
+            } else if is_met && record.is_retired() {
+                progress.retired += 1;
+            } else if is_met {
+                progress.done += 1;
+            } else if let Some(why) = state.why_not_called(host, now) {
+                stuck.add(host, &why);
+            } else {
+                progress.waiting += 1;
+            }
+        }
+
+        let revision = state.records.brakes.latest(&digest);
+        let hold = state.records.pace.hold(&revision, self.records.now_ms(), &self.settings.staging);
+        progress.is_stopped = !self.settings.control.state().admits()
+            || state.stops_renewal().is_some()
+            || matches!(hold, Some(RenewalHold::Stopped(..) | RenewalHold::Retiring(..)))
+            || self.staging.applied_brake(&state, &digest).is_some_and(|(brake, _)| !brake.is_proven);
+        progress.stuck = stuck.into_list();
+        progress
     }
 }

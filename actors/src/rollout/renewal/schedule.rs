@@ -95,6 +95,16 @@ impl RenewalSchedule {
         }
     }
 
+    /// Whether it is better to wait in provisioning mode than to serve on: in the last 2 % of a credential's life. That
+    /// is extended to the time that a few calls take, but not beyond 10 %.
+    pub fn is_about_to_expire(&self, credential: &ServerCredential, now: i64) -> bool {
+        let Some(expires) = credential.expires else { return false };
+        let life = expires.saturating_sub(credential.issued);
+        let last_stretch = (life / 50).max(3 * self.margin).min(life / 10);
+
+        expires.saturating_sub(now) <= last_stretch
+    }
+
     /// `requested`: an operator has asked for this server.
     pub fn obstacle(
         &self,

@@ -150,7 +150,7 @@ impl Staging {
             self.settings.recorder.returned_unexpectedly(host.as_str());
         }
         let is_renewal = known.is_some_and(ServerRecord::is_in_renewal);
-        state.renewal.has_unknown_returned |= is_renewal && state.has_unknown_token(&host);
+        state.renewal.has_unknown_returned |= is_renewal && state.is_unknown(&host);
         let call = known.and_then(|known| known.change.as_ref()).filter(|_| is_renewal);
         let change = ServerChange {
             started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
@@ -159,6 +159,7 @@ impl Staging {
             is_probe,
             is_proven: state.records.brakes.get(&planned.revision).is_some_and(|brake| brake.is_proven),
             revision: planned.revision.clone(),
+            ..ServerChange::default()
         };
         planned.serves_as.take_if(|name| *name == host);
         // Both machines answer a call, so the one that expires first decides when.

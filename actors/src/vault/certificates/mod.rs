@@ -68,6 +68,13 @@ pub struct IssuedCertificate {
     pub ca: String,
 }
 
+/// Both are PEM, and empty if only Vault knows them.
+#[derive(Debug)]
+pub(crate) struct TrialCertificate {
+    pub certificate: String,
+    pub ca: String,
+}
+
 pub(super) enum Signing {
     Done(IssuedCertificate),
     /// Ask it, and pass its answer to [`Certifier::accept`].
@@ -128,6 +135,28 @@ impl Certifier {
             certificate,
             ca: self.trusted().unwrap_or_else(|| authority.anchor()),
         }))
+    }
+
+    pub(super) fn try_signing(&self) -> Result<TrialCertificate, VaultError> {
+        if self.settings.vault.is_some() {
+            return Ok(TrialCertificate {
+                certificate: String::new(),
+                ca: self.trusted().unwrap_or_default(),
+            });
+        }
+
+        let (ca, authority) = self.local()?;
+        let terms = CertificateTerms {
+            now: self.environment.now(),
+            seconds: 60,
+            random: *self.environment.random()?,
+        };
+        let signed = authority.try_signing(super::TRIAL_NAME, terms);
+        Ok(TrialCertificate {
+            certificate: signed
+                .map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?,
+            ca: self.trusted().unwrap_or_else(|| authority.anchor()),
+        })
     }
 
     /// Checks what Vault has returned for this request.

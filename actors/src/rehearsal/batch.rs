@@ -1,0 +1,379 @@
+//! The sequence of a rehearsal. [`RehearsalBatch::rehearse`] follows a call and then `Cycle::provision`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
+use quartermaster_proto::choria::evidence::EvidenceError;
+use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine, denies_call_back};
+use quartermaster_runtime::clock;
+use quartermaster_runtime::text::chain;
+use secrecy::ExposeSecret as _;
+use tokio::sync::{Mutex, OnceCell};
+
+use super::route::{Routes, brokers_of};
+use super::{Finding, RehearsalSite, Rehearser};
+use crate::admission::Applicant;
+use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
+use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
+use crate::rollout::RehearsalCase;
+use crate::rules::PinnedRules;
+use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
+use crate::vault::{TrialCertificate, VaultError};
+
+/// Maximum length of a reason, in characters.
+const MAX_DETAIL: usize = 400;
+
+/// What the rehearsals of several servers have in common is worked out once.
+pub(super) struct RehearsalBatch<'a> {
+    site: &'a RehearsalSite,
+    routes: &'a Routes,
+    rules: Option<PinnedRules<'a>>,
+    caller: String,
+    /// By the digest of the provisioning.jwt.
+    claims: Mutex<HashMap<u64, Result<Arc<ProvisioningClaims>, Finding>>>,
+    token_signer: OnceCell<Result<Option<Signer>, Finding>>,
+    certificate: OnceCell<Result<TrialCertificate, Finding>>,
+}
+
+/// One server, as far as it is known.
+struct RehearsedServer<'a> {
+    name: &'a Identity,
+    snapshot: Option<ServerSnapshot>,
+    /// What is missing if the decision needs more than is known.
+    gap: &'static str,
+    claims: Option<Arc<ProvisioningClaims>>,
+    changes: Vec<PartChange>,
+}
+
+impl RehearsedServer<'_> {
+    fn unknown(&self) -> Finding {
+        (Reason::FactsUnknown, format!("facts unknown: {}", self.gap))
+    }
+
+    fn csr(&self) -> Option<&str> {
+        Some(&self.snapshot.as_ref()?.input.csr.as_ref()?.csr)
+    }
+}
+
+impl<'a> RehearsalBatch<'a> {
+    pub async fn begin(Rehearser { site, routes }: &'a Rehearser) -> Self {
+        let rules = match &site.rules {
+            Some(rules) => Some(rules.pin().await),
+            None => None,
+        };
+        Self {
+            site,
+            routes,
+            rules,
+            caller: site.network.caller(),
+            claims: Mutex::default(),
+            token_signer: OnceCell::new(),
+            certificate: OnceCell::new(),
+        }
+    }
+
+    /// Each check runs even if another has failed, so that a server that can't be called still shows as out of date.
+    pub async fn rehearse(&self, case: &RehearsalCase) -> Rehearsal {
+        let mut server = self.recall(case);
+
+        let findings = [
+            self.verify_jwt(&mut server).await.err(),
+            self.check_route(&server).await,
+            self.check_call(&server),
+            self.check_name(&server),
+            self.decide(&mut server).await.err(),
+            self.token_signer().await.err(),
+        ];
+
+        // Failures sort before gaps, and those that would lose the server sort first.
+        let finding = findings.into_iter().flatten().min();
+        let finding = finding.map(|(reason, detail)| (reason, without_name(&detail, server.name)));
+        Rehearsal::new(finding, server.changes)
+    }
+
+    fn recall<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {
+        let features = self.site.cycle.features;
+        let fits_network = |snapshot: &ServerSnapshot| {
+            snapshot.input.csr.is_some() == features.pki
+                && snapshot.input.ed25519_pubkey.is_some() == features.ed25519
+                && snapshot.provisioning_jwt.is_empty() != features.jwt
+        };
+
+        let (snapshot, gap) =
+            match case.snapshot.as_ref().map(|sealed| self.site.keys.open(&case.host, sealed)) {
+                None => (None, "none were stored when it was provisioned"),
+                Some(None) => (None, "they are encrypted with another key; see `facts_key_file`"),
+                Some(Some(snapshot)) if !fits_network(&snapshot) => {
+                    (None, "it was provisioned with other `features`")
+                }
+                Some(snapshot) => (snapshot, "the decision needs more than was stored"),
+            };
+        RehearsedServer { name: &case.host, snapshot, gap, claims: None, changes: Vec::new() }
+    }
+
+    async fn verify_jwt(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
+        let Some(snapshot) = &server.snapshot else {
+            return if self.site.calls_back { Err(server.unknown()) } else { Ok(()) };
+        };
+        let jwt = &snapshot.provisioning_jwt;
+        if jwt.is_empty() {
+            return Ok(());
+        }
+
+        let digest = short_digest(jwt.as_bytes());
+        let mut known = self.claims.lock().await;
+        let verified = match known.get(&digest) {
+            Some(verified) => verified.clone(),
+            None => {
+                self.site.vault.verify_provisioning(jwt).await.map(Arc::new).map_err(|error| match error {
+                    VaultError::Verify(why) => {
+                        (Reason::ProvisioningJwt, format!("its provisioning.jwt is refused: {why}"))
+                    }
+                    own => cannot_sign(&own),
+                })
+            }
+        };
+        known.insert(digest, verified.clone());
+
+        server.claims = Some(verified?);
+        Ok(())
+    }
+
+    async fn check_route(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
+        if !self.site.calls_back {
+            return None;
+        }
+        self.routes.check(brokers_of(server.claims.as_ref()?), server.snapshot.as_ref()?.route).await
+    }
+
+    /// Whether the server would accept `reprovision` from us.
+    fn check_call(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
+        if !self.site.calls_back {
+            return None;
+        }
+
+        // A server without a token accepts any.
+        let expected = server.claims.as_ref().map_or("", |claims| claims.cht.as_str());
+        if !expected.is_empty() && expected != self.site.cycle.token.expose_secret() {
+            let detail = "would refuse its call: `token` differs from the one in its provisioning.jwt";
+            return Some((Reason::OtherToken, detail.to_owned()));
+        }
+
+        let policy = server.snapshot.as_ref()?.policy.as_ref()?;
+        denies_call_back(policy, Some(&self.caller)).then(|| {
+            (
+                Reason::CallerDenied,
+                format!("would refuse its call: its policy does not allow {}", self.caller),
+            )
+        })
+    }
+
+    fn check_name(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
+        let refusal = self.site.cycle.check_csr(server.name, server.csr()?).err()?;
+        Some(failure(&refusal))
+    }
+
+    /// The steps of a cycle from admission to signing.
+    async fn decide(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
+        let machine = self.admit(server, None)?;
+        let Some(rules) = &self.rules else { return self.sign_for_helper(server).await };
+
+        let input = self.input(server, machine, rules).ok_or_else(|| server.unknown())?;
+        let reply = rules.decide(&input).await;
+        let reply =
+            reply.map_err(|error| (Reason::RulesFail, format!("the rules fail: {}", chain(&error))))?;
+        match HelperWish::of(&reply).map_err(|error| failure(&error))? {
+            HelperWish::Defer => {
+                return Err((Reason::WouldDefer, format!("would be deferred: {}", reply.msg)));
+            }
+            HelperWish::Shutdown => {
+                server.changes.push(PartChange::shutdown());
+                return Ok(());
+            }
+            HelperWish::Configure => {}
+        }
+
+        let mut sent = SentParts::of(&reply);
+        let signed = self.sign(server, &reply, &mut sent).await;
+        let Some(snapshot) = &server.snapshot else { return signed.and(Err(server.unknown())) };
+        server.changes = snapshot.sent.changes_to(&sent);
+
+        // With its new version, the server may get another reply.
+        if let Some(upgrade) = self.upgrade(snapshot, &reply)? {
+            server.changes.push(upgrade);
+            return signed;
+        }
+
+        let recipient = ReplyRecipient {
+            identity: server.name,
+            key: input.ed25519_pubkey.as_ref(),
+            csr: input.csr.as_ref(),
+            claims: server.claims.as_deref(),
+        };
+        self.site
+            .cycle
+            .require_fit(&reply, recipient, clock::now().seconds())
+            .map_err(|error| failure(&error))?;
+        self.admit(server, reply.serves_as().as_ref())?;
+        signed
+    }
+
+    /// Returns what rules would see as `machine`; `None` if it has never been asked for its evidence.
+    fn admit(
+        &self,
+        server: &RehearsedServer<'_>,
+        serves_as: Option<&Identity>,
+    ) -> Result<Option<VerifiedMachine>, Finding> {
+        let shown = server.snapshot.as_ref().and_then(|snapshot| snapshot.input.machine.clone());
+        let Some((settings, binding_of)) = &self.site.admission else { return Ok(shown) };
+        let binding = binding_of(server.name);
+
+        // Without a snapshot, the binding is the best record of what the machine has shown.
+        let is_known = shown.is_some() || binding.key.is_some();
+        let key = shown.map_or_else(|| binding.key.clone(), |machine| machine.key);
+        let applicant = Applicant {
+            name: server.name.clone(),
+            key: key.clone().ok_or(EvidenceError::Missing),
+            invitation: None,
+            is_called: true,
+        };
+
+        let labels = applicant
+            .judge_call(settings, binding, serves_as.map(|name| (name, binding_of(name))))
+            .map_err(|reason| (Reason::NotAdmitted, format!("would not be admitted: {reason}")))?;
+        Ok(is_known.then(|| VerifiedMachine::new(key, labels)))
+    }
+
+    /// `None` if the rules read something that is not known.
+    fn input(
+        &self,
+        server: &RehearsedServer<'_>,
+        machine: Option<VerifiedMachine>,
+        rules: &PinnedRules<'_>,
+    ) -> Option<HelperInput> {
+        if rules.reads_machine && machine.is_none() {
+            return None;
+        }
+
+        let input = match &server.snapshot {
+            Some(snapshot) if rules.reads_facts => snapshot.helper_input()?,
+            Some(snapshot) => {
+                let jwt = server.claims.as_ref().and_then(|claims| claims.helper_json().ok());
+                HelperInput { jwt, ..snapshot.input.clone() }
+            }
+            // This shows whether it would be deferred, although not what it would get.
+            None if rules.needs_only_name => HelperInput::example(*self.site.cycle.features),
+            None => return None,
+        };
+        Some(HelperInput { identity: server.name.to_string(), machine, ..input })
+    }
+
+    fn upgrade(&self, snapshot: &ServerSnapshot, reply: &HelperReply) -> Result<Option<PartChange>, Finding> {
+        let cycle = &self.site.cycle;
+        if !cycle.features.upgrades {
+            return Ok(None);
+        }
+
+        let software = ServerSoftware { version: &snapshot.version, is_upgradable: snapshot.is_upgradable };
+        match update_request(reply, software, cycle.repository(), "") {
+            Some(Ok(_)) => Ok(Some(PartChange {
+                name: "(version)".to_owned(),
+                from: Some(escape_bounded(&snapshot.version, MAX_DETAIL)),
+                to: Some(escape_bounded(&reply.upgrade, MAX_DETAIL)),
+            })),
+            Some(Err(why)) if !cycle.upgrades_optional => {
+                Err(failure(&CycleError::Update { version: reply.upgrade.clone(), reason: why.to_owned() }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Adds the signer and the roots that the cycle would add.
+    async fn sign(
+        &self,
+        server: &RehearsedServer<'_>,
+        reply: &HelperReply,
+        sent: &mut SentParts,
+    ) -> Result<(), Finding> {
+        let cycle = &self.site.cycle;
+        if cycle.features.pki && cycle.certifies(server.name, reply).map_err(|error| failure(&error))? {
+            let trial = self.trial_certificate().await?;
+            sent.set_signer(Signer::of_certificate(&trial.certificate));
+            if reply.ca.is_empty() {
+                sent.set_roots(&trial.ca);
+            }
+        }
+
+        sent.set_signer(self.token_signer().await?);
+        Ok(())
+    }
+
+    /// Checks what Quartermaster would add to the helper's last reply. The rest is unknown.
+    async fn sign_for_helper(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
+        if let Some(snapshot) = &server.snapshot {
+            let mut sent = snapshot.sent.clone();
+            if snapshot.is_certified
+                && self.site.cycle.may_certify(server.name).map_err(|error| failure(&error))?
+            {
+                sent.set_signer(Signer::of_certificate(&self.trial_certificate().await?.certificate));
+            }
+            sent.set_signer(self.token_signer().await?);
+            server.changes = snapshot.sent.changes_to(&sent);
+        }
+
+        Err((Reason::HelperDecides, "a helper decides, and rehearsals don't run it".to_owned()))
+    }
+
+    async fn token_signer(&self) -> Result<Option<Signer>, Finding> {
+        if !self.site.cycle.features.ed25519 {
+            return Ok(None);
+        }
+
+        let sign = || async {
+            let token = self.site.vault.trial_token().await.map_err(|error| cannot_sign(&error))?;
+            Ok(Signer::of_token(token.expose_secret()))
+        };
+        self.token_signer.get_or_init(sign).await.clone()
+    }
+
+    async fn trial_certificate(&self) -> Result<&TrialCertificate, Finding> {
+        let sign = || async {
+            let trial = self.site.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
+            let chain = blocks(&trial.certificate, CERTIFICATE);
+            if !chain.is_empty() && !leads_to(&chain, &blocks(&trial.ca, CERTIFICATE), clock::now().seconds())
+            {
+                let detail = "its certificate would be refused: `certificates.ca` does not lead to the CA of choria.cfg";
+                return Err((Reason::CannotSign, detail.to_owned()));
+            }
+            Ok(trial)
+        };
+        self.certificate.get_or_init(sign).await.as_ref().map_err(Clone::clone)
+    }
+}
+
+fn cannot_sign(error: &VaultError) -> Finding {
+    (Reason::CannotSign, format!("nothing can be signed: {}", chain(error)))
+}
+
+fn failure(error: &CycleError) -> Finding {
+    match error {
+        CycleError::Csr(why) => (Reason::NameRefused, format!("would get no certificate: {why}")),
+        other => (Reason::ReplyUnfit, other.to_string()),
+    }
+}
+
+/// Replaces the server's name, so that servers with the same problem form one group.
+fn without_name(detail: &str, name: &Identity) -> String {
+    let is_part_of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+    let replace = |word: &str| match word.strip_prefix(name.as_str()) {
+        Some(rest) if !rest.starts_with(is_part_of_name) => format!("NAME{rest}"),
+        _ => word.to_owned(),
+    };
+    let replaced: String = detail.split_inclusive(|c| !is_part_of_name(c)).map(replace).collect();
+
+    escape_bounded(&replaced, MAX_DETAIL)
+}

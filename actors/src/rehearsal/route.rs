@@ -1,0 +1,190 @@
+//! Whether a provisioning.jwt leads to a broker where we listen.
+//!
+//! Servers may have other name servers and other routes than we have, so our failure to reach an address proves nothing
+//! by itself. What counts is a change since the server last came that way.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use quartermaster_proto::choria::token::ProvisioningClaims;
+use tokio::time::Instant;
+
+use super::Finding;
+use crate::link::{Destination, ServerAddress, Servers, SrvResolver, destination};
+use crate::model::RehearsalReason;
+use crate::snapshot::{RouteNote, short_digest};
+
+/// The SRV records in which servers look for provisioning brokers.
+const SERVICE: &str = "_choria-provisioner._tcp";
+/// How long cycles reuse a look. It may take seconds, and they only note its result.
+const KEPT_FOR_CYCLES: Duration = Duration::from_mins(10);
+const KEPT_FOR_REHEARSALS: Duration = Duration::from_secs(1);
+/// Maximum number of remembered looks. Sites have one provisioning.jwt for each kind of server.
+const MAX_LOOKS: usize = 256;
+
+/// With the time at which it ended.
+type Look = Shared<BoxFuture<'static, (Destination, Instant)>>;
+
+pub(super) struct Routes {
+    ours: Servers,
+    digest: u64,
+    resolver: Arc<dyn SrvResolver>,
+    looks: Mutex<HashMap<String, Look>>,
+}
+
+impl Routes {
+    pub fn new(ours: Servers, resolver: Arc<dyn SrvResolver>) -> Self {
+        let digest = short_digest(describe(&ours).as_bytes());
+        Self { ours, digest, resolver, looks: Mutex::default() }
+    }
+
+    /// For a server that has just arrived with these claims.
+    pub async fn note(&self, claims: &ProvisioningClaims) -> RouteNote {
+        let destination = self.look(brokers_of(claims), KEPT_FOR_CYCLES).await;
+        RouteNote { brokers: self.digest, was_visible: destination == Destination::Ours }
+    }
+
+    pub async fn check(&self, theirs: Servers, then: RouteNote) -> Option<Finding> {
+        let have_moved = then.brokers != self.digest;
+        if !have_moved && !then.was_visible {
+            return None;
+        }
+
+        let names = describe(&theirs);
+        let (reason, what) = match self.look(theirs, KEPT_FOR_REHEARSALS).await {
+            Destination::Ours => return None,
+            Destination::NoAddress if then.was_visible => {
+                (RehearsalReason::BrokerGone, "no longer has an address")
+            }
+            Destination::OtherBroker if then.was_visible => {
+                (RehearsalReason::BrokerGone, "is no longer our broker")
+            }
+            Destination::NoAnswer if then.was_visible && have_moved => {
+                (RehearsalReason::BrokerGone, "we have left, and which no longer answers")
+            }
+            _ => (RehearsalReason::RouteUnknown, "cannot be seen to lead to our brokers"),
+        };
+        Some((reason, format!("its provisioning.jwt names {names}, which {what}")))
+    }
+
+    async fn look(&self, theirs: Servers, kept_for: Duration) -> Destination {
+        let name = describe(&theirs);
+        let look = {
+            let mut looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
+            if looks.len() >= MAX_LOOKS {
+                looks.clear();
+            }
+            let is_old = looks.get(&name).and_then(Look::peek).is_some_and(|(_, at)| at.elapsed() > kept_for);
+            if is_old {
+                looks.remove(&name);
+            }
+            looks.entry(name).or_insert_with(|| self.start(theirs)).clone()
+        };
+        look.await.0
+    }
+
+    /// It runs in a task, so that it ends in time even if its caller is cancelled.
+    fn start(&self, theirs: Servers) -> Look {
+        let ours = self.ours.clone();
+        let resolver = Arc::clone(&self.resolver);
+        let look = async move { (destination(&theirs, &ours, resolver.as_ref()).await, Instant::now()) };
+
+        let look = look.boxed().shared();
+        tokio::spawn(look.clone());
+        look
+    }
+}
+
+/// Choria prefers the list to the domain.
+pub(super) fn brokers_of(claims: &ProvisioningClaims) -> Servers {
+    if claims.chu.is_empty() && !claims.chsrv.is_empty() {
+        let services = vec![SERVICE.to_owned()];
+        return Servers::Srv { domain: claims.chsrv.clone(), services, fallback: Vec::new() };
+    }
+
+    let without_logins = claims.chu.split(',').filter_map(|url| url.rsplit('@').next());
+    Servers::List(without_logins.filter_map(|url| ServerAddress::parse(url).ok()).collect())
+}
+
+fn describe(servers: &Servers) -> String {
+    match servers {
+        Servers::Srv { domain, .. } => format!("the SRV domain {domain}"),
+        Servers::List(addresses) => {
+            let mut names: Vec<_> =
+                addresses.iter().map(|one| format!("{}:{}", one.host(), one.port())).collect();
+            names.sort();
+            names.join(",")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_testkit::broker::BrokerOptions;
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+    use super::*;
+    use crate::link::{SrvError, SrvTarget};
+
+    /// Only `example.net` has a record, with this port.
+    struct OneRecord(u16);
+
+    impl SrvResolver for OneRecord {
+        fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>> {
+            let target = SrvTarget { host: "localhost".to_owned(), port: self.0, priority: 0, weight: 0 };
+            let exists = name == "_choria-provisioner._tcp.example.net";
+            Box::pin(async move { Ok(Vec::from_iter(exists.then_some(target))) })
+        }
+    }
+
+    async fn load_balancer(broker: u16) -> u16 {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                let mut broker = TcpStream::connect(("127.0.0.1", broker)).await.unwrap();
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut broker).await });
+            }
+        });
+        port
+    }
+
+    #[tokio::test]
+    async fn only_a_change_is_a_failure() {
+        use RehearsalReason::{BrokerGone, RouteUnknown};
+        let ours = BrokerOptions::new().start();
+        let other = BrokerOptions::new().start();
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
+        let at = |port| Servers::List(vec![ServerAddress::new("127.0.0.1", port)]);
+        let srv = |domain: &str| Servers::Srv {
+            domain: domain.to_owned(),
+            services: vec![SERVICE.to_owned()],
+            fallback: Vec::new(),
+        };
+        let routes = Routes::new(at(ours.port()), Arc::new(OneRecord(ours.port())));
+        let histories = [(true, 0), (true, routes.digest), (false, 0), (false, routes.digest)];
+
+        for (theirs, expected) in [
+            (at(ours.port()), [None; 4]),
+            (Servers::List(vec![ServerAddress::new("localhost", ours.port())]), [None; 4]),
+            (srv("example.net"), [None; 4]),
+            (at(load_balancer(ours.port()).await), [None; 4]),
+            (srv("old.example.net"), [Some(BrokerGone), Some(BrokerGone), Some(RouteUnknown), None]),
+            (at(other.port()), [Some(BrokerGone), Some(BrokerGone), Some(RouteUnknown), None]),
+            (
+                at(closed.local_addr().unwrap().port()),
+                [Some(BrokerGone), Some(RouteUnknown), Some(RouteUnknown), None],
+            ),
+        ] {
+            for ((was_visible, brokers), expected) in histories.into_iter().zip(expected) {
+                let found = routes.check(theirs.clone(), RouteNote { brokers, was_visible }).await;
+                assert_eq!(found.map(|(reason, _)| reason), expected, "{theirs:?} {was_visible} {brokers}");
+            }
+        }
+    }
+}

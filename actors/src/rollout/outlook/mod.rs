@@ -1,0 +1,302 @@
+//! Keeps the latest rehearsal of every server. The results are not stored: each instance works them out from the records.
+
+pub(super) mod port;
+mod summary;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use self::port::{Decider, RehearsalCase, RehearsalPort};
+use super::RolloutSettings;
+use super::records::record::RecordEvent;
+use super::records::{Records, RolloutState};
+use crate::model::{FleetOutlook, Rehearsal};
+use crate::snapshot::{RecentSnapshots, SealedSnapshot, ServerSnapshot};
+
+/// The pause between two batches in the background, and the same for look-ups over HTTP or while servers are provisioned.
+const PAUSE: Duration = Duration::from_millis(250);
+const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// Servers in one batch, and the same for look-ups over HTTP.
+const BATCH: usize = 128;
+const BATCH_OVER_HTTP: usize = 8;
+const ALL_EVERY: Duration = Duration::from_hours(24);
+/// The longest time between two samples. They notice what no file shows, such as a change in DNS or an expiry.
+const SAMPLE_EVERY: Duration = Duration::from_secs(30);
+/// Beyond this size of all snapshots, new ones have no facts. In bytes.
+const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
+
+/// The latest rehearsals. The table of records keeps it up to date.
+#[derive(Default)]
+pub struct Rehearsals {
+    found: BTreeMap<Identity, Rehearsal>,
+    /// Servers that have not been rehearsed since their snapshot or the site has changed.
+    stale: BTreeSet<Identity>,
+    edition: String,
+    pub recent: RecentSnapshots,
+    /// The last summary, and the generation of its records.
+    summary: Option<(u64, Instant, FleetOutlook)>,
+}
+
+impl Rehearsals {
+    pub fn get(&self, host: &Identity) -> Option<&Rehearsal> {
+        self.found.get(host)
+    }
+
+    /// Handles a new record, or a new snapshot.
+    pub fn reset(&mut self, host: &Identity) {
+        self.remove(host);
+        self.recent.remove(host);
+        self.stale.insert(host.clone());
+    }
+
+    pub fn remove(&mut self, host: &Identity) {
+        self.found.remove(host);
+        self.stale.remove(host);
+    }
+
+    fn doubt_all(&mut self) {
+        self.stale.extend(self.found.keys().cloned());
+        self.summary = None;
+    }
+
+    /// The next servers after `last` that `selects`, beginning again after the end. Moves `last` on.
+    fn in_turn(
+        &self,
+        last: &mut Option<Identity>,
+        count: usize,
+        selects: fn(&Rehearsal) -> bool,
+    ) -> Vec<Identity> {
+        let from = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.found.range((from, Bound::Unbounded));
+        let earlier = self.found.iter().take_while(|(host, _)| Some(*host) <= last.as_ref());
+
+        let selected = later.chain(earlier).filter(|(_, found)| selects(found));
+        let hosts: Vec<_> = selected.take(count).map(|(host, _)| host.clone()).collect();
+        *last = hosts.last().cloned();
+        hosts
+    }
+}
+
+/// What would happen to the servers if they were called back.
+pub struct Outlook {
+    pub(super) settings: Arc<RolloutSettings>,
+    pub(super) records: Arc<Records>,
+    pub(super) rehearser: Option<Arc<dyn RehearsalPort>>,
+}
+
+impl Outlook {
+    /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
+    pub(super) async fn run(&self) {
+        if self.rehearser.is_none() {
+            return;
+        }
+        let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
+        let mut sampled_at = Instant::now();
+        let mut doubted_at = Instant::now();
+        let mut last_failing = None;
+        let mut last_good = None;
+
+        loop {
+            self.follow_edition().await;
+            let stale: Vec<_> =
+                self.records.lock().records.rehearsals.stale.iter().take(self.batch()).cloned().collect();
+            self.rehearse(&stale).await;
+            self.rekey(&stale);
+
+            if sampled_at.elapsed() >= sample_every {
+                let sample = {
+                    let rehearsals = &self.records.lock().records.rehearsals;
+                    let failing = rehearsals.in_turn(&mut last_failing, self.batch(), Rehearsal::would_fail);
+                    [failing, rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail())].concat()
+                };
+                self.rehearse(&sample).await;
+                sampled_at = Instant::now();
+            }
+
+            if doubted_at.elapsed() >= ALL_EVERY {
+                self.records.lock().records.rehearsals.doubt_all();
+                doubted_at = Instant::now();
+            }
+
+            let is_provisioning = self.records.lock().records.slots().len() > 0;
+            let may_hurry = !stale.is_empty() && !is_provisioning && !self.is_over_http();
+            sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
+        }
+    }
+
+    fn is_over_http(&self) -> bool {
+        self.rehearser.as_ref().is_some_and(|rehearser| rehearser.decider() == Decider::RulesOverHttp)
+    }
+
+    fn batch(&self) -> usize {
+        if self.is_over_http() { BATCH_OVER_HTTP } else { BATCH }
+    }
+
+    /// Doubts all results if the rules, their table or our keys have changed.
+    async fn follow_edition(&self) {
+        let Some(rehearser) = &self.rehearser else { return };
+        let files = rehearser.edition().await + self.records.digest().as_str();
+
+        let RolloutState { records, renewal, .. } = &mut *self.records.lock();
+        let edition =
+            format!("{files} {:?} {}", records.schedule.signer_expires, renewal.signer_error.is_some());
+        if records.rehearsals.edition != edition {
+            records.rehearsals.edition = edition;
+            records.rehearsals.doubt_all();
+        }
+    }
+
+    /// Rehearses these servers now, and keeps the results.
+    pub(super) async fn rehearse(&self, hosts: &[Identity]) {
+        let Some(rehearser) = &self.rehearser else { return };
+        if hosts.is_empty() {
+            return;
+        }
+
+        let edition = self.records.lock().records.rehearsals.edition.clone();
+        let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
+        let results = rehearser.rehearse(&cases).await;
+
+        let state = &mut *self.records.lock();
+        let is_current = state.records.rehearsals.edition == edition;
+        let was_complete = state.records.rehearsals.stale.is_empty();
+        let mut has_news = false;
+        for (case, found) in cases.iter().zip(results) {
+            has_news |= self.keep(state, case, found);
+        }
+
+        // Something has changed that no file shows, and it may concern the other servers too.
+        let rehearsals = &mut state.records.rehearsals;
+        if has_news && was_complete {
+            rehearsals.doubt_all();
+        }
+        for RehearsalCase { host, .. } in &cases {
+            if is_current && rehearsals.found.contains_key(host) {
+                rehearsals.stale.remove(host);
+            }
+        }
+        rehearsals.summary = None;
+    }
+
+    fn case(&self, host: &Identity) -> Option<RehearsalCase> {
+        let snapshot = self.records.lock().records.get(host)?.snapshot.clone();
+        Some(RehearsalCase { host: host.clone(), snapshot })
+    }
+
+    /// Returns whether the server had another result before.
+    fn keep(&self, state: &mut RolloutState, case: &RehearsalCase, found: Rehearsal) -> bool {
+        let host = &case.host;
+        let is_overtaken = state.records.get(host).is_none_or(|record| record.snapshot != case.snapshot);
+        if is_overtaken {
+            return false;
+        }
+
+        let old = state.records.rehearsals.found.remove(host);
+        let was_held = old.as_ref().is_some_and(Rehearsal::would_fail);
+        let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
+        let is_news = old.is_some_and(|old| has_other_reason || old.changes != found.changes);
+        if has_other_reason && found.would_fail() && self.records.sees_servers() {
+            self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
+        }
+        if has_other_reason && was_held {
+            state.records.plan_again(host);
+            self.records.schedule_changed.notify_one();
+        }
+
+        state.records.rehearsals.found.insert(host.clone(), found);
+        is_news
+    }
+
+    /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a cluster.
+    fn rekey(&self, hosts: &[Identity]) {
+        let Some(rehearser) = &self.rehearser else { return };
+        for host in hosts {
+            let state = &mut *self.records.lock();
+            let Some(record) = state.records.get(host) else { continue };
+            let rekeyed = record.snapshot.as_ref().and_then(|old| rehearser.keys().rekeyed(host, old));
+            if let Some(rekeyed) = rekeyed
+                && !record.phase().is_pending()
+            {
+                self.records.apply(state, host, RecordEvent::Rekeyed(rekeyed));
+            }
+        }
+    }
+
+    /// Rehearses these servers in their order until the time is over, and returns how many are done. A batch that is
+    /// under way then still ends in the background.
+    pub async fn refresh(self: &Arc<Self>, hosts: &[Identity], time: Duration) -> usize {
+        let end = Instant::now() + time;
+        if timeout_at(end, self.follow_edition()).await.is_err() {
+            return 0;
+        }
+
+        let mut done = 0;
+        for batch in hosts.chunks(self.batch()) {
+            let outlook = Arc::clone(self);
+            let owned = batch.to_vec();
+            let running = tokio::spawn(async move { outlook.rehearse(&owned).await });
+            if !matches!(timeout_at(end, running).await, Ok(Ok(()))) {
+                break;
+            }
+
+            done += batch.len();
+            if Instant::now() >= end {
+                break;
+            }
+        }
+        done
+    }
+
+    /// Like [`Self::refresh`], beginning with those that have not been rehearsed since the last change. Returns how
+    /// many of these are left.
+    pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
+        let began = Instant::now();
+        if timeout_at(began + time, self.follow_edition()).await.is_err() {
+            return hosts.len();
+        }
+
+        let stale = || &self.records.lock().records.rehearsals.stale & hosts;
+        let first = stale();
+        let ordered: Vec<_> = first.iter().chain(hosts.difference(&first)).cloned().collect();
+        let done = self.refresh(&ordered, time.saturating_sub(began.elapsed())).await;
+
+        if done == ordered.len() { 0 } else { stale().len() }
+    }
+
+    /// `None` if no rehearsal could make use of a snapshot.
+    pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
+        let rehearser = self.rehearser.as_deref()?;
+        (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
+    }
+
+    pub(crate) fn has_room_for_facts(&self) -> bool {
+        self.records.lock().records.snapshot_bytes < MAX_SNAPSHOT_BYTES
+    }
+
+    pub(crate) fn keep_recent(&self, host: &Identity, snapshot: ServerSnapshot) {
+        if let Some(sealed) =
+            self.rehearser.as_ref().and_then(|rehearser| rehearser.keys().seal(host, snapshot))
+        {
+            self.records.lock().records.rehearsals.recent.insert(host, sealed);
+        }
+    }
+
+    /// The snapshot in a server's record, for a command that has the site's configuration.
+    pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        self.rehearser.as_ref()?.keys().for_command(host, &self.case(host)?.snapshot?)
+    }
+
+    /// The same for its latest cycle, even if that has failed.
+    pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        let recent = self.records.lock().records.rehearsals.recent.get(host).cloned();
+        match recent {
+            Some(recent) => self.rehearser.as_ref()?.keys().for_command(host, &recent),
+            None => self.snapshot(host),
+        }
+    }
+}

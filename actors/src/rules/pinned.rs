@@ -1,0 +1,41 @@
+//! One version of the rules and their table, for rehearsals.
+
+use std::sync::Arc;
+
+use quartermaster_kit::provider::Segment;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_providers::steps::StepTemplate;
+
+use super::evaluate::refers_to;
+use super::file::RuleSet;
+use super::{RulesError, RulesSite};
+
+pub struct PinnedRules<'a> {
+    set: Arc<RuleSet>,
+    site: &'a RulesSite,
+    pub reads_machine: bool,
+    pub reads_facts: bool,
+    /// Of `server`, they read nothing but its identity.
+    pub needs_only_name: bool,
+}
+
+impl<'a> PinnedRules<'a> {
+    pub(super) fn new(set: Arc<RuleSet>, site: &'a RulesSite) -> Self {
+        let reads_only = |members: &[&str]| {
+            let references = set.templates().flat_map(StepTemplate::references);
+            let mut paths = references.filter_map(|reference| reference.below("server"));
+            paths.all(
+                |path| matches!(path.first(), Some(Segment::Key(name)) if members.contains(&name.as_str())),
+            )
+        };
+
+        let reads_facts = !reads_only(&["identity", "jwt", "csr", "ed25519_pubkey"]);
+        let needs_only_name = reads_only(&["identity"]);
+        let reads_machine = set.templates().any(|template| refers_to(template, "machine"));
+        Self { set, site, reads_machine, reads_facts, needs_only_name }
+    }
+
+    pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesError> {
+        Ok(self.set.first_match(input, self.site, &mut Vec::new()).await?.reply)
+    }
+}

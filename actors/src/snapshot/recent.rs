@@ -1,0 +1,42 @@
+//! The snapshots that no record has, such as those of servers whose cycles fail. Only `helper test` reads them.
+
+use std::collections::HashMap;
+
+use quartermaster_proto::choria::Identity;
+
+use super::SealedSnapshot;
+
+/// Maximum size of each of the two generations, in bytes.
+const MAX_BYTES: usize = 2 << 20;
+
+#[derive(Default)]
+pub struct RecentSnapshots {
+    newer: HashMap<Identity, SealedSnapshot>,
+    /// Dropped when `newer` is full.
+    older: HashMap<Identity, SealedSnapshot>,
+    newer_bytes: usize,
+}
+
+impl RecentSnapshots {
+    pub fn insert(&mut self, host: &Identity, snapshot: SealedSnapshot) {
+        self.remove(host);
+        if self.newer_bytes + snapshot.size() > MAX_BYTES {
+            self.older = std::mem::take(&mut self.newer);
+            self.newer_bytes = 0;
+        }
+
+        self.newer_bytes += snapshot.size();
+        self.newer.insert(host.clone(), snapshot);
+    }
+
+    pub fn remove(&mut self, host: &Identity) {
+        self.older.remove(host);
+        if let Some(old) = self.newer.remove(host) {
+            self.newer_bytes -= old.size();
+        }
+    }
+
+    pub fn get(&self, host: &Identity) -> Option<&SealedSnapshot> {
+        self.newer.get(host).or_else(|| self.older.get(host))
+    }
+}

@@ -1,0 +1,138 @@
+//! A digest of what a server gets, part by part. It leaves out what is new in every cycle: keys, signatures and dates.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quartermaster_proto::choria::certificate::{self, CERTIFICATE};
+use quartermaster_proto::choria::token::parse_server;
+use quartermaster_proto::helper::HelperReply;
+use serde::{Deserialize, Serialize};
+
+use super::short_digest;
+use crate::journal::{REDACTED, is_open_setting};
+use crate::model::PartChange;
+
+const SIGNER: &str = "(signer)";
+const ROOTS: &str = "(roots)";
+/// Of longer values, only the digest is kept. In bytes.
+const MAX_SHOWN: usize = 300;
+
+/// Who has signed a token or a certificate.
+#[derive(Debug, Clone)]
+pub struct Signer(String);
+
+impl Signer {
+    pub fn of_token(token: &str) -> Option<Self> {
+        let issuer = parse_server(token).ok()?.standard.iss?;
+        // A signer's own token gets a new ID when it is renewed. Its key stays, and comes last.
+        let key = issuer.rsplit('.').next()?;
+        Some(Self(key.chars().take(16).collect()))
+    }
+
+    pub fn of_certificate(pem: &str) -> Option<Self> {
+        let (name, key_id) = certificate::signer(pem)?;
+        Some(Self(with_digest(&name, &key_id)))
+    }
+}
+
+fn with_digest(name: &str, bytes: &[u8]) -> String {
+    format!("{name} {:08x}", short_digest(bytes) >> 32)
+}
+
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SentParts {
+    /// Values that operators may see.
+    shown: BTreeMap<String, String>,
+    /// The digests of all others.
+    hidden: BTreeMap<String, u64>,
+}
+
+impl SentParts {
+    pub fn of(reply: &HelperReply) -> Self {
+        let mut parts = Self::default();
+        for (name, value) in &reply.configuration {
+            if is_open_setting(name, value) {
+                parts.show(name, value.clone());
+            } else {
+                parts.hide(name.clone(), value);
+            }
+        }
+
+        for (name, text) in reply.action_policies.iter().chain(&reply.opa_policies) {
+            parts.hide(format!("({name})"), text);
+        }
+        parts.show_list("(callers)", reply.allowed_callers());
+
+        if let Some(claims) = &reply.server_claims {
+            let permissions =
+                claims.permissions.and_then(|permissions| serde_json::to_string(&permissions).ok());
+            parts.show_list("(token permissions)", permissions.as_deref());
+            parts.show_list("(token organisation)", claims.ou.as_deref());
+            parts.show_list("(token collectives)", claims.collectives.iter().map(String::as_str));
+            parts.show_list("(token subjects)", claims.pub_subjects.iter().map(String::as_str));
+        }
+
+        parts.set_roots(&reply.ca);
+        parts.set_signer(Signer::of_certificate(&reply.certificate));
+        parts
+    }
+
+    /// Without a signer, nothing changes.
+    pub fn set_signer(&mut self, signer: Option<Signer>) {
+        if let Some(Signer(name)) = signer {
+            self.show(SIGNER, name);
+        }
+    }
+
+    pub fn set_roots(&mut self, pem: &str) {
+        let describe = |der: &Vec<u8>| with_digest(&certificate::common_name(der).unwrap_or_default(), der);
+        let roots: Vec<_> = certificate::blocks(pem, CERTIFICATE).iter().map(describe).collect();
+        self.show_list(ROOTS, roots.iter().map(String::as_str));
+    }
+
+    /// What would be different in `new`. A signer or roots that it lacks are unknown, as those of Vault are.
+    pub fn changes_to(&self, new: &Self) -> Vec<PartChange> {
+        if self == new {
+            return Vec::new();
+        }
+
+        let names: BTreeSet<_> = self.names().chain(new.names()).collect();
+        let differs = |name: &&String| {
+            self.shown.get(*name) != new.shown.get(*name) || self.hidden.get(*name) != new.hidden.get(*name)
+        };
+        let is_known = |change: &PartChange| change.to.is_some() || ![SIGNER, ROOTS].contains(&&*change.name);
+
+        let change =
+            |name: &String| PartChange { name: name.clone(), from: self.text(name), to: new.text(name) };
+        names.into_iter().filter(differs).map(change).filter(is_known).collect()
+    }
+
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.shown.keys().chain(self.hidden.keys())
+    }
+
+    fn text(&self, name: &str) -> Option<String> {
+        let hidden = || self.hidden.contains_key(name).then(|| REDACTED.to_owned());
+        self.shown.get(name).cloned().or_else(hidden)
+    }
+
+    fn show(&mut self, name: &str, value: String) {
+        if value.len() <= MAX_SHOWN {
+            self.shown.insert(name.to_owned(), value);
+        } else {
+            self.hide(name.to_owned(), &value);
+        }
+    }
+
+    /// The order of the items doesn't count.
+    fn show_list<'a>(&mut self, name: &str, items: impl IntoIterator<Item = &'a str>) {
+        let items = Vec::from_iter(BTreeSet::from_iter(items));
+        if !items.is_empty() {
+            self.show(name, items.join(", "));
+        }
+    }
+
+    fn hide(&mut self, name: String, value: &str) {
+        self.hidden.insert(name, short_digest(value.as_bytes()));
+    }
+}

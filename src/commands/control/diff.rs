@@ -1,0 +1,239 @@
+//! `quartermaster diff`: collects the rehearsals of all servers, page by page.
+//!
+//! Other rules are tried in this process, with the encrypted facts from the instance. Rules can copy secrets into what
+//! is shown, so only somebody who has the site's keys may run them.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
+use quartermaster_actors::rollout::{RehearsalCase, RehearsalPort as _};
+use quartermaster_actors::rules::Rules;
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::telemetry::plain_text;
+use serde_json::json;
+
+use super::ask::Instances;
+use super::show;
+use crate::app::rehearsal::candidate_rehearser;
+use crate::app::settings;
+use crate::commands::check::{Style, render};
+use crate::config::{Config, SystemContext};
+use crate::operate::{DiffPage, RequestFields, SLOW_PAGE_WITHIN, SnapshotsPage, servers};
+
+/// Number of servers that the text names in each group.
+const NAMED: usize = 3;
+/// The width of the column with the result and the number of servers.
+const INDENT: usize = 17;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct DiffArgs {
+    /// Try these rules instead of those in use
+    #[arg(long, value_name = "FILE", conflicts_with = "server")]
+    rules: Option<PathBuf>,
+    /// Try this table instead of the one in `lookup.file`
+    #[arg(long, value_name = "FILE", conflicts_with = "server")]
+    table: Option<PathBuf>,
+    /// Exit with 1 if a server differs or would fail
+    #[arg(long)]
+    exit_code: bool,
+}
+
+#[derive(Default)]
+struct FleetDiff {
+    found: BTreeMap<String, Rehearsal>,
+    instances: Vec<String>,
+    missing: Vec<String>,
+    warnings: Vec<String>,
+}
+
+/// The error is a message for users.
+pub(super) async fn run(
+    args: &DiffArgs,
+    fields: &RequestFields,
+    instances: &Instances<'_>,
+    system: &SystemContext<'_>,
+    out: &mut Out,
+) -> Result<Exit, String> {
+    let candidate = candidate_rules(args, instances, system)?;
+    let mut diff = FleetDiff::begin(fields, instances).await?;
+    for instance in diff.instances.clone() {
+        match &candidate {
+            Some((config, rules)) => diff.try_rules(config, rules, &instance, fields, instances).await?,
+            None => diff.fetch(&instance, fields, instances).await?,
+        }
+    }
+
+    let groups = RehearsalGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
+    let has_findings = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
+    let is_ok = diff.missing.is_empty();
+
+    if instances.access.json {
+        let FleetDiff { instances, missing, warnings, .. } = diff;
+        let output = json!({"ok": is_ok, "instances": instances, "groups": groups, "missing": missing, "warnings": warnings});
+        out.escaped(&format!("{output}\n"));
+    } else {
+        out.text(&text(&groups));
+        diff.print_remarks();
+    }
+    Ok(if is_ok && !(args.exit_code && has_findings) { Exit::Success } else { Exit::Failure })
+}
+
+type CandidateRules = (Arc<Config>, Arc<Rules>);
+
+fn candidate_rules(
+    args: &DiffArgs,
+    instances: &Instances<'_>,
+    system: &SystemContext<'_>,
+) -> Result<Option<CandidateRules>, String> {
+    if args.rules.is_none() && args.table.is_none() {
+        return Ok(None);
+    }
+    let config = instances.config.clone().ok_or("other rules need the site's configuration: use --config")?;
+    let path = args
+        .rules
+        .as_ref()
+        .or(config.rules.as_ref())
+        .ok_or("this site has a helper, so --table needs --rules")?;
+    let table = args.table.as_ref().map(|table| system.cwd.join(table));
+
+    let (rules, faults) = Rules::open_with_table(path, table.as_deref(), settings::rules_site(&config));
+    if !faults.list().is_empty() {
+        say(&render(&faults, Style::of_terminal(false, system.env)));
+    }
+    let rules = rules.ok_or_else(|| format!("the rules in {} or their table have errors", path.display()))?;
+    Ok(Some((config, Arc::new(rules))))
+}
+
+impl FleetDiff {
+    /// Finds out whom to ask: the instance that would make the calls, or all if each knows only its own servers.
+    async fn begin(fields: &RequestFields, instances: &Instances<'_>) -> Result<Self, String> {
+        let mut fields = fields.clone();
+        fields.insert("most".to_owned(), 0.into());
+        let replies = instances.ask("diff", fields).await.map_err(|fault| fault.to_string())?;
+
+        let mut pages: Vec<DiffPage> = show::readable(&replies).collect();
+        let needs_all = pages.iter().any(|page| page.is_partial);
+        if pages.is_empty() || (needs_all && !replies.is_success()) {
+            return Err(format!("the servers cannot be compared:\n{}", show::problems(&replies).join("\n")));
+        }
+        if !needs_all {
+            pages.sort_by_key(|page| !page.is_responsible);
+            pages.truncate(1);
+        }
+
+        let mut missing = pages.first().map(|page| page.missing.clone()).unwrap_or_default();
+        missing.retain(|name| pages.iter().all(|page| page.missing.contains(name)));
+        Ok(Self {
+            missing,
+            instances: pages.iter().map(|page| page.instance.clone()).collect(),
+            warnings: pages.into_iter().flat_map(|page| page.warnings).collect(),
+            ..Self::default()
+        })
+    }
+
+    async fn fetch(
+        &mut self,
+        instance: &str,
+        fields: &RequestFields,
+        instances: &Instances<'_>,
+    ) -> Result<(), String> {
+        let mut fields = fields.clone();
+        loop {
+            let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
+            for group in page.groups {
+                self.found.extend(group.names.into_iter().map(|name| (name, group.rehearsal.clone())));
+            }
+
+            let Some(next) = page.next else { return Ok(()) };
+            fields.insert("after".to_owned(), next.into());
+        }
+    }
+
+    async fn try_rules(
+        &mut self,
+        config: &Config,
+        rules: &Arc<Rules>,
+        instance: &str,
+        fields: &RequestFields,
+        instances: &Instances<'_>,
+    ) -> Result<(), String> {
+        let mut fields = fields.clone();
+        let mut cases = Vec::new();
+        let mut bindings = BTreeMap::new();
+        let state_dir = loop {
+            let page: SnapshotsPage =
+                instances.ask_one(instance, "snapshots", &fields, std::time::Duration::ZERO).await?;
+            for host in page.hosts {
+                bindings.insert(host.name.clone(), host.binding);
+                cases.push(RehearsalCase { host: host.name, snapshot: host.snapshot });
+            }
+
+            let Some(next) = page.next else { break page.state_dir };
+            fields.insert("after".to_owned(), next.into());
+        };
+
+        let binding_of = Box::new(move |name: &Identity| bindings.get(name).cloned().unwrap_or_default());
+        let rehearser = candidate_rehearser(config, Arc::clone(rules), binding_of, state_dir.as_deref());
+        let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
+        if first.is_some_and(|(host, sealed)| rehearser.keys().open(host, sealed).is_none()) {
+            return Err(format!(
+                "the facts from {instance} cannot be decrypted: run this as a user who can read its `state_dir`, \
+                 or give both the same `facts_key_file`"
+            ));
+        }
+
+        for batch in cases.chunks(1024) {
+            let names = batch.iter().map(|case| case.host.to_string());
+            self.found.extend(names.zip(rehearser.rehearse(batch).await));
+        }
+        Ok(())
+    }
+
+    fn print_remarks(&self) {
+        for warning in &self.warnings {
+            say(&format!("warning: {warning}\n"));
+        }
+        for name in &self.missing {
+            say(&format!(
+                "error: no configured server matches `{name}`; `quartermaster hosts` shows names and states\n"
+            ));
+        }
+        if self.found.is_empty() && self.missing.is_empty() {
+            say("no server has been configured yet\n");
+        }
+    }
+}
+
+/// A paragraph for each group: what was found, who it is, and what to do.
+pub(super) fn text(groups: &[RehearsalGroup]) -> String {
+    let mut out = String::new();
+    for group in groups {
+        let mut lines = group.rehearsal.lines();
+        if lines.is_empty() {
+            lines.push("up to date".to_owned());
+        } else {
+            let more = if group.hosts > NAMED { ", …" } else { "" };
+            lines.push(group.names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ") + more);
+        }
+        if group.rehearsal.would_fail() {
+            lines.push(format!("what to do: {}", group.remedy));
+        }
+
+        let mark = match group.rehearsal.result {
+            RehearsalResult::Same => '=',
+            RehearsalResult::Differs => '~',
+            RehearsalResult::WouldFail => '✗',
+            RehearsalResult::Unknown => '?',
+        };
+        let mut head = format!("{mark} {}", servers(group.hosts));
+        for line in lines {
+            let _ = writeln!(out, "{:INDENT$}{}", std::mem::take(&mut head), plain_text(&line, false));
+        }
+    }
+    out
+}

@@ -1,0 +1,53 @@
+//! Fetches the input of a real server from the instances, for `helper test`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::HelperInput;
+use quartermaster_runtime::clock::rfc3339;
+
+use super::AccessArgs;
+use super::ask::Instances;
+use super::show::readable;
+use crate::app::Route;
+use crate::app::rehearsal::snapshot_keys;
+use crate::config::Config;
+use crate::operate::{RequestFields, SnapshotsPage};
+
+/// Authors of helpers often have no broker at hand, and should not wait long for one.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the newest input that an instance has, and where it comes from. The error says why there is none.
+pub fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, String), String> {
+    let pages = actix_rt::System::new().block_on(fetch(config, name))?;
+
+    let mut why = "no instance has the input of this server";
+    let mut found = Vec::new();
+    for page in &pages {
+        let Some(sealed) = page.hosts.first().and_then(|host| host.snapshot.as_ref()) else { continue };
+        match snapshot_keys(config, page.state_dir.as_deref()).open(name, sealed) {
+            Some(snapshot) => found.push((snapshot, &page.instance)),
+            None => {
+                why = "its real input cannot be decrypted without the instance's `state_dir` or `facts_key_file`"
+            }
+        }
+    }
+
+    let (snapshot, instance) = found.into_iter().max_by_key(|(snapshot, _)| snapshot.taken).ok_or(why)?;
+    let input = snapshot.helper_input().ok_or("its facts were too large to keep")?;
+    Ok((input, format!("its real input of {}, from {instance}", rfc3339(snapshot.taken))))
+}
+
+async fn fetch(config: &Config, name: &Identity) -> Result<Vec<SnapshotsPage>, String> {
+    let access = AccessArgs { timeout: TIMEOUT, ..AccessArgs::default() };
+    let route = Route::Instance(Arc::new(config.clone()));
+    let connected = Instances::connect(&access, &route, config.control.subject_prefix.clone()).await;
+    let instances = connected.map_err(|why| format!("no instance can be asked: {why}"))?;
+
+    let fields = RequestFields::from_iter([("name".to_owned(), name.as_str().into())]);
+    let replies = instances.ask("snapshots", fields).await;
+    instances.client.close().await;
+
+    Ok(readable(&replies.map_err(|fault| fault.to_string())?).collect())
+}

@@ -1,0 +1,150 @@
+//! `quartermaster reprovision`: shows the plan, and with `--wait` follows the request to its end.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use quartermaster_actors::rollout::{CallPlan, CallProgress, LeftOut};
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use super::ask::{InstanceReplies, Instances};
+use super::{diff, show};
+use crate::operate::compat::json::with_exit;
+use crate::operate::{ChangeReport, ProgressReport, RequestFields, servers};
+
+const POLL: Duration = Duration::from_secs(1);
+/// How long `--wait` goes on while no instance is responsible. That is enough for a failover.
+const UNANSWERED_FOR: Duration = Duration::from_mins(3);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct ReprovisionArgs {
+    /// Follow the servers until they serve again; the exit code is 1 unless all do. Ctrl-C leaves the request in place
+    #[arg(long, conflicts_with_all = ["dry_run", "cancel"])]
+    wait: bool,
+}
+
+/// Prints the replies to the request, and waits if that is wanted.
+pub(super) async fn follow(
+    args: &ReprovisionArgs,
+    replies: &InstanceReplies,
+    instances: &Instances<'_>,
+    out: &mut Out,
+) -> Exit {
+    let access = instances.access;
+    let calls =
+        show::readable::<ChangeReport>(replies).find_map(|report| report.reprovision).unwrap_or_default();
+    if !access.json {
+        super::print(access, "reprovision", replies, out);
+    }
+
+    let total = calls.plan.hosts + calls.held;
+    let mut is_complete = calls.held == 0 || calls.plan.dry_run;
+    let mut progress = None;
+    if args.wait {
+        progress =
+            wait(&calls, total, instances).await.inspect_err(|why| say(&format!("error: {why}\n"))).ok();
+        let selected = calls.plan.hosts + count(&calls.plan.left_out);
+        is_complete = progress.as_ref().is_some_and(|end| end.done + end.retired == selected);
+    }
+
+    let is_good = replies.is_success() && calls.missing.is_empty() && is_complete;
+    let exit = if is_good { Exit::Success } else { Exit::Failure };
+    if access.json {
+        let mut output: RequestFields = serde_json::from_str(&show::json(replies)).unwrap_or_default();
+        output.insert("ok".to_owned(), is_good.into());
+        output.insert("progress".to_owned(), json!(progress));
+        out.escaped(&format!("{}\n", with_exit(Value::Object(output), exit)));
+    } else if let Some(end) = progress.filter(|end| total > 0 || end.is_stopped) {
+        out.text(&ending(&end, total));
+    }
+    exit
+}
+
+fn count(groups: &[LeftOut]) -> usize {
+    groups.iter().map(|group| group.hosts).sum()
+}
+
+/// Returns when nothing more happens without an operator, or without a server that is off.
+async fn wait(
+    calls: &CallPlan,
+    total: usize,
+    instances: &Instances<'_>,
+) -> Result<CallProgress, &'static str> {
+    let request =
+        calls.request.ok_or("there is nothing to wait for, because no instance has returned a request")?;
+    let fields = RequestFields::from_iter([("request".to_owned(), request.into())]);
+
+    // It is only drawn on a terminal, and cleared when it is dropped.
+    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg}  {elapsed}");
+    let bar =
+        ProgressBar::new(total as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
+
+    let mut answered_at = Instant::now();
+    while answered_at.elapsed() < UNANSWERED_FOR {
+        let replies = instances.ask("progress", fields.clone()).await.unwrap_or_default();
+        if let Some(progress) = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress)
+        {
+            if progress.away == 0 && (progress.waiting == 0 || progress.is_stopped) {
+                return Ok(progress);
+            }
+
+            answered_at = Instant::now();
+            bar.set_position((progress.done + progress.retired) as u64);
+            bar.set_message(format!("done, {} restarting, {} waiting", progress.away, progress.waiting));
+        } else {
+            bar.set_message("done; no instance answers");
+        }
+        sleep(POLL).await;
+    }
+    Err("no instance has answered for three minutes. The request stays; see `quartermaster status`")
+}
+
+fn ending(end: &CallProgress, total: usize) -> String {
+    let mut text = format!("{} of {} provisioned again and serving", end.done, servers(total));
+    let counted = end.done + end.retired + end.waiting + count(&end.stuck);
+
+    for (hosts, what) in [
+        (end.retired, "shut down by the rules or the helper"),
+        (end.waiting, "not called yet, because calls are paused or stopped; see `quartermaster status`"),
+        (total.saturating_sub(counted), "cancelled, forgotten or requested again"),
+    ] {
+        if hosts > 0 {
+            let _ = write!(text, "\n  {} {what}", servers(hosts));
+        }
+    }
+    list(&mut text, &end.stuck, "not done");
+    text + "\n"
+}
+
+fn list(text: &mut String, groups: &[LeftOut], what: &str) {
+    for LeftOut { reason, hosts, examples } in groups {
+        let _ = write!(text, "\n  {} {what}, such as {}: {reason}", servers(*hosts), examples.join(", "));
+    }
+}
+
+/// What follows the name of the instance. `state` says why it doesn't work at the moment.
+pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
+    let plan = &calls.plan;
+    let verb = if plan.dry_run { "would call" } else { "calling" };
+    let time = show::span(plan.seconds.saturating_mul(1000));
+    let mut text = match plan.hosts {
+        0 => format!("no server to call back{state}"),
+        hosts => format!("{verb} back {}, which takes at least {time}{state}", servers(hosts)),
+    };
+
+    if plan.unknown > 0 {
+        let _ = write!(
+            text,
+            "\n  the provisioning.jwt of {} is unknown. Quartermaster tries one such server first, and continues when it has returned",
+            servers(plan.unknown)
+        );
+    }
+    list(&mut text, &plan.left_out, "left out");
+
+    let mut shown = calls.rehearsal.clone();
+    shown.retain(|group| plan.dry_run || group.rehearsal.would_fail());
+    format!("{text}\n{}", diff::text(&shown))
+}

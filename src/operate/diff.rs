@@ -1,0 +1,297 @@
+//! The verbs that compare what servers have with what they would get: `diff`, and `snapshots` for commands that do it
+//! themselves.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_actors::admission::NameBinding;
+use quartermaster_actors::model::RehearsalGroup;
+use quartermaster_actors::snapshot::SealedSnapshot;
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::openapi::{ObjectBuilder, RefOr, Schema, Type};
+use utoipa::{PartialSchema, ToSchema};
+
+use super::compat::states::HostsRequest;
+use super::verb::{Verb, bad};
+use super::{OperateError, Operator, RequestFields};
+
+/// The time that one request spends on rehearsals.
+pub(super) const REHEARSE_FOR: Duration = Duration::from_millis(1200);
+/// If not even one batch ends in that time, a page has this many servers, and waits this long for their look-ups.
+const SLOW_PAGE: usize = 8;
+pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
+const MAX_PAGE: usize = 2048;
+/// Half of what brokers accept by default, in bytes.
+const MAX_PAGE_BYTES: usize = 512 << 10;
+
+pub(super) fn verbs() -> [Verb; 2] {
+    let of_diff = "Show what running servers would get now, and whose call back would fail";
+    let of_snapshots = "Return the encrypted facts of servers, for `diff --rules` and `helper test`";
+    [
+        Verb::query("diff", of_diff, &["/diff"], diff),
+        Verb { is_command: false, ..Verb::query("snapshots", of_snapshots, &[], snapshots) },
+    ]
+}
+
+/// Selects one page of the servers that have been configured, ordered by name.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct DiffRequest {
+    /// Only these servers. `*` stands for any text.
+    names: Vec<String>,
+    /// Only servers whose name sorts after this one, such as `next` of the previous page.
+    #[schema(max_length = 255)]
+    after: Option<String>,
+    /// Maximum number of servers. A page may have fewer, although more follow.
+    #[schema(maximum = 2048)]
+    most: Option<usize>,
+}
+
+/// One page of rehearsals.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DiffPage {
+    /// Identity of the instance.
+    pub instance: String,
+    /// True if this is the instance that calls hosts back.
+    pub is_responsible: bool,
+    /// True if other instances have hosts that this one does not know.
+    pub is_partial: bool,
+    /// Number of selected hosts on all pages.
+    pub total: usize,
+    /// Names and patterns that match no host that has been configured.
+    pub missing: Vec<String>,
+    /// What is wrong with the instance's files, such as changed rules that are not in use because of errors.
+    pub warnings: Vec<String>,
+    /// Hosts on this page, grouped by what was found.
+    pub groups: Vec<RehearsalGroup>,
+    /// The `after` of the next page. Null on the last one.
+    pub next: Option<String>,
+}
+
+/// Either `name`, or one page as for `diff`.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct SnapshotsRequest {
+    /// The latest attempt of this server, even if it has failed.
+    name: Option<String>,
+    /// Only these servers. `*` stands for any text.
+    names: Vec<String>,
+    /// Only servers whose name sorts after this one.
+    #[schema(max_length = 255)]
+    after: Option<String>,
+}
+
+/// One page of encrypted facts.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotsPage {
+    /// Identity of the instance.
+    pub instance: String,
+    /// Its state folder, which has the key if the configuration has none.
+    #[schema(value_type = Option<String>)]
+    pub state_dir: Option<PathBuf>,
+    /// Hosts on this page.
+    pub hosts: Vec<HostSnapshot>,
+    /// The `after` of the next page. Null on the last one.
+    pub next: Option<String>,
+}
+
+/// What a rehearsal needs to know of a host.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct HostSnapshot {
+    /// Name of the host.
+    #[schema(value_type = String)]
+    pub name: Identity,
+    /// Its facts and what it was sent, encrypted. Null if the instance does not have them.
+    #[schema(value_type = Option<String>)]
+    pub snapshot: Option<SealedSnapshot>,
+    /// The machine to which its name is bound.
+    #[schema(value_type = Object)]
+    pub binding: NameBinding,
+}
+
+/// The servers that names and patterns select.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub hosts: BTreeSet<Identity>,
+    /// Those that match nobody.
+    pub missing: Vec<String>,
+}
+
+impl Selection {
+    pub fn among(known: &BTreeSet<Identity>, patterns: &[String]) -> Result<Self, OperateError> {
+        let mut selection = Self::default();
+        for pattern in patterns {
+            let name = Identity::parse(&pattern.replace('*', "x"))
+                .or_else(|error| bad("/names", error.to_string()))?;
+            let matching: Vec<_> = if pattern.contains('*') {
+                known.iter().filter(|host| host.matches(pattern)).collect()
+            } else {
+                known.get(&name).into_iter().collect()
+            };
+
+            if matching.is_empty() {
+                selection.missing.push(pattern.clone());
+            }
+            selection.hosts.extend(matching.into_iter().cloned());
+        }
+        Ok(selection)
+    }
+
+    /// Without patterns, all servers.
+    async fn of_configured(operator: &Operator, patterns: &[String]) -> Result<Self, OperateError> {
+        operator.rollout.wait_for_records().await.map_err(|state| OperateError::NotNow { state })?;
+
+        let known = operator.rollout.outlook.servers();
+        if patterns.is_empty() { Ok(known.into()) } else { Self::among(&known, patterns) }
+    }
+
+    fn after<'a>(&'a self, name: Option<&'a str>) -> impl Iterator<Item = &'a Identity> {
+        self.hosts.iter().skip_while(move |host| Some(host.as_str()) <= name)
+    }
+
+    /// Where the page begins that follows the one with this last server.
+    fn next(&self, last: Option<&Identity>) -> Option<String> {
+        last.filter(|last| Some(*last) != self.hosts.last()).map(Identity::to_string)
+    }
+}
+
+impl From<BTreeSet<Identity>> for Selection {
+    fn from(hosts: BTreeSet<Identity>) -> Self {
+        Self { hosts, missing: Vec::new() }
+    }
+}
+
+fn json_size(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
+}
+
+async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage, OperateError> {
+    let rollout = &operator.rollout;
+    let selection = Selection::of_configured(&operator, &request.names).await?;
+    let rest = selection.after(request.after.as_deref());
+    let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
+
+    let mut done = rollout.outlook.refresh(&hosts, REHEARSE_FOR).await;
+    if done == 0 {
+        hosts.truncate(SLOW_PAGE);
+        done = rollout.outlook.refresh(&hosts, SLOW_PAGE_WITHIN).await;
+    }
+    if done == 0 && !hosts.is_empty() {
+        return Err(OperateError::Busy);
+    }
+    hosts.truncate(done);
+
+    let mut groups = rollout.outlook.groups(&hosts, usize::MAX);
+    while hosts.len() > 1 && json_size(&groups) > MAX_PAGE_BYTES {
+        hosts.truncate(hosts.len() / 2);
+        groups = rollout.outlook.groups(&hosts, usize::MAX);
+    }
+
+    Ok(DiffPage {
+        instance: operator.instance.clone(),
+        is_responsible: rollout.is_responsible(),
+        is_partial: rollout.view().is_partial,
+        total: selection.hosts.len(),
+        next: selection.next(hosts.last()),
+        missing: selection.missing,
+        warnings: (operator.warnings)(),
+        groups,
+    })
+}
+
+async fn snapshots(
+    operator: Arc<Operator>,
+    request: SnapshotsRequest,
+) -> Result<SnapshotsPage, OperateError> {
+    let outlook = &operator.rollout.outlook;
+    let entry = |name: &Identity, snapshot| HostSnapshot {
+        name: name.clone(),
+        snapshot,
+        binding: operator.rollout.admissions().map(|admissions| admissions.binding(name)).unwrap_or_default(),
+    };
+    let mut page = SnapshotsPage {
+        instance: operator.instance.clone(),
+        state_dir: operator.config.get("state_dir").and_then(Value::as_str).map(PathBuf::from),
+        hosts: Vec::new(),
+        next: None,
+    };
+
+    if let Some(name) = &request.name {
+        let name = super::verbs::identity(name)?;
+        page.hosts.push(entry(&name, outlook.latest_snapshot(&name)));
+        return Ok(page);
+    }
+
+    let selection = Selection::of_configured(&operator, &request.names).await?;
+    let mut size = 0;
+    for name in selection.after(request.after.as_deref()) {
+        let host = entry(name, outlook.snapshot(name));
+        size += json_size(&host);
+        page.hosts.push(host);
+        if size > MAX_PAGE_BYTES {
+            break;
+        }
+    }
+
+    page.next = selection.next(page.hosts.last().map(|host| &host.name));
+    Ok(page)
+}
+
+/// The servers that would get something else now. A partial list would pass for the whole, so it is an error.
+pub(super) async fn outdated(
+    operator: &Operator,
+    time: Duration,
+) -> Result<BTreeSet<Identity>, OperateError> {
+    let outlook = &operator.rollout.outlook;
+    let all = Selection::of_configured(operator, &[]).await?.hosts;
+
+    match outlook.catch_up(&all, time).await {
+        0 => Ok(outlook.outdated()),
+        left => Err(OperateError::NotNow {
+            state: format!(
+                "still rehearsing {} after a change: run `quartermaster diff` first",
+                super::servers(left)
+            ),
+        }),
+    }
+}
+
+/// A request for hosts, with the filter `outdated`.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "RequestFields")]
+pub(super) struct FilteredHosts {
+    pub request: HostsRequest,
+    pub outdated: bool,
+}
+
+impl TryFrom<RequestFields> for FilteredHosts {
+    type Error = serde_json::Error;
+
+    fn try_from(mut fields: RequestFields) -> Result<Self, Self::Error> {
+        let outdated = fields.remove("outdated") == Some(Value::Bool(true));
+        Ok(Self { request: fields.try_into()?, outdated })
+    }
+}
+
+impl PartialSchema for FilteredHosts {
+    fn schema() -> RefOr<Schema> {
+        let about = "Only servers that would get something else if they were provisioned now.";
+        let flag = ObjectBuilder::new().schema_type(Type::Boolean).description(Some(about));
+
+        let mut schema = HostsRequest::schema();
+        if let RefOr::T(Schema::Object(object)) = &mut schema {
+            object.properties.insert("outdated".to_owned(), flag.into());
+        }
+        schema
+    }
+}
+
+impl ToSchema for FilteredHosts {
+    fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
+        HostsRequest::schemas(schemas);
+    }
+}
