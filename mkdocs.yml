@@ -35,6 +35,7 @@ nav:
       - certificates.md
       - admission.md
       - renewal.md
+      - diff.md
       - clusters.md
       - upgrading.md
   - 'Tasks: operate':

@@ -15,8 +15,8 @@ use super::compat::states::HostsRequest;
 use super::diff::FilteredHosts;
 use super::verb::{bad, query_response, typed};
 use super::{
-    ChangeReport, HostReport, HostsReport, OperateError, Operator, Peers, ProgressReport, RequestFields,
-    StatusReply, Verb, VerbFuture, Via,
+    ChangeReport, HostReport, HostsReport, OperateError, Operator, Peers, RequestFields, StatusReply, Verb,
+    VerbFuture, Via,
 };
 
 /// Hosts per request, few enough for the default message size limit of brokers.
@@ -46,10 +46,7 @@ pub fn run_for_cluster(
             "overview" => request.respond(&request.overview().await?),
             "hosts" => request.respond(&request.hosts().await?),
             "host" => request.respond(&request.host().await?),
-            "progress" => request.respond(&request.progress().await?),
-            "retry" | "forget" | "accept" | "remove" | "reprovision" => {
-                request.respond(&request.change().await?)
-            }
+            "retry" | "forget" | "accept" | "remove" => request.respond(&request.change().await?),
             _ => verb.run(&request.operator, request.fields, Via::Web).await,
         }
     })
@@ -146,13 +143,6 @@ impl ClusterRequest {
         best.map_or(own, |best| Ok(HostReport { history, details, ..best }))
     }
 
-    /// The answer of the instance that makes the calls.
-    async fn progress(&self) -> Result<ProgressReport, OperateError> {
-        let own = self.own().await?;
-        let others: Vec<ProgressReport> = self.others("progress").await;
-        Ok(others.into_iter().find(|other| other.progress.is_some()).unwrap_or(own))
-    }
-
     /// Makes a change on every instance that knows the servers. Each audits it.
     async fn change(&self) -> Result<ChangeReport, OperateError> {
         let mut all = self.own::<ChangeReport>().await;
@@ -174,7 +164,6 @@ impl ClusterRequest {
                         all.undecided = all.undecided.saturating_add(other.undecided);
                         all.unfinished |= other.unfinished;
                     }
-                    all.reprovision = all.reprovision.or(other.reprovision);
                     // Instances that share their records forget the same servers.
                     all.forgotten = all.forgotten.max(other.forgotten);
                     Ok(ChangeReport { changed: all.changed || other.changed, ..all })

@@ -23,6 +23,7 @@ mod joining;
 mod manual;
 mod mesh;
 mod networks;
+mod rehearsal;
 mod renewal;
 mod replies;
 mod samples;

@@ -94,6 +94,9 @@ pub(crate) struct RunFigures {
     /// Seconds from the announcement of the server added last (`--lone`) until it was configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lone_s: Option<f64>,
+    /// Seconds that `quartermaster diff` took for all servers (`--diff`).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) diff_s: Option<f64>,
 }
 
 impl RunFigures {
@@ -137,7 +140,7 @@ impl Spread {
 type ReadFigure = fn(&RunFigures) -> Option<f64>;
 
 /// The compared figures: name, whether a higher or a lower value is better, and the value.
-const COMPARED: [(&str, Better, ReadFigure); 10] = [
+const COMPARED: [(&str, Better, ReadFigure); 11] = [
     ("servers a minute", Better::More, |run| Some(run.per_minute)),
     ("elapsed, s", Better::Less, |run| Some(run.elapsed_s)),
     ("provisioner's CPU time, s", Better::Less, |run| Some(run.provisioner.cpu_s)),
@@ -148,6 +151,7 @@ const COMPARED: [(&str, Better, ReadFigure); 10] = [
     ("broker's peak memory, MiB", Better::Less, |run| Some(run.broker.peak_rss_mib)),
     ("fleet's peak memory, MiB", Better::Less, |run| Some(run.fleet.peak_rss_mib)),
     ("wait of the additional server, s", Better::Less, |run| run.lone_s),
+    ("diff, s", Better::Less, |run| run.diff_s),
 ];
 
 /// Each compared figure over several runs. Leaves out those that no run has.

@@ -423,6 +423,7 @@ impl BenchRun<'_> {
             most_waiting,
             metrics_answer: probe.metrics_answer(),
             control_answer: probe.control_answer(),
+            diff_s: self.time_diff(network).await?,
             lone_s: lone
                 .and_then(|lone| lone.times.worked_ms)
                 .map(|ms| Duration::from_millis(ms).as_secs_f64()),

@@ -4,6 +4,7 @@
 mod admission;
 mod chart;
 mod cluster;
+mod diff;
 mod figures;
 mod files;
 mod helpers;
@@ -116,6 +117,9 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
         }
         "plain" | "issuer" | "x509" if *brokers > 1 => {
             return Err("--brokers needs --network init".to_owned());
+        }
+        kind if args.setting.diff && (kind != "init" || helper != "rules") => {
+            return Err("--diff needs --network init and --helper rules".to_owned());
         }
         _ => {}
     }
@@ -297,6 +301,9 @@ pub struct BenchSetting {
     /// First provision enough servers for the highest limit of staging that the run can use
     #[arg(long, conflicts_with_all = ["announce", "soak"])]
     pub(crate) proven: bool,
+    /// With --network init --helper rules: afterwards change the rules, and time `quartermaster diff`
+    #[arg(long, conflicts_with = "soak")]
+    pub(crate) diff: bool,
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,

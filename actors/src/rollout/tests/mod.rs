@@ -8,6 +8,7 @@ mod admission;
 mod brakes;
 mod events;
 mod recovery;
+mod rehearsed;
 
 use futures::future::BoxFuture;
 use quartermaster_kit::time::WallClock;
@@ -23,7 +24,8 @@ use crate::control::{ControlHandle, RunState};
 use crate::journal::{HistoryLimits, JournalHandle};
 use crate::link::LinkError;
 use crate::metrics::Recorder;
-use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
+use crate::model::{CallFailure, CycleError, CycleOutcome, RehearsalReason, Step};
+use crate::snapshot::SnapshotKeys;
 
 const YEAR: i64 = 365 * DAY;
 const START: i64 = 1_800_000_000;
@@ -66,6 +68,10 @@ struct World {
     is_disconnected: bool,
     clock_jump: i64,
     revision: String,
+    /// What rehearsals find. The cycles of these servers are deferred if that is a failure.
+    findings: HashMap<Identity, RehearsalReason>,
+    rehearsals: usize,
+    ping_timeout: Duration,
 }
 
 #[derive(Clone, Default)]
@@ -91,7 +97,9 @@ impl Site {
             ..RolloutSettings::for_tests(control, journal, recorder)
         };
         change(&mut settings);
-        let rollout = Arc::clone(site.rollout.get_or_init(|| Rollout::new(settings)));
+        let rehearser =
+            Arc::new(rehearsed::Predictions(site.clone(), SnapshotKeys::new(Vec::new(), None, false)));
+        let rollout = Arc::clone(site.rollout.get_or_init(|| Rollout::rehearsed(settings, rehearser)));
         tokio::task::spawn_local(async move {
             tokio::join!(
                 rollout.staging.manage_slots(),
@@ -159,7 +167,11 @@ impl Site {
 
     async fn cycle(self, host: Identity) {
         let (rollout, revision) = (self.rollout(), format!("4f2a{}", self.world().revision));
-        let outcome = self.world().helper.clone();
+        let mut outcome = self.world().helper.clone();
+        if self.world().findings.get(&host).is_some_and(|reason| reason.is_failure()) {
+            self.world().waiting.insert(host.clone());
+            outcome = Some(CycleOutcome::Deferred { message: String::new() });
+        }
         if let Some(outcome) = outcome {
             return rollout.census.cycle_ended(&host, &outcome, false);
         }
@@ -215,6 +227,9 @@ impl RunningServers for Site {
 
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
         let world = self.world();
+        if !world.ping_timeout.is_zero() && !world.serving.contains_key(host) {
+            return Box::pin(futures::FutureExt::map(sleep(world.ping_timeout), |()| PingResult::Silent));
+        }
         Box::pin(std::future::ready(match world.serving.get(host) {
             _ if world.is_disconnected => PingResult::Unknown,
             Some(token) => PingResult::Answered { route: ServerRoute::default(), token: Some(token.clone()) },

@@ -1,0 +1,186 @@
+//! What renewal does with the results of rehearsals, with requests, and with silent servers.
+
+use quartermaster_proto::choria::token::ProvisioningClaims;
+
+use super::*;
+use crate::model::{HostState, Rehearsal, RehearsalReason};
+use crate::snapshot::{RouteNote, SnapshotKeys};
+
+pub(super) struct Predictions(pub Site, pub SnapshotKeys);
+
+impl RehearsalPort for Predictions {
+    fn keys(&self) -> &SnapshotKeys {
+        &self.1
+    }
+
+    fn decider(&self) -> Decider {
+        Decider::RulesOverHttp
+    }
+
+    fn route<'a>(&'a self, _: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote> {
+        Box::pin(async { RouteNote::default() })
+    }
+
+    fn edition(&self) -> BoxFuture<'_, String> {
+        Box::pin(async { self.0.world().revision.clone() })
+    }
+
+    fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+        let mut world = self.0.world();
+        world.rehearsals += cases.len();
+        let finding = |case: &RehearsalCase| Some((*world.findings.get(&case.host)?, "the cause".to_owned()));
+        Box::pin(std::future::ready(
+            cases.iter().map(|case| Rehearsal::new(finding(case), Vec::new())).collect(),
+        ))
+    }
+}
+
+impl Site {
+    fn rehearsing(servers: usize) -> Self {
+        let site = Self::renewing(servers);
+        let outlook = Arc::clone(&site.rollout().outlook);
+        tokio::task::spawn_local(async move { outlook.run().await });
+        site
+    }
+
+    fn finds(&self, reason: RehearsalReason, hosts: std::ops::Range<usize>) {
+        self.world().findings.extend(hosts.map(|number| (host(number), reason)));
+    }
+
+    fn called(&self) -> BTreeSet<Identity> {
+        self.world().calls.iter().map(|(_, host)| host.clone()).collect()
+    }
+}
+
+#[test]
+fn held_servers_delay_nobody_and_follow() {
+    simulate(async {
+        let site = Site::rehearsing(220);
+        site.finds(RehearsalReason::WouldDefer, 0..200);
+        site.world().clock_jump = 300 * DAY;
+        sleep(MINUTE).await;
+        assert_eq!(site.called(), (200..220).map(host).collect());
+        assert_eq!(site.rollout().outlook.summary().would_fail, 200);
+
+        site.world().findings.clear();
+        sleep(6 * MINUTE).await;
+        assert_eq!(site.called().len(), 220);
+    });
+}
+
+#[test]
+fn change_stops_calls_that_wait() {
+    simulate(async {
+        let site = Site::renewing(60);
+        site.world().clock_jump = 300 * DAY;
+        sleep(Duration::from_millis(10_500)).await;
+        let before = site.called().len();
+        assert!((1..60).contains(&before));
+
+        site.finds(RehearsalReason::WouldDefer, 0..60);
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.called().len(), before);
+    });
+}
+
+#[test]
+fn last_call_needs_a_way_back() {
+    simulate(async {
+        let site = Site::rehearsing(30);
+        site.finds(RehearsalReason::WouldDefer, 0..20);
+        site.finds(RehearsalReason::BrokerGone, 20..30);
+        site.world().clock_jump = 357 * DAY;
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.called().len(), 0);
+
+        site.world().clock_jump = 359 * DAY;
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.called(), (0..20).map(host).collect());
+        assert_eq!(site.rollout().view().renewal_held, None);
+    });
+}
+
+#[test]
+fn unknown_servers_go_one_at_a_time() {
+    simulate(async {
+        let site = Site::rehearsing(30);
+        site.finds(RehearsalReason::FactsUnknown, 0..30);
+        site.world().clock_jump = 300 * DAY;
+        sleep(Duration::from_millis(10_500)).await;
+        let before = site.called().len();
+
+        site.world().never_return = true;
+        sleep(MINUTE).await;
+        assert!(before > 1 && site.called().len() == before + 1);
+    });
+}
+
+#[test]
+fn silent_servers_take_no_turns() {
+    simulate(async {
+        let site = Site::renewing(10);
+        site.world().ping_timeout = Duration::from_secs(2);
+        for number in 10..3000 {
+            site.knows(&host(number), credential(START - 10));
+        }
+
+        site.world().clock_jump = YEAR - 60;
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(site.called(), (0..10).map(host).collect());
+    });
+}
+
+#[test]
+fn request_waits_for_its_server() {
+    simulate(async {
+        let first = Site::renewing(2);
+        first.world().serving.clear();
+        first.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        sleep(MINUTE).await;
+
+        let next = first.restarted();
+        sleep(60 * MINUTE).await;
+        next.world().serving = [0, 1].map(|number| (host(number), String::new())).into();
+        sleep(30 * MINUTE).await;
+        assert_eq!(next.world().calls.len(), 1);
+        assert_eq!(next.rollout().view().requested, 0);
+    });
+}
+
+#[test]
+fn shut_down_servers_are_retired() {
+    simulate(async {
+        let site = Site::renewing(100);
+        site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
+        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        sleep(10 * MINUTE).await;
+        let view = site.rollout().view();
+        assert_eq!((view.credentials.stranded, view.renewal_held), (0, None));
+        assert_eq!(site.rollout().state(&host(0)), Some(HostState::Absent));
+
+        site.rollout().reprovision((1..100).map(host).collect(), false).await.unwrap();
+        sleep(60 * MINUTE).await;
+        assert_eq!((site.called().len(), site.rollout().outlook.summary().retired), (5, 5));
+        assert!(site.rollout().is_braked());
+    });
+}
+
+#[test]
+fn background_is_bounded_and_daily() {
+    simulate(async {
+        // More than the samples of one day reach.
+        let site = Site::rehearsing(4000);
+        sleep(MINUTE).await;
+        assert!((400..500).contains(&site.world().rehearsals));
+
+        sleep(10 * MINUTE).await;
+        site.finds(RehearsalReason::WouldDefer, 999..1000);
+        sleep(Duration::from_hours(24)).await;
+        assert_eq!(site.rollout().outlook.summary().would_fail, 1);
+
+        site.finds(RehearsalReason::WouldDefer, 998..999);
+        site.world().revision = "new".to_owned();
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.rollout().outlook.summary().would_fail, 2);
+    });
+}

@@ -1,0 +1,50 @@
+//! Times `quartermaster diff` after a run.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::process::Command;
+use tokio::time::Instant;
+
+use super::measure::BenchRun;
+use crate::emulate::NetworkFiles;
+use crate::stage::StageError;
+
+/// The instance reads changed rules within this time. `diff` uses no result of the background, so this gives it no head start.
+const SETTLING: Duration = Duration::from_millis(1500);
+
+impl BenchRun<'_> {
+    /// With `--diff`: changes a setting of every server in the rules, and returns the seconds from the start of the
+    /// command to its end. It is an error unless the command finds that change for all of them.
+    pub(super) async fn time_diff(&self, network: &NetworkFiles) -> Result<Option<f64>, StageError> {
+        if !self.setting.diff || self.other.is_some() {
+            return Ok(None);
+        }
+
+        let rules = std::fs::read_to_string(&network.helper).map_err(StageError::setup("the rules"))?;
+        let changed = rules + "    configuration: {loglevel: warn}\n";
+        std::fs::write(&network.helper, changed).map_err(StageError::setup("the rules"))?;
+        tokio::time::sleep(SETTLING).await;
+
+        let mut command = Command::new(&self.programs.provisioner);
+        command.args(["diff", "node*", "--json", "--config"]).arg(&network.config).kill_on_drop(true);
+        let began = Instant::now();
+        let output =
+            command.output().await.map_err(|source| StageError::Start { name: "diff".to_owned(), source })?;
+        let took = began.elapsed();
+
+        let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        let first = |member: &str| printed.get("groups")?.get(0)?.get(member);
+        let is_right = first("result") == Some(&"differs".into())
+            && first("hosts") == Some(&self.setting.servers.into());
+        if !is_right {
+            let log = [output.stdout, output.stderr]
+                .map(|text| String::from_utf8_lossy(&text).chars().take(500).collect());
+            return Err(StageError::Ended {
+                how: "diff did not find the change".to_owned(),
+                log: log.into(),
+            });
+        }
+        Ok(Some(took.as_secs_f64()))
+    }
+}

@@ -1,0 +1,293 @@
+//! Compares what rehearsals predict with what real servers then do.
+use serde_json::{Value, json};
+
+use super::first_server::five_commands;
+use super::support::folder::{Folder, block, blocks};
+use super::support::process::Process;
+use super::support::{PATIENCE, eventually_blocking_within};
+
+const CONFIG: &str = "provisioner/provisioner.yaml";
+const RULES: &str = "provisioner/rules.yaml";
+const TABLE: &str = "provisioner/hosts.csv";
+
+/// The network of the tutorial, with its rules and table.
+struct Site {
+    folder: Folder,
+}
+
+impl Site {
+    fn start(option: &str, settings: &str) -> Self {
+        let mut folder = Folder::new();
+        folder.follow(&format!("{} {option}", five_commands()[0]));
+        folder.change(CONFIG, "strict: true", &format!("strict: true\n{settings}"));
+        folder.run(&format!("{} --sample", blocks("docs/tutorial.md")[3].trim_end()));
+        folder.follow(&five_commands()[1]);
+
+        let mut site = Self { folder };
+        site.start_instance();
+        site
+    }
+
+    fn start_instance(&mut self) {
+        self.folder.follow(&five_commands()[2]);
+        self.folder.answer("status", |status| {
+            status["ready"]["ready"] == true && status["outlook"]["has_census"] == true
+        });
+    }
+
+    fn stop_instance(&mut self) {
+        drop(self.folder.processes.pop());
+    }
+
+    /// The machine is switched off on drop.
+    fn boot(&mut self, name: &str) -> Process {
+        self.folder.follow(&five_commands()[3].replace("web1", name));
+        self.folder.processes.pop().unwrap()
+    }
+
+    fn serve(&mut self, names: &[&str]) -> Vec<Process> {
+        let machines = names.iter().map(|name| self.boot(name)).collect();
+        for name in names {
+            self.folder.answer(&format!("host {name}.example.net"), |host| host["now"]["state"] == "serving");
+        }
+        machines
+    }
+
+    fn file(&self, server: &str, name: &str) -> String {
+        std::fs::read_to_string(self.folder.file(&format!("servers/{server}.example.net/{name}")))
+            .unwrap_or_default()
+    }
+
+    fn receives(&self, server: &str, file: &str, words: &str) {
+        eventually_blocking_within(PATIENCE, words, || self.file(server, file).contains(words).then_some(()));
+    }
+
+    /// Returns the output of a command that must end with this code.
+    fn exits(&self, code: i32, command: &str) -> String {
+        let output = self.folder.attempt(&format!("quartermaster {command} --timeout 20s"));
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{command}\n{text}");
+        text
+    }
+
+    /// Result, reason and names of each group.
+    fn diff(&self, options: &str) -> Value {
+        let output: Value =
+            serde_json::from_str(self.exits(0, &format!("diff {options} --json")).lines().next().unwrap())
+                .unwrap();
+        let groups = output["groups"].as_array().unwrap().iter();
+        groups.map(|group| json!([group["result"], group["reason"], group["names"]])).collect()
+    }
+}
+
+#[test]
+fn diff_predicts_what_servers_get() {
+    let mut site = Site::start("", "");
+    let _machines = site.serve(&["web1", "web2"]);
+    assert_eq!(site.exits(0, "diff --exit-code"), "= 2 servers      up to date\n");
+    assert!(site.exits(1, "diff wbe1.example.net").contains("wbe1"));
+
+    site.folder.run("mkdir new; cp provisioner/rules.yaml provisioner/hosts.csv new");
+    site.folder.change("new/hosts.csv", "london", "rome");
+    site.folder.change(
+        "new/rules.yaml",
+        "enable_default: true",
+        "enable_default: true, plugin.site.key: hunter2",
+    );
+    let tried = site.exits(1, "diff --rules new/rules.yaml --exit-code");
+    assert!(tried.contains("collectives: choria,mcollective,london → choria,mcollective,rome"), "{tried}");
+    assert!(tried.contains("plugin.site.key: added") && !tried.contains("hunter2"), "{tried}");
+
+    let only_web1 = json!([["same", null, ["web2.example.net"]], ["differs", null, ["web1.example.net"]]]);
+    assert_eq!(site.diff("--table new/hosts.csv"), only_web1);
+    site.exits(0, "diff --exit-code");
+
+    site.folder.run("cp new/hosts.csv provisioner");
+    assert_eq!(site.diff(""), only_web1);
+    let listed = site.exits(0, "hosts --outdated");
+    assert!(listed.contains("web1") && !listed.contains("web2"), "{listed}");
+    assert!(site.exits(0, "reprovision 'web*' --dry-run").contains("london → "));
+    let get = |path: &str| site.folder.run(&format!("curl -sf --noproxy '*' http://$LISTEN{path}"));
+    assert!(get("/outdated").contains("london → "));
+    eventually_blocking_within(PATIENCE, "the metric", || {
+        let is_one = |line: &str| line.starts_with("quartermaster_hosts_outdated") && line.ends_with(" 1");
+        get("/metrics").lines().any(is_one).then_some(())
+    });
+
+    let untouched = site.file("web2", "server.jwt");
+    let command = block("diff", "reprovision --outdated");
+    assert!(site.exits(0, command.trim().strip_prefix("quartermaster ").unwrap()).contains("1 of 1 server"));
+    assert!(site.file("web1", "server.cfg").contains("collectives=choria,mcollective,rome\n"));
+    assert_eq!(site.file("web2", "server.jwt"), untouched);
+    site.exits(0, "diff --exit-code");
+}
+
+#[test]
+fn missing_row_keeps_server_in_service() {
+    let mut site = Site::start("", "");
+    let _machines = site.serve(&["web1", "web2"]);
+    let before = site.file("web1", "server.cfg");
+
+    site.folder.change(TABLE, "web1.example.net,london\n", "");
+    let said = site.exits(1, "reprovision --all --wait --why test");
+    assert!(
+        said.contains("would be deferred: not in the inventory") && said.contains("1 of 2 servers"),
+        "{said}"
+    );
+    assert_eq!(site.file("web1", "server.cfg"), before);
+
+    site.folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
+    site.receives("web1", "server.cfg", "rome");
+
+    // The prediction was right.
+    site.folder.change(TABLE, "web2.example.net,paris\n", "");
+    let said = site.exits(1, "reprovision web2.example.net --force --wait --why test");
+    assert!(said.contains("it is not serving: not in the inventory"), "{said}");
+}
+
+#[test]
+fn request_survives_failover_and_reboot() {
+    let mut site = Site::start("", "cluster: {mode: shared, connection: fleet}");
+    drop(site.serve(&["web1"]));
+
+    site.folder.change(RULES, "choria=admin ", "choria=ann ");
+    assert!(site.exits(0, "diff").contains("(callers): choria=admin, "));
+    assert!(site.exits(1, "reprovision --outdated --wait --why left").contains("is called when it is back"));
+
+    // The next instance has nothing but the bucket.
+    site.stop_instance();
+    site.folder.run("rm -r provisioner/state");
+    site.start_instance();
+    assert_eq!(site.diff(""), json!([["differs", null, ["web1.example.net"]]]));
+
+    let _machine = site.boot("web1");
+    site.receives("web1", "policies/default.policy", "choria=ann");
+}
+
+#[test]
+fn other_token_is_refused_as_predicted() {
+    let mut site = Site::start("", "");
+    let _machines = site.serve(&["web1"]);
+
+    site.stop_instance();
+    site.folder.run("sed -i 's/^token: .*/token: another/' provisioner/provisioner.yaml");
+    site.start_instance();
+
+    assert_eq!(site.diff(""), json!([["would_fail", "other_token", ["web1.example.net"]]]));
+    site.exits(1, "reprovision --all --why test");
+    assert!(
+        site.exits(1, "reprovision --all --force --wait --why test").contains("Incorrect provision token")
+    );
+}
+
+#[test]
+fn policies_are_read_as_choria_does() {
+    let policies = [
+        ("named", "policy default deny\nallow\tchoria=ann choria=quartermaster\tping reprovision\t*\t*\n"),
+        ("other", "policy default deny\nallow\tchoria=ann\t*\t*\t*\n"),
+        ("spaces", "policy default deny\nallow choria=quartermaster reprovision * *\n"),
+        ("pattern", "allow\t/=quarter/\t*\t*\t*\n"),
+        ("first", "policy default allow\ndeny\t*\treprovision\t*\t*\nallow\t*\t*\t*\t*\n"),
+        ("open", "deny\t*\tshutdown\t*\t*\npolicy default allow\n"),
+    ];
+    let mut site = Site::start("", "");
+    let rules = policies.map(|(name, text)| json!({"names": [format!("{name}.*")], "action_policies": {"choria_provision.policy": text}}));
+    std::fs::write(site.folder.file(RULES), json!({"rules": rules}).to_string()).unwrap();
+    let names = policies.map(|(name, _)| name);
+    let _machines = site.serve(&names);
+
+    let predicted = site.diff("");
+    let before = names.map(|name| site.file(name, "server.jwt"));
+    site.exits(1, "reprovision --all --force --wait --why test");
+
+    let unchanged = names.iter().zip(&before).filter(|(name, old)| site.file(name, "server.jwt") == **old);
+    let mut refusing: Vec<_> = unchanged.map(|(name, _)| format!("{name}.example.net")).collect();
+    refusing.sort();
+    assert_eq!(predicted[1], json!(["would_fail", "caller_denied", refusing]));
+}
+
+#[test]
+fn new_signer_and_roots_show() {
+    let mut site = Site::start("--certificates", "");
+    let _machines = site.serve(&["web1"]);
+    site.exits(0, "diff --exit-code");
+
+    site.folder.run(
+        "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=other -days 900 -keyout other.key -out other.pem
+         cp other.key provisioner/signer.key; cp other.pem provisioner/signer.pem",
+    );
+    assert_eq!(site.diff(""), json!([["would_fail", "cannot_sign", ["web1.example.net"]]]));
+
+    site.folder.run("cp offline/ca.key provisioner/signer.key; cp offline/ca.pem provisioner/signer.pem; cat other.pem >> provisioner/ca.pem");
+    let shown = site.exits(1, "diff --exit-code");
+    assert!(shown.starts_with('~') && shown.contains("(signer): ") && shown.contains("(roots): "), "{shown}");
+    assert_eq!(site.folder.text("provisioner/state/issued-certificates.jsonl").lines().count(), 1);
+
+    site.exits(0, "reprovision --outdated --wait --why test");
+    assert!(site.file("web1", "ssl/ca.pem").contains(site.folder.text("other.pem").trim()));
+    site.exits(0, "diff --exit-code");
+}
+
+#[test]
+fn real_facts_decide() {
+    let mut site = Site::start("", "");
+    site.folder.run(
+        r#"mkdir -p servers/web1.example.net; echo '{"rack": "r17"}' > servers/web1.example.net/facts.json"#,
+    );
+    let _machines = site.serve(&["web1"]);
+
+    site.folder.change(RULES, "row.site", "server.facts.rack");
+    assert!(site.exits(0, "diff").contains("→ choria,mcollective,r17"));
+
+    // The sample has this fact, and no real server has.
+    site.folder.change(RULES, "facts.rack", "facts.role");
+    assert_eq!(site.diff(""), json!([["would_fail", "rules_fail", ["web1.example.net"]]]));
+    let _failing = site.boot("web2");
+    site.folder.answer("host web2.example.net", |host| host["now"]["state"] == "retrying");
+    for name in ["web1", "web2"] {
+        let tested = site.folder.run(&format!("! quartermaster helper test --identity {name}.example.net"));
+        assert!(tested.contains("its real input") && tested.contains("facts.role"), "{tested}");
+    }
+    assert!(
+        site.folder
+            .run("quartermaster helper test --identity web1.example.net --sample")
+            .contains("(sample)")
+    );
+    assert!(
+        site.folder
+            .run("quartermaster helper test --identity web9.example.net")
+            .contains("the facts are invented")
+    );
+}
+
+#[test]
+fn helper_is_never_run() {
+    let mut site = Site::start("", "");
+    let _machines = site.serve(&["web1"]);
+
+    site.stop_instance();
+    site.folder.run("sed -i \"s|^rules: .*|helper: touch $HOME/ran|\" provisioner/provisioner.yaml");
+    site.start_instance();
+
+    assert_eq!(site.diff(""), json!([["unknown", "helper_decides", ["web1.example.net"]]]));
+    assert_eq!(site.diff("--rules provisioner/rules.yaml"), json!([["same", null, ["web1.example.net"]]]));
+    assert!(!site.folder.file("ran").exists());
+}
+
+#[test]
+fn name_alone_shows_a_missing_row() {
+    let mut site = Site::start("", "");
+    let _machines = site.serve(&["web1", "web2"]);
+
+    site.stop_instance();
+    site.folder.run("rm -r provisioner/state");
+    site.folder.change(TABLE, "web2.example.net,paris\n", "");
+    site.start_instance();
+    site.folder.answer("hosts", |page| page["total"] == 2);
+
+    let expected = json!([
+        ["would_fail", "would_defer", ["web2.example.net"]],
+        ["unknown", "facts_unknown", ["web1.example.net"]]
+    ]);
+    assert_eq!(site.diff(""), expected);
+}
