@@ -23,7 +23,7 @@ const MAX_NAMED: usize = 5;
 pub(super) struct ReprovisionRequest {
     /// Names of the servers. `*` stands for any text.
     names: Vec<String>,
-    /// All servers that would get something else now, as `diff` shows.
+    /// All servers that would get something else now, as `diff` shows, and those for which the rules fail.
     outdated: bool,
     /// All servers, including those that are switched off.
     all: bool,
@@ -97,7 +97,11 @@ fn may_be_lost(why: &str) -> String {
 async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Selection, OperateError> {
     let rollout = &operator.rollout;
     match request {
-        ReprovisionRequest { outdated: true, .. } => Ok(outdated(operator, REHEARSE_FOR).await?.into()),
+        ReprovisionRequest { outdated: true, .. } => {
+            let mut hosts = outdated(operator, REHEARSE_FOR).await?;
+            hosts.extend(rollout.outlook.uncompared());
+            Ok(hosts.into())
+        }
         ReprovisionRequest { all: true, .. } => Ok(rollout.outlook.servers().into()),
         ReprovisionRequest { expiry_unknown: true, .. } => Ok(rollout.with_unknown_expiry().into()),
         ReprovisionRequest { expires_within: Some(time), .. } => Ok(expiring(operator, &time)?.into()),

@@ -1,13 +1,13 @@
 //! Where a list of broker addresses leads, as seen from this machine. It logs in nowhere, and sends nothing.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures::future::join_all;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::servers::candidates_with;
 use super::{ServerAddress, Servers, SrvResolver};
@@ -25,7 +25,7 @@ pub enum Destination {
     Ours,
     /// Only brokers that are not ours and belong to no cluster.
     OtherBroker,
-    /// Its names have no address, while those of our brokers have.
+    /// Its names have no address, although look-ups work.
     NoAddress,
     /// Nothing answers there, while our brokers do.
     NoAnswer,
@@ -40,18 +40,23 @@ struct Greeting {
     cluster: Option<String>,
 }
 
-pub async fn destination(theirs: &Servers, ours: &Servers, resolver: &dyn SrvResolver) -> Destination {
-    let (theirs, ours) = tokio::join!(names(theirs, resolver), names(ours, resolver));
-    if theirs.iter().any(|name| ours.contains(name)) {
+pub async fn destination(servers: &Servers, ours: &Servers, resolver: &dyn SrvResolver) -> Destination {
+    let (their_names, our_names) = tokio::join!(names(servers, resolver), names(ours, resolver));
+    if their_names.iter().any(|name| our_names.contains(name)) {
         return Destination::Ours;
     }
 
-    let (theirs, ours) = tokio::join!(addresses(&theirs), addresses(&ours));
+    let began = Instant::now();
+    let (theirs, ours) = tokio::join!(addresses(&their_names), addresses(&our_names));
     if ours.is_empty() {
         return Destination::Unclear;
     }
     if theirs.is_empty() {
-        return Destination::NoAddress;
+        // The system doesn't say whether a name is unknown or its look-up has failed.
+        let has_found_a_name = our_names.iter().all(|(host, _)| host.parse::<IpAddr>().is_err());
+        let lookups_work = has_found_a_name && !their_names.is_empty() && began.elapsed() < TIMEOUT;
+        let is_gone = lookups_work || name_server_answers(servers, resolver).await;
+        return if is_gone { Destination::NoAddress } else { Destination::Unclear };
     }
     if theirs.iter().any(|address| ours.contains(address)) {
         return Destination::Ours;
@@ -68,6 +73,18 @@ pub async fn destination(theirs: &Servers, ours: &Servers, resolver: &dyn SrvRes
     } else {
         Destination::OtherBroker
     }
+}
+
+async fn name_server_answers(servers: &Servers, resolver: &dyn SrvResolver) -> bool {
+    let name = match servers {
+        Servers::List(addresses) => addresses.first().map(|address| address.host().to_owned()),
+        Servers::Srv { domain, services, .. } => {
+            services.first().map(|service| format!("{service}.{domain}"))
+        }
+    };
+    let Some(name) = name else { return false };
+
+    matches!(timeout(TIMEOUT, resolver.srv(name)).await, Ok(Ok(_)))
 }
 
 async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<(String, u16)> {

@@ -174,7 +174,7 @@ impl Rehearsal {
         Self::new(Some((RehearsalReason::NotRehearsed, "not rehearsed yet".to_owned())), Vec::new())
     }
 
-    pub(crate) fn shuts_down(&self) -> bool {
+    pub fn shuts_down(&self) -> bool {
         self.changes == [PartChange::shutdown()]
     }
 
@@ -243,7 +243,6 @@ impl RehearsalGroup {
 
 /// What the latest rehearsals say about the hosts that this instance has records of.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
 #[non_exhaustive]
 pub struct FleetOutlook {
     /// Number of hosts that would get what they have.

@@ -86,7 +86,7 @@ impl<'a> RehearsalBatch<'a> {
             self.check_call(&server),
             self.check_name(&server),
             self.decide(&mut server).await.err(),
-            self.token_signer().await.err(),
+            self.check_signer(&server).await.err(),
         ];
 
         // Failures sort before gaps, and those that would lose the server sort first.
@@ -202,10 +202,12 @@ impl<'a> RehearsalBatch<'a> {
         let Some(snapshot) = &server.snapshot else { return signed.and(Err(server.unknown())) };
         server.changes = snapshot.sent.changes_to(&sent);
 
-        // With its new version, the server may get another reply.
         if let Some(upgrade) = self.upgrade(snapshot, &reply)? {
             server.changes.push(upgrade);
-            return signed;
+            // With its new version, it may get another reply.
+            if rules.reads_facts {
+                return signed.and(Err((Reason::FactsUnknown, "facts unknown after its upgrade".to_owned())));
+            }
         }
 
         let recipient = ReplyRecipient {
@@ -326,6 +328,15 @@ impl<'a> RehearsalBatch<'a> {
         }
 
         Err((Reason::HelperDecides, "a helper decides, and rehearsals don't run it".to_owned()))
+    }
+
+    /// Whether we can sign, even if the decision is unknown.
+    async fn check_signer(&self, server: &RehearsedServer<'_>) -> Result<(), Finding> {
+        let may_be_ours = server.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_certified);
+        if may_be_ours && self.site.cycle.may_certify(server.name) == Ok(true) {
+            self.trial_certificate().await?;
+        }
+        self.token_signer().await.map(drop)
     }
 
     async fn token_signer(&self) -> Result<Option<Signer>, Finding> {

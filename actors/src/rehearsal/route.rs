@@ -21,6 +21,8 @@ use crate::snapshot::{RouteNote, short_digest};
 const SERVICE: &str = "_choria-provisioner._tcp";
 /// How long cycles reuse a look. It may take seconds, and they only note its result.
 const KEPT_FOR_CYCLES: Duration = Duration::from_mins(10);
+/// The same if the look may have failed for a passing reason.
+const KEPT_IF_DOUBTFUL: Duration = Duration::from_secs(30);
 const KEPT_FOR_REHEARSALS: Duration = Duration::from_secs(1);
 /// Maximum number of remembered looks. Sites have one provisioning.jwt for each kind of server.
 const MAX_LOOKS: usize = 256;
@@ -77,7 +79,10 @@ impl Routes {
             if looks.len() >= MAX_LOOKS {
                 looks.clear();
             }
-            let is_old = looks.get(&name).and_then(Look::peek).is_some_and(|(_, at)| at.elapsed() > kept_for);
+            let is_old = looks.get(&name).and_then(Look::peek).is_some_and(|(found, at)| {
+                let is_doubtful = matches!(found, Destination::NoAddress | Destination::Unclear);
+                at.elapsed() > kept_for || (is_doubtful && at.elapsed() > KEPT_IF_DOUBTFUL)
+            });
             if is_old {
                 looks.remove(&name);
             }
@@ -135,6 +140,9 @@ mod tests {
     impl SrvResolver for OneRecord {
         fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>> {
             let target = SrvTarget { host: "localhost".to_owned(), port: self.0, priority: 0, weight: 0 };
+            if name.ends_with(".down.example.net") {
+                return Box::pin(async { Err(SrvError { name, reason: "timed out".to_owned() }) });
+            }
             let exists = name == "_choria-provisioner._tcp.example.net";
             Box::pin(async move { Ok(Vec::from_iter(exists.then_some(target))) })
         }
@@ -174,6 +182,7 @@ mod tests {
             (Servers::List(vec![ServerAddress::new("localhost", ours.port())]), [None; 4]),
             (srv("example.net"), [None; 4]),
             (at(load_balancer(ours.port()).await), [None; 4]),
+            (srv("down.example.net"), [Some(RouteUnknown), Some(RouteUnknown), Some(RouteUnknown), None]),
             (srv("old.example.net"), [Some(BrokerGone), Some(BrokerGone), Some(RouteUnknown), None]),
             (at(other.port()), [Some(BrokerGone), Some(BrokerGone), Some(RouteUnknown), None]),
             (

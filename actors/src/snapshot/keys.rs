@@ -131,6 +131,11 @@ impl SnapshotKeys {
         encrypt(self.common()?, host, &self.decrypt(host, sealed)?)
     }
 
+    /// Whether no other instance can read it.
+    pub(crate) fn is_only_ours(&self, host: &Identity, sealed: &SealedSnapshot) -> bool {
+        self.own.as_ref().is_some_and(|own| decrypt(own, host, sealed).is_some())
+    }
+
     /// The snapshot under today's key, if it has an earlier one.
     pub(crate) fn rekeyed(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let key = self.for_records()?;

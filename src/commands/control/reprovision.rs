@@ -16,8 +16,8 @@ use crate::operate::compat::json::with_exit;
 use crate::operate::{ChangeReport, ProgressReport, RequestFields, servers};
 
 const POLL: Duration = Duration::from_secs(1);
-/// How long `--wait` goes on while no instance is responsible. That is enough for a failover.
-const UNANSWERED_FOR: Duration = Duration::from_mins(3);
+/// How long `--wait` goes on while no instance can make calls. That is enough for a failover.
+const BLOCKED_FOR: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ReprovisionArgs {
@@ -41,7 +41,7 @@ pub(super) async fn follow(
     }
 
     let total = calls.plan.hosts + calls.held;
-    let mut is_complete = calls.held == 0 || calls.plan.dry_run;
+    let mut is_complete = calls.held + calls.refused == 0 || calls.plan.dry_run;
     let mut progress = None;
     if args.wait {
         progress =
@@ -82,8 +82,8 @@ async fn wait(
     let bar =
         ProgressBar::new(total as u64).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
 
-    let mut answered_at = Instant::now();
-    while answered_at.elapsed() < UNANSWERED_FOR {
+    let mut working_at = Instant::now();
+    while working_at.elapsed() < BLOCKED_FOR {
         let replies = instances.ask("progress", fields.clone()).await.unwrap_or_default();
         if let Some(progress) = show::readable::<ProgressReport>(&replies).find_map(|report| report.progress)
         {
@@ -91,7 +91,9 @@ async fn wait(
                 return Ok(progress);
             }
 
-            answered_at = Instant::now();
+            if !progress.is_blocked {
+                working_at = Instant::now();
+            }
             bar.set_position((progress.done + progress.retired) as u64);
             bar.set_message(format!("done, {} restarting, {} waiting", progress.away, progress.waiting));
         } else {
@@ -99,7 +101,9 @@ async fn wait(
         }
         sleep(POLL).await;
     }
-    Err("no instance has answered for three minutes. The request stays; see `quartermaster status`")
+    Err(
+        "no instance has been able to make calls for three minutes. The request stays; see `quartermaster status`",
+    )
 }
 
 fn ending(end: &CallProgress, total: usize) -> String {
@@ -145,6 +149,6 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     list(&mut text, &plan.left_out, "left out");
 
     let mut shown = calls.rehearsal.clone();
-    shown.retain(|group| plan.dry_run || group.rehearsal.would_fail());
+    shown.retain(|group| plan.dry_run || group.rehearsal.would_fail() || group.rehearsal.shuts_down());
     format!("{text}\n{}", diff::text(&shown))
 }

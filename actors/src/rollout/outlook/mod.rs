@@ -137,14 +137,18 @@ impl Outlook {
         if self.is_over_http() { BATCH_OVER_HTTP } else { BATCH }
     }
 
-    /// Doubts all results if the rules, their table or our keys have changed.
+    /// Doubts all results if the rules, their table, our keys or our role have changed.
     async fn follow_edition(&self) {
         let Some(rehearser) = &self.rehearser else { return };
         let files = rehearser.edition().await + self.records.digest().as_str();
+        let is_responsible = self.records.is_responsible();
 
         let RolloutState { records, renewal, .. } = &mut *self.records.lock();
-        let edition =
-            format!("{files} {:?} {}", records.schedule.signer_expires, renewal.signer_error.is_some());
+        let edition = format!(
+            "{files} {is_responsible} {:?} {}",
+            records.schedule.signer_expires,
+            renewal.signer_error.is_some()
+        );
         if records.rehearsals.edition != edition {
             records.rehearsals.edition = edition;
             records.rehearsals.doubt_all();
@@ -215,11 +219,16 @@ impl Outlook {
     /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a cluster.
     fn rekey(&self, hosts: &[Identity]) {
         let Some(rehearser) = &self.rehearser else { return };
+        let is_responsible = self.records.is_responsible();
         for host in hosts {
             let state = &mut *self.records.lock();
             let Some(record) = state.records.get(host) else { continue };
-            let rekeyed = record.snapshot.as_ref().and_then(|old| rehearser.keys().rekeyed(host, old));
-            if let Some(rekeyed) = rekeyed
+            let Some(old) = &record.snapshot else { continue };
+
+            // The instance that makes the calls may not have a new key yet.
+            let may_rekey = is_responsible || rehearser.keys().is_only_ours(host, old);
+            if may_rekey
+                && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
                 && !record.phase().is_pending()
             {
                 self.records.apply(state, host, RecordEvent::Rekeyed(rekeyed));

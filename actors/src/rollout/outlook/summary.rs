@@ -62,6 +62,18 @@ impl Outlook {
         hosts
     }
 
+    /// Those that are not absent and may be out of date, because the rules fail for them.
+    pub fn uncompared(&self) -> BTreeSet<Identity> {
+        let records = &self.records.lock().records;
+        let failing = records
+            .rehearsals
+            .found
+            .iter()
+            .filter(|(_, found)| found.reason == Some(RehearsalReason::RulesFail));
+        let hosts = failing.map(|(host, _)| host);
+        hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
+    }
+
     /// The latest rehearsal of one of [`Self::servers`].
     pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
         let state = self.records.lock();

@@ -79,7 +79,7 @@ impl Records {
         if state.records.get(host).is_none() {
             state.records.set(host, Some(ServerRecord::sighted(self.now_ms())));
         }
-        self.apply(state, host, RecordEvent::Requested(Some(request)));
+        self.apply(state, host, RecordEvent::Requested(request));
     }
 
     /// Moves the requests that earlier releases kept beside the records into them. The records must have been read.
@@ -88,14 +88,33 @@ impl Records {
             let is_met =
                 |record: &ServerRecord| record.credential.issued > since || record.phase().is_pending();
             if !state.records.get(&host).is_some_and(is_met) {
-                self.request(state, &host, CallRequest { at: since.saturating_mul(1000), is_forced: false });
+                self.request(
+                    state,
+                    &host,
+                    CallRequest { at: since.saturating_mul(1000), ..CallRequest::default() },
+                );
             }
             self.settings.journal.delete(&format!("{REQUESTED}{host}"));
         }
     }
 
     pub fn cancel_requests(&self) -> bool {
-        self.drop_requests(&mut self.lock(), |_, _| true) > 0
+        let is_responsible = self.is_responsible();
+        let state = &mut *self.lock();
+
+        // If their call has no effect, it must not be repeated.
+        let called = state
+            .records
+            .awaited_records()
+            .filter(|(_, record)| record.called_back && record.request.is_some());
+        let called: Vec<_> = called.map(|(host, _)| host.clone()).collect();
+        if is_responsible {
+            for host in &called {
+                self.apply(state, host, RecordEvent::Cancelled);
+            }
+        }
+
+        self.drop_requests(state, |_, _| true) > 0
     }
 
     /// A lost server whose provisioning.jwt is unknown may not have a valid one, and then the others of its kind have none either.
@@ -114,7 +133,7 @@ impl Records {
         let hosts: Vec<_> =
             state.records.requested.iter().filter(|host| select(state, host)).cloned().collect();
         for host in &hosts {
-            self.apply(state, host, RecordEvent::Requested(None));
+            self.apply(state, host, RecordEvent::Cancelled);
         }
         hosts.len()
     }

@@ -93,6 +93,8 @@ pub struct CallRequest {
     /// Unix milliseconds. It is the same for all servers of one command.
     pub at: i64,
     pub is_forced: bool,
+    /// The operator was shown that the rules would shut the server down.
+    pub expects_shutdown: bool,
 }
 
 impl CallRequest {
@@ -199,8 +201,10 @@ pub enum RecordEvent {
     Expired,
     /// It was shut down after its call.
     Retired,
-    /// An operator has asked for a call, or has cancelled that.
-    Requested(Option<CallRequest>),
+    /// An operator has asked for a call.
+    Requested(CallRequest),
+    /// All instances may record this, so it must lose against any change that one of them has begun.
+    Cancelled,
     /// Its call had no effect, for this reason.
     Refused(String),
     /// Its snapshot is encrypted with another key.
@@ -314,7 +318,11 @@ impl ServerRecord {
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
             RecordEvent::Requested(request) => {
-                (self.phase(), Self { version: version.max(now), request, ..self.clone() })
+                (self.phase(), Self { version: version.max(now), request: Some(request), ..self.clone() })
+            }
+            RecordEvent::Cancelled => {
+                let before = self.before.clone().map(|before| Box::new(Self { request: None, ..*before }));
+                (self.phase(), Self { version, request: None, before, ..self.clone() })
             }
             RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
             RecordEvent::Rekeyed(new) => {

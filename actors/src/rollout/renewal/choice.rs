@@ -92,7 +92,9 @@ impl RolloutState {
     /// Whether the call is expected to end without the server serving, so that this says nothing about other servers.
     pub fn is_foreseen(&self, host: &Identity, urgency: Urgency) -> bool {
         let shuts_down = self.records.rehearsals.get(host).is_some_and(Rehearsal::shuts_down);
-        urgency == Urgency::LastCall || (shuts_down && self.records.requested.contains(host))
+        let request = self.records.get(host).and_then(|record| record.request);
+        urgency == Urgency::LastCall
+            || (shuts_down && request.is_some_and(|request| request.expects_shutdown))
     }
 
     /// Why a requested server is not simply waiting for its turn.

@@ -11,8 +11,9 @@ use utoipa::ToSchema;
 
 use super::Renewal;
 use super::pace::RenewalHold;
+use super::schedule::RenewalObstacle;
 use crate::model::{Rehearsal, RehearsalGroup};
-use crate::rollout::records::record::CallRequest;
+use crate::rollout::records::record::{CallRequest, RecordPhase};
 use crate::rollout::servers::PingResult;
 
 const EXAMPLES: usize = 5;
@@ -71,6 +72,9 @@ pub struct CallPlan {
     /// Number of hosts in `left_out` whose call would fail. The request holds for them too.
     #[serde(default)]
     pub held: usize,
+    /// Number of hosts in `left_out` that are neither being provisioned nor called later.
+    #[serde(default)]
+    pub refused: usize,
     /// The latest rehearsals of the hosts, in at most 50 groups.
     #[serde(default)]
     pub rehearsal: Vec<RehearsalGroup>,
@@ -98,6 +102,8 @@ pub struct CallProgress {
     pub stuck: Vec<LeftOut>,
     /// True if no further host is called until an operator acts.
     pub is_stopped: bool,
+    /// True while no call can be made, such as without a connection or without JetStream.
+    pub is_blocked: bool,
 }
 
 #[derive(Default)]
@@ -162,15 +168,23 @@ impl Renewal {
         RehearsalGroup::keep_most_important(&mut calls.rehearsal, MAX_GROUPS);
 
         let now = self.records.now();
-        let request = CallRequest { at: self.records.now_ms(), is_forced };
+        let request = CallRequest { at: self.records.now_ms(), is_forced, expects_shutdown: false };
         let mut left_out = LeftOutGroups::default();
         let state = &mut *self.records.lock();
         state.renewal.has_unknown_returned &= dry_run;
 
         for host in hosts {
-            let would_fail = state.records.rehearsals.get(host).is_some_and(Rehearsal::would_fail);
+            let found = state.records.rehearsals.get(host);
+            let would_fail = found.is_some_and(Rehearsal::would_fail);
+            let expects_shutdown = found.is_some_and(Rehearsal::shuts_down);
+            let restarts_outdated = found.is_some_and(Rehearsal::is_outdated)
+                && state.records.phase(host) == Some(RecordPhase::Restarting);
+
             // What a rehearsal has found may pass, so it comes before the obstacles that drop the request.
-            if let Some(obstacle) = state.obstacle(host, true, is_forced || would_fail, now) {
+            if !restarts_outdated
+                && let Some(obstacle) = state.obstacle(host, true, is_forced || would_fail, now)
+            {
+                calls.refused += usize::from(obstacle != RenewalObstacle::InProgress);
                 left_out.add(host, &obstacle.to_string());
                 continue;
             }
@@ -183,7 +197,7 @@ impl Renewal {
                 calls.plan.unknown += usize::from(state.has_unknown_token(host));
             }
             if !dry_run {
-                self.records.request(state, host, request);
+                self.records.request(state, host, CallRequest { expects_shutdown, ..request });
             }
         }
 
@@ -224,8 +238,10 @@ impl Renewal {
     pub fn progress(&self, request: i64) -> CallProgress {
         let digest = self.records.digest();
         let now = self.records.now();
+        let is_connected = self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none());
+        let mut progress =
+            CallProgress { is_blocked: !is_connected || !self.may_call(), ..CallProgress::default() };
         let state = self.records.lock();
-        let mut progress = CallProgress::default();
         let mut stuck = LeftOutGroups::default();
 
         for (host, record) in state.records.all() {

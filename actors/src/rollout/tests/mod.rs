@@ -70,6 +70,7 @@ struct World {
     revision: String,
     /// What rehearsals find. The cycles of these servers are deferred if that is a failure.
     findings: HashMap<Identity, RehearsalReason>,
+    changes: Vec<crate::model::PartChange>,
     rehearsals: usize,
     ping_timeout: Duration,
 }

@@ -203,7 +203,7 @@ fn refused_call_changes_nothing() {
         site.world().refusing.clear();
         site.world().clock_jump = 300 * DAY;
         sleep(10 * MINUTE).await;
-        assert_eq!(site.world().configured.len(), 1);
+        assert_eq!(site.world().configured.len(), 2, "one was due, and the request for the other has stayed");
     });
 }
 

@@ -3,7 +3,7 @@
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
 use super::*;
-use crate::model::{HostState, Rehearsal, RehearsalReason};
+use crate::model::{HostState, PartChange, Rehearsal, RehearsalReason};
 use crate::snapshot::{RouteNote, SnapshotKeys};
 
 pub(super) struct Predictions(pub Site, pub SnapshotKeys);
@@ -30,7 +30,7 @@ impl RehearsalPort for Predictions {
         world.rehearsals += cases.len();
         let finding = |case: &RehearsalCase| Some((*world.findings.get(&case.host)?, "the cause".to_owned()));
         Box::pin(std::future::ready(
-            cases.iter().map(|case| Rehearsal::new(finding(case), Vec::new())).collect(),
+            cases.iter().map(|case| Rehearsal::new(finding(case), world.changes.clone())).collect(),
         ))
     }
 }
@@ -182,5 +182,36 @@ fn background_is_bounded_and_daily() {
         site.world().revision = "new".to_owned();
         sleep(10 * MINUTE).await;
         assert_eq!(site.rollout().outlook.summary().would_fail, 2);
+    });
+}
+
+#[test]
+fn only_shown_shutdowns_pass_the_brake() {
+    for (is_shown, expected) in [(true, 20), (false, 5)] {
+        simulate(async {
+            let site = Site::rehearsing(20);
+            site.world().changes.extend(is_shown.then(PartChange::shutdown));
+            sleep(MINUTE).await;
+            site.rollout().reprovision((0..20).map(host).collect(), false).await.unwrap();
+
+            site.world().changes = vec![PartChange::shutdown()];
+            site.world().helper = Some(CycleOutcome::ShutDown { message: String::new() });
+            sleep(10 * MINUTE).await;
+            assert_eq!(site.called().len(), expected);
+        });
+    }
+}
+
+#[test]
+fn cancel_ends_an_ignored_call() {
+    simulate(async {
+        let site = Site::renewing(1);
+        site.world().deaf = [host(0)].into();
+        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        sleep(MINUTE).await;
+
+        site.rollout().cancel_requests();
+        sleep(60 * MINUTE).await;
+        assert_eq!(site.world().calls.len(), 1);
     });
 }
