@@ -12,6 +12,7 @@ const BOLD: &str = "1";
 const DIM: &str = "2";
 const RED: &str = "1;31";
 const GREEN: &str = "1;32";
+const YELLOW: &str = "1;33";
 const CYAN: &str = "36";
 /// If examples would be narrower beside the remedies, those get lines of their own.
 const MIN_EXAMPLE: usize = 45;
@@ -31,8 +32,60 @@ impl Terminal {
         stdout.is_terminal().then(|| Self { width, has_color: allows_color(|name| std::env::var(name).ok()) })
     }
 
+    /// The height of the terminal on standard output, if it has one.
+    pub fn rows_of_stdout() -> Option<usize> {
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+        (size.ws_row > 0).then_some(size.ws_row.into())
+    }
+
+    /// The first lines of a text that fit into these rows, and at least one.
+    pub fn clip(self, text: &str, rows: usize) -> String {
+        let mut kept = String::new();
+        let mut used = 0;
+        for line in text.split_inclusive('\n') {
+            used += self.height(line);
+            if used > rows && !kept.is_empty() {
+                break;
+            }
+            kept.push_str(line);
+        }
+        kept
+    }
+
+    /// The rows that a text takes when the terminal has broken its long lines.
+    pub fn height(self, text: &str) -> usize {
+        text.lines().map(|line| width_without_styles(line).div_ceil(self.width.max(1)).max(1)).sum()
+    }
+
     fn paint(self, style: &str, text: &str) -> String {
         if self.has_color { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
+    }
+}
+
+/// The sign before a verdict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mark {
+    Bad,
+    /// Nothing is known to be wrong, but evidence is missing.
+    Unproven,
+    Good,
+}
+
+impl Mark {
+    pub const fn sign(self) -> &'static str {
+        match self {
+            Self::Bad => "✗",
+            Self::Unproven => "?",
+            Self::Good => "✓",
+        }
+    }
+
+    const fn style(self) -> &'static str {
+        match self {
+            Self::Bad => RED,
+            Self::Unproven => YELLOW,
+            Self::Good => GREEN,
+        }
     }
 }
 
@@ -66,6 +119,12 @@ fn width(text: &str) -> usize {
     text.chars().count()
 }
 
+fn width_without_styles(line: &str) -> usize {
+    let mut parts = line.split('\x1b');
+    let first = parts.next().map_or(0, width);
+    first + parts.filter_map(|part| part.split_once('m')).map(|(_, text)| width(text)).sum::<usize>()
+}
+
 fn cut(text: &str, most: usize) -> String {
     if width(text) <= most {
         text.to_owned()
@@ -94,9 +153,40 @@ fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
 impl Screen {
     /// Remedies are never cut or broken, so that their commands can be copied.
     pub fn render(&self, terminal: Terminal) -> String {
+        self.render_with(if self.is_good { Mark::Good } else { Mark::Bad }, terminal)
+    }
+
+    /// Leaves out the least important entries until the screen fits into `rows`. The command `all` shows them.
+    pub fn render_within(mut self, mark: Mark, terminal: Terminal, rows: usize, all: &str) -> String {
+        let mut text = self.render_with(mark, terminal);
+        for (trouble, _) in &mut self.troubles {
+            *trouble = cut(trouble, 3 * terminal.width);
+        }
+
+        let mut left_out = 0;
+        while terminal.height(&text) > rows && self.drop_last() {
+            left_out += 1;
+            text = format!("{}  … and {left_out} more: {all}\n", self.render_with(mark, terminal));
+        }
+        terminal.clip(&text, rows)
+    }
+
+    /// Drops a note, or else the end of the longer list. Returns false if there is nothing to drop.
+    fn drop_last(&mut self) -> bool {
+        if self.notes.pop().is_some() {
+            true
+        } else if self.troubles.len() > self.problems.len() {
+            self.troubles.pop().is_some()
+        } else {
+            self.problems.pop().is_some()
+        }
+    }
+
+    fn render_with(&self, mark: Mark, terminal: Terminal) -> String {
         let safe = |text: &str| plain_text(text, false);
-        let (mark, style) = if self.is_good { ("✓", GREEN) } else { ("✗", RED) };
-        let (verdict, context) = (format!("{mark} {}", safe(&self.verdict)), safe(&self.context));
+        let style = mark.style();
+        let verdict = format!("{} {}", mark.sign(), wrapped(&safe(&self.verdict), 2, terminal));
+        let context = safe(&self.context);
         let gap =
             terminal.width.min(110).checked_sub(width(&verdict) + width(&context)).filter(|gap| *gap >= 3);
         let gap = gap.map_or_else(|| "\n  ".to_owned(), |gap| " ".repeat(gap));
