@@ -193,7 +193,10 @@ impl SocketArgs {
                 "--wait needs the operator's folder of a mesh with its own broker: use --site",
             ));
         }
-        let in_site = Some(self.site.join("vault/admin.sock")).filter(|path| path.exists());
+        // Without the right to look for the site's socket, the error is about that one, unless there is another.
+        let may_be_there =
+            |path: &PathBuf| path.try_exists().unwrap_or_else(|_| !PathBuf::from(SOCKET).exists());
+        let in_site = Some(self.site.join("vault/admin.sock")).filter(may_be_there);
         let path = self.socket.clone().or(in_site).unwrap_or_else(|| SOCKET.into());
         let (shown, may_go_remote, mut operator) =
             (path.display(), has_broker && self.socket.is_none(), None);

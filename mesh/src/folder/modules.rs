@@ -139,7 +139,7 @@ impl SiteFolder {
 
     async fn source(&self, bus: &Bus, name: &str, desired: &mut Desired) -> Result<Source, MeshError> {
         let dir = self.dir.join(MODULES).join(name);
-        if !dir.join(MODULE).exists() {
+        if !dir.join(MODULE).try_exists().map_err(MeshError::read(&dir))? {
             return Err(MeshError::refused(format!(
                 "there is no {MODULE}{}",
                 hint(near(name, self.folders().iter().map(String::as_str)))

@@ -71,7 +71,10 @@ impl Site {
     pub fn open(dir: &Path) -> Result<Self, MeshError> {
         let site = Self { dir: dir.to_owned() };
         site.check_format()?;
-        if site.dir.join(CONTROLLER).exists() { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
+
+        let controller = site.dir.join(CONTROLLER);
+        let exists = controller.try_exists().map_err(MeshError::read(&controller))?;
+        if exists { Ok(site) } else { Err(MeshError::NoSite(dir.to_owned())) }
     }
 
     /// The version in the settings is that of the whole folder. Earlier releases wrote none, and their folders need no conversion.
@@ -129,7 +132,7 @@ impl Site {
     /// Returns the connection settings of an account. Fails if the folder has no valid credentials for it.
     pub fn login(&self, account: &Account, servers: &str) -> Result<BusSettings, MeshError> {
         let path = self.path_of(account);
-        if !path.exists() {
+        if !path.try_exists().map_err(MeshError::read(&path))? {
             let help = match account {
                 Account::Controller | Account::Vault | Account::Config => {
                     "create them with `quartermaster-mesh init`"
