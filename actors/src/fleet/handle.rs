@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{
     BindingView, FleetKeeper, FleetOverview, FleetSnapshot, ForgetOutcome, HostPage, HostQuery, HostView,
-    RetriedHosts, now,
+    RetriedHosts, RosterEntry, now,
 };
 use crate::discovery::{SeenHost, SeenPort};
 use crate::journal::AttemptRecord;
@@ -119,6 +119,19 @@ impl FleetHandle {
             let outcome = keeper.forget(&identity, ctx);
             keeper.forget_unlisted(&|host| *host == identity, ctx);
             outcome
+        })
+        .await
+    }
+
+    /// The servers that can't be forgotten now, because their cycle is between `configure` and the restart.
+    pub async fn committed(&self) -> Result<BTreeSet<Identity>, AskError> {
+        self.call(|keeper, _| {
+            let roster = keeper.roster();
+            let in_cycle = keeper.running.keys().filter_map(|cycle| roster.host_of(*cycle));
+            in_cycle
+                .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
+                .cloned()
+                .collect()
         })
         .await
     }
