@@ -145,6 +145,8 @@ impl ClaimWorker {
                 }
                 Some(Subject::Member(name)) if name != *identity => {
                     self.shared.assignments().update_member(&name, &record, now);
+                    let ttl = self.shared.ttl.borrow().unwrap_or(self.shared.settings.bucket.ttl);
+                    self.shared.attendance.expect_by(&name, now + ttl);
                     self.heard.borrow_mut().insert(name, now);
                 }
                 Some(Subject::Member(_)) | None => {}

@@ -29,6 +29,7 @@ use crate::fleet::FleetHandle;
 use crate::host::{ClaimEnd, ClaimPort, ClaimedHost, Commitment};
 use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
+use crate::model::Attendance;
 
 /// Only a shutdown sends requests.
 const MAX_ASKS: usize = 16;
@@ -85,6 +86,7 @@ impl ClaimHandle {
             ttl: watch::Sender::new(None),
             published: watch::Sender::default(),
             assignments: Mutex::new(assignments),
+            attendance: Attendance::default(),
             leases: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -101,6 +103,11 @@ impl ClaimHandle {
     /// The current state of the claims. Never waits for the actor.
     pub fn snapshot(&self) -> ClaimSnapshot {
         self.shared.published.borrow().clone()
+    }
+
+    /// The instances that have taken part within the last day, and no longer do.
+    pub fn missing(&self) -> Vec<String> {
+        self.shared.attendance.missing(Instant::now())
     }
 
     /// Announces in the bucket that this instance is leaving, so that the others take its hosts at once.
@@ -266,6 +273,7 @@ struct ClaimShared {
     ttl: watch::Sender<Option<Duration>>,
     published: watch::Sender<ClaimSnapshot>,
     assignments: Mutex<Assignments>,
+    attendance: Attendance,
     leases: Mutex<HashMap<Identity, HeldLease>>,
 }
 

@@ -23,6 +23,9 @@ const MAX_SPLAY: Duration = Duration::from_secs(5);
 /// delays would only extend the time without a leader.
 const LAST_ENTRY: usize = 10;
 
+/// A candidate makes at least two attempts in this time.
+const HEARD_WITHIN: Duration = Duration::from_secs(15);
+
 /// Timeout for telling the other instances that they may take over.
 const OFFER_WITHIN: Duration = Duration::from_secs(1);
 
@@ -132,9 +135,15 @@ impl<'a> Elector<'a> {
             tracing::info!(component = "election", by, "the leader is stopping and hands over leadership");
             return self.plan.offer(seq);
         }
+
+        let name = escape_bounded(&String::from_utf8_lossy(&message.payload), 255);
+        if !name.is_empty() && message.payload != value.as_bytes() {
+            self.shared.attendance.expect_by(&name, Instant::now() + self.plan.ttl().max(HEARD_WITHIN));
+        }
+
         // A write that expects a missing key is a candidate's attempt. Only renewals show who leads.
         if message.after.is_some_and(|after| after > 0) {
-            self.handle_renewal(&escape_bounded(&String::from_utf8_lossy(&message.payload), 255));
+            self.handle_renewal(&name);
         }
         false
     }

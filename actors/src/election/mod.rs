@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::control::{ControlHandle, LeadingUntil};
 use crate::link::{CasKey, LinkHandle};
 use crate::metrics::Recorder;
+use crate::model::Attendance;
 
 /// The longest value that the election bucket of a Choria broker accepts, in bytes.
 const MAX_VALUE: usize = 1024;
@@ -66,6 +67,7 @@ impl ElectorSettings {
 struct ElectionShared {
     settings: ElectorSettings,
     snapshot: watch::Sender<ElectionSnapshot>,
+    attendance: Attendance,
     /// Tells the task to hand over. Has a receiver only while the task runs.
     leaving: watch::Sender<bool>,
     /// The task's answer: whether the other instances were notified.
@@ -82,6 +84,7 @@ impl ElectionHandle {
         Self(Arc::new(ElectionShared {
             settings,
             snapshot: watch::Sender::default(),
+            attendance: Attendance::default(),
             leaving: watch::Sender::new(false),
             handed_over: watch::Sender::new(None),
         }))
@@ -101,6 +104,11 @@ impl ElectionHandle {
         let mut handed_over = self.0.handed_over.subscribe();
         let answer = tokio::time::timeout(limit, handed_over.wait_for(Option::is_some)).await;
         matches!(answer, Ok(Ok(notified)) if *notified == Some(true))
+    }
+
+    /// The instances that have taken part within the last day, and no longer do.
+    pub fn missing(&self) -> Vec<String> {
+        self.0.attendance.missing(Instant::now())
     }
 
     /// The current state of the election. Never waits for the task.

@@ -16,6 +16,7 @@ use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_runtime::text::chain;
 use zeroize::Zeroizing;
 
+use super::condition::Refusal;
 use super::servers::ServerAddress;
 use crate::vault::{Login, VaultError, VaultHandle};
 
@@ -140,6 +141,11 @@ pub trait Session: Send + Sync + 'static {
     /// Errors and warnings from the broker or the client library, for example a denied subscription. Only the first
     /// call returns them; later calls return an empty stream.
     fn notices(&self) -> BoxStream<'static, String>;
+
+    /// The subjects that the broker refuses. Only the first call returns them.
+    fn refusals(&self) -> BoxStream<'static, Refusal> {
+        Box::pin(futures::stream::empty())
+    }
 
     /// Waits until all queued messages have been written to the connection.
     fn flush(&self) -> SessionFuture<'_, ()>;

@@ -12,12 +12,14 @@ use quartermaster_proto::choria::subject;
 use tokio::time::Instant;
 
 use super::JetStreamHealth;
-use super::broker::{Attempt, ConnectFault, CredentialsFuture, PublishFault, RawMessage, Session, printable};
+use super::broker::{Attempt, ConnectFault, CredentialsFuture, PublishFault, RawMessage, printable};
+use super::condition::{LinkCondition, Refusal};
 use super::instance::{Connected, LinkInstance};
 use super::messages::LinkState;
 use super::servers::{ServerAddress, candidates};
 use super::settings::{EventSubscription, Inbox, MAX_EVENT_BYTES};
 use crate::model::LinkEvent;
+use crate::vault::PresentedCertificate;
 
 /// Timeout for loading credentials and for subscribing.
 const CREDENTIALS_LIMIT: Duration = Duration::from_secs(10);
@@ -79,6 +81,7 @@ enum Arrived {
     Reply(RawMessage),
     Event(usize, RawMessage),
     Notice(String),
+    Refused(Refusal),
     Ended,
 }
 
@@ -152,9 +155,9 @@ impl LinkInstance {
         let mut last = (None, ConnectFault::Network(nowhere));
         while let Some(address) = self.shared.next_broker(&mut addresses, left) {
             match self.attempt(&address, &caller).await {
-                Ok(session) => {
+                Ok(connected) => {
                     self.settings.reserved_names.add(address.host());
-                    return Ok(Connected { session, server: address.to_string(), caller });
+                    return Ok(connected);
                 }
                 Err(fault) if fault.weight() >= last.1.weight() => last = (Some(address), fault),
                 Err(_) => {}
@@ -163,7 +166,11 @@ impl LinkInstance {
         Err(last)
     }
 
-    async fn attempt(&self, address: &ServerAddress, caller: &str) -> Result<Arc<dyn Session>, ConnectFault> {
+    pub(super) async fn attempt(
+        &self,
+        address: &ServerAddress,
+        caller: &str,
+    ) -> Result<Connected, ConnectFault> {
         let tls = load(self.parts.credentials.tls_config()).await?;
         let attempt = Attempt {
             address: address.clone(),
@@ -175,7 +182,14 @@ impl LinkInstance {
             ping_interval: self.settings.ping_interval,
             credentials: Arc::clone(&self.parts.credentials),
         };
-        self.parts.broker.connect(attempt).await
+
+        let (session, certificate) = PresentedCertificate::observe(self.parts.broker.connect(attempt)).await;
+        Ok(Connected {
+            session: session?,
+            server: address.to_string(),
+            caller: caller.to_owned(),
+            certificate,
+        })
     }
 
     /// Prefix of the client library's own inboxes.
@@ -196,13 +210,21 @@ impl LinkInstance {
         }
         let prefix = subject::reply_prefix(&self.settings.collective, &connected.caller);
         self.count(|now| now.connects += 1);
+        self.shared.condition.send_replace(LinkCondition {
+            broker: connected.server.clone(),
+            certificate: connected.certificate,
+            replies: format!("{prefix}.>"),
+            ..LinkCondition::default()
+        });
         self.announce(connected);
         if self.settings.inbox == Inbox::Calls {
             self.send_echo(connected).await;
         }
         let mut jetstream = self.shared.jetstream.subscribe();
+        let mut following = std::pin::pin!(self.follow_certificate(connected));
         loop {
             tokio::select! {
+                never = &mut following => match never {},
                 _ = jetstream.wait_for(|health| *health == JetStreamHealth::Lost) => {
                     return Err(format!("leaving {}, because its JetStream does not answer", connected.server));
                 }
@@ -210,6 +232,7 @@ impl LinkInstance {
                     Some(Arrived::Reply(message)) => self.handle_reply(&message, &prefix),
                     Some(Arrived::Event(index, message)) => self.event(index, message),
                     Some(Arrived::Notice(notice)) => self.log_limited("notice", &notice),
+                    Some(Arrived::Refused(refusal)) => self.note_refusal(refusal),
                     Some(Arrived::Ended) | None => {
                         return Err(format!("lost the connection to {}", connected.server));
                     }
@@ -236,6 +259,7 @@ impl LinkInstance {
                 streams.push(events.map(move |message| Arrived::Event(index, message)).boxed());
             }
             streams.push(session.notices().map(Arrived::Notice).boxed());
+            streams.push(session.refusals().map(Arrived::Refused).boxed());
             // The broker processes a connection's commands in order, so it knows the subscriptions before it sees the
             // first request.
             session.flush().await?;

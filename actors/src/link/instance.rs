@@ -25,6 +25,7 @@ use super::pending::{Expected, PendingRequests, ReplyVerdict};
 use super::settings::LinkSettings;
 use super::{LinkHandle, LinkParts, LinkShared};
 use crate::model::LinkEvent;
+use crate::vault::PresentedCertificate;
 
 /// Last subject token of the messages that the link sends to itself, to check that the broker still delivers.
 const ECHO: &str = "echo";
@@ -50,6 +51,7 @@ pub(super) struct Connected {
     pub(super) server: String,
     /// The caller id that this connection's replies are addressed to.
     pub(super) caller: String,
+    pub(super) certificate: Option<PresentedCertificate>,
 }
 
 /// One instance of the link; each restart creates a new one.

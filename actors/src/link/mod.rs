@@ -4,6 +4,7 @@
 
 mod broker;
 mod bucket;
+mod condition;
 mod connecting;
 mod discovery;
 mod governor;
@@ -29,6 +30,7 @@ pub use broker::{Attempt, Broker, BrokerCredentials, BrokerCredentialsError};
 pub(crate) use broker::{PublishFault, RawMessage, Session};
 pub use bucket::BucketSpec;
 pub(crate) use bucket::{BucketFault, BucketFound, CasFault, CasKey};
+pub use condition::LinkCondition;
 pub(crate) use connecting::retry_wait;
 pub use governor::GovernorSpec;
 pub(crate) use governor::GovernorUsage;
@@ -62,7 +64,7 @@ use bytes::Bytes;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 use self::instance::LinkInstance;
@@ -122,6 +124,9 @@ struct LinkShared {
     companions: OnceLock<Vec<Weak<Self>>>,
     /// The broker that it is connected or connecting to.
     aim: watch::Sender<Option<ServerAddress>>,
+    condition: watch::Sender<LinkCondition>,
+    /// Each subject that the broker refuses.
+    refusals: broadcast::Sender<String>,
 }
 
 impl LinkShared {
@@ -167,6 +172,8 @@ impl LinkHandle {
             jetstream: watch::Sender::new(JetStreamHealth::Unused),
             companions: OnceLock::new(),
             aim: watch::Sender::new(None),
+            condition: watch::Sender::default(),
+            refusals: broadcast::Sender::new(64),
         };
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use async_nats::{
     Auth, AuthError, ConnectErrorKind, ConnectOptions, Event, HeaderMap, ReconnectToServer, ServerAddr,
+    ServerError,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -26,6 +27,7 @@ use tokio::sync::mpsc;
 use super::broker::{
     Attempt, Broker, ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture, printable,
 };
+use super::condition::Refusal;
 use super::servers::ServerAddress;
 use crate::vault::{BrokerRefusal, Login};
 
@@ -53,6 +55,7 @@ struct NatsSession {
     address: ServerAddress,
     tls: Option<Arc<rustls::ClientConfig>>,
     notices: Mutex<Option<mpsc::Receiver<String>>>,
+    refusals: Mutex<Option<mpsc::Receiver<Refusal>>>,
 }
 
 impl Broker for NatsBroker {
@@ -95,7 +98,14 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     .client_capacity(WRITER_CAPACITY)
     .require_tls(attempt.require_tls);
     let (tell, notices) = mpsc::channel(NOTICES);
+    let (refuse, refusals) = mpsc::channel(NOTICES);
     options = options.event_callback(move |event| {
+        if let Event::ServerError(ServerError::Other(error)) = &event
+            && let Some(refusal) = Refusal::parse(error)
+        {
+            // If the channel is full, it has enough to report.
+            let _ = refuse.try_send(refusal);
+        }
         if let Some(notice) = notice(&event) {
             // If the channel is full, the notice is most likely a repeat and can be dropped.
             let _ = tell.try_send(notice);
@@ -107,7 +117,13 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
         options = options.tls_client_config(tls.as_ref().clone());
     }
     let client = options.connect(pool).await.map_err(|error| fault(&error, attempt.timeout))?;
-    Ok(Arc::new(NatsSession { client, address, tls, notices: Mutex::new(Some(notices)) }))
+    Ok(Arc::new(NatsSession {
+        client,
+        address,
+        tls,
+        notices: Mutex::new(Some(notices)),
+        refusals: Mutex::new(Some(refusals)),
+    }))
 }
 
 fn notice(event: &Event) -> Option<String> {
@@ -177,6 +193,14 @@ fn fault(error: &async_nats::ConnectError, timeout: Duration) -> ConnectFault {
     }
 }
 
+/// The items of a channel for the first caller, and an empty stream for later ones.
+fn take_stream<T: Send + 'static>(receiver: &Mutex<Option<mpsc::Receiver<T>>>) -> BoxStream<'static, T> {
+    match receiver.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        Some(mut receiver) => futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed(),
+        None => futures::stream::empty().boxed(),
+    }
+}
+
 fn publish_fault(error: impl Error) -> PublishFault {
     PublishFault(chain(&error))
 }
@@ -242,10 +266,11 @@ impl Session for NatsSession {
     }
 
     fn notices(&self) -> BoxStream<'static, String> {
-        match self.notices.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            Some(mut receiver) => futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed(),
-            None => futures::stream::empty().boxed(),
-        }
+        take_stream(&self.notices)
+    }
+
+    fn refusals(&self) -> BoxStream<'static, Refusal> {
+        take_stream(&self.refusals)
     }
 
     fn flush(&self) -> SessionFuture<'_, ()> {

@@ -1,5 +1,6 @@
 //! The plain data that several parts share. It imports none of them, so `metrics` and `journal` needn't either.
 
+mod attendance;
 mod link;
 mod outcome;
 mod pause;
@@ -10,6 +11,7 @@ mod rollout;
 mod states;
 mod steps;
 
+pub(crate) use attendance::Attendance;
 pub use link::LinkEvent;
 pub(crate) use outcome::CallFailure;
 pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};

@@ -14,6 +14,7 @@ mod examine;
 mod expiry;
 mod files;
 mod network;
+mod presented;
 mod settings;
 mod store;
 mod tls;
@@ -27,6 +28,7 @@ pub use self::certificates::{CertificateSettings, IssuedCertificate, LocalCa, Va
 pub use self::expiry::LoginFile;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
+pub use self::presented::PresentedCertificate;
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;

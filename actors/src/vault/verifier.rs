@@ -15,6 +15,8 @@ use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorit
 use rustls::{CertificateError, DigitallySignedStruct, OtherError, SignatureScheme};
 use webpki::{EndEntityCert, ExtendedKeyUsageValidator, KeyPurposeIdIter, VerifiedPath};
 
+use super::PresentedCertificate;
+
 /// Choria's rules for networks with old Puppet certificates: a certificate without alternative names may have the broker's name as
 /// its common name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -207,7 +209,10 @@ impl ServerCertVerifier for BrokerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         match self.check(end_entity, intermediates, &server_name.to_str(), now) {
-            Ok(()) => Ok(ServerCertVerified::assertion()),
+            Ok(()) => {
+                PresentedCertificate::report(end_entity, intermediates, seconds(now), self.trust.is_some());
+                Ok(ServerCertVerified::assertion())
+            }
             Err(refusal) => Err(CertificateError::Other(OtherError(Arc::new(refusal))).into()),
         }
     }

@@ -1,0 +1,115 @@
+//! What can be wrong with a connection although it is up: the broker refuses a subject, or its certificate is
+//! about to expire.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::sync::broadcast::error::RecvError;
+
+use super::instance::{Connected, LinkInstance};
+use super::{LinkHandle, ServerAddress};
+use crate::vault::PresentedCertificate;
+
+/// How many refused subscriptions are remembered for one connection.
+const MAX_REFUSED: usize = 32;
+
+/// What is known about the current connection. Empty while there is none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LinkCondition {
+    /// The address of the broker.
+    pub broker: String,
+    /// `None` without TLS, or if the CAs of the system verify the broker.
+    pub certificate: Option<PresentedCertificate>,
+    /// The subjects of refused subscriptions. Only a new connection subscribes again.
+    pub refused: BTreeSet<String>,
+    /// The subject on which the replies of servers arrive.
+    pub replies: String,
+}
+
+/// A subject that the broker doesn't allow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Refusal {
+    Subscription(String),
+    Publication(String),
+}
+
+impl Refusal {
+    /// Reads an `-ERR` of the NATS protocol, which has fixed texts instead of codes.
+    pub(super) fn parse(error: &str) -> Option<Self> {
+        let (operation, rest) = error.strip_prefix("Permissions Violation for ")?.split_once(" to ")?;
+        let subject = super::broker::printable(rest.split(' ').next()?.trim_matches('"'));
+        match operation {
+            "Subscription" => Some(Self::Subscription(subject)),
+            "Publish" => Some(Self::Publication(subject)),
+            _ => None,
+        }
+    }
+}
+
+impl LinkHandle {
+    /// Does not wait for the actor.
+    pub fn condition(&self) -> LinkCondition {
+        if self.is_connected() { self.shared.condition.borrow().clone() } else { LinkCondition::default() }
+    }
+
+    /// Completes when the broker refuses one of these subjects, at any time after this call.
+    pub fn refusal_of(&self, subjects: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
+        let mut refusals = self.shared.refusals.subscribe();
+        async move {
+            loop {
+                match refusals.recv().await {
+                    Ok(subject) if subjects.contains(&subject) => return,
+                    Ok(_) | Err(RecvError::Lagged(_)) => {}
+                    Err(RecvError::Closed) => pending().await,
+                }
+            }
+        }
+    }
+}
+
+impl LinkInstance {
+    pub(super) fn note_refusal(&self, refusal: Refusal) {
+        if let Refusal::Subscription(subject) = &refusal {
+            self.shared.condition.send_modify(|condition| {
+                let is_own = *subject == condition.replies
+                    || self.settings.events.iter().any(|event| event.subject == *subject);
+                if is_own || condition.refused.len() < MAX_REFUSED {
+                    condition.refused.insert(subject.clone());
+                }
+            });
+        }
+
+        let (Refusal::Subscription(subject) | Refusal::Publication(subject)) = refusal;
+        // This fails if no request is waiting.
+        let _ = self.shared.refusals.send(subject);
+    }
+
+    /// A broker can reload its certificate and keep its connections, so only another handshake shows the new one.
+    pub(super) async fn follow_certificate(&self, connected: &Connected) -> Infallible {
+        let address = ServerAddress::parse(&connected.server).ok();
+        let Some((address, mut certificate)) = address.zip(connected.certificate) else {
+            return pending().await;
+        };
+
+        loop {
+            tokio::time::sleep(next_look(&certificate, (self.parts.clock)().seconds())).await;
+
+            let Ok(other) = self.attempt(&address, &connected.caller).await else { continue };
+            other.session.close().await;
+            certificate = other.certificate.unwrap_or(certificate);
+            self.shared.condition.send_modify(|condition| condition.certificate = Some(certificate));
+        }
+    }
+}
+
+/// The closer a certificate is to its end, the sooner its replacement is noticed.
+fn next_look(certificate: &PresentedCertificate, now: i64) -> Duration {
+    if certificate.ends_soon(now) {
+        Duration::from_secs((certificate.expires.abs_diff(now) / 100).clamp(5, 300))
+    } else {
+        Duration::from_hours(24)
+    }
+}

@@ -1,0 +1,33 @@
+//! Which instances have taken part in a cluster, and have stopped doing so.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// No configuration lists the instances, so one that stays away for this long counts as retired.
+const MISSED_FOR: Duration = Duration::from_hours(24);
+const MAX_INSTANCES: usize = 64;
+
+/// For each other instance, when it has to be heard again.
+#[derive(Debug, Default)]
+pub(crate) struct Attendance(Mutex<BTreeMap<String, Instant>>);
+
+impl Attendance {
+    pub fn expect_by(&self, name: &str, deadline: Instant) {
+        let mut deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        deadlines.insert(name.to_owned(), deadline);
+
+        if deadlines.len() > MAX_INSTANCES {
+            let oldest = deadlines.values().min().copied();
+            deadlines.retain(|_, deadline| Some(*deadline) != oldest);
+        }
+    }
+
+    pub fn missing(&self, now: Instant) -> Vec<String> {
+        let deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_missed = |deadline: Instant| (deadline..deadline + MISSED_FOR).contains(&now);
+        deadlines.iter().filter(|(_, deadline)| is_missed(**deadline)).map(|(name, _)| name.clone()).collect()
+    }
+}
