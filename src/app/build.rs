@@ -48,6 +48,7 @@ pub(super) struct AppParts {
     pub journal: JournalHandle,
     pub rollout: Arc<Rollout>,
     pub link: LinkHandle,
+    pub fleet_links: Vec<LinkHandle>,
     pub metrics: MetricsHandle,
     pub cluster: ClusterActors,
     pub service: ControlService,
@@ -158,7 +159,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         shared,
         servers: config.fleet.is_some().then(|| {
             Arc::new(FleetLogin {
-                links,
+                links: links.clone(),
                 provisioning: link.clone(),
                 vault: vault.clone(),
                 token: config.cycle.token.clone(),
@@ -228,6 +229,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
         journal,
         rollout,
         link,
+        fleet_links: links,
         metrics,
         cluster,
         service,

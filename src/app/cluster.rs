@@ -109,9 +109,12 @@ impl ClusterActors {
 
     /// The cluster as this instance sees it.
     pub fn view(&self) -> ClusterView {
+        let missing = self.election.iter().flat_map(ElectionHandle::missing);
         ClusterView {
             election: self.election.as_ref().map(|election| election_view(election.snapshot())),
             claims: self.claims.as_ref().map(|claims| claims_view(claims.snapshot())),
+            missing: missing.chain(self.claims.iter().flat_map(ClaimHandle::missing)).collect(),
+            findings: Vec::new(),
         }
     }
 

@@ -15,11 +15,17 @@ use super::build::build_link;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
 use crate::config::{ClaimsConnection, Config, ControlConfig};
 use crate::machine::link_parts;
+use crate::operate::Finding;
 
 /// How long to wait for a broker that can't be reached.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
 /// How long the first round may take. Each silent name server and each dead address adds its timeout.
 const FIRST_ROUND_WITHIN: Duration = Duration::from_mins(3);
+/// How long to wait for refusals. A broker doesn't confirm the subscriptions that it accepts.
+const REFUSED_WITHIN: Duration = Duration::from_millis(300);
+
+/// What is wrong with connections that are up, each with the name of its login.
+type LoginFindings = Vec<(&'static str, Finding)>;
 
 /// Result of a successful login.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -42,7 +48,7 @@ pub struct ConnectError {
 }
 
 /// Logs in once with the configured credentials, including those of `control` and `fleet`, and disconnects.
-pub(crate) fn connect_check(config: &Config) -> Result<ConnectReport, ConnectError> {
+pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFindings), ConnectError> {
     actix_rt::System::new().block_on(async {
         let recorder = Recorder::new(&config.site).map_err(|error| ConnectError {
             key: "site",
@@ -58,6 +64,11 @@ pub(crate) fn connect_check(config: &Config) -> Result<ConnectReport, ConnectErr
         let fleet = rollout::fleet_links(config, Vec::new(), &mut children);
         let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
         let report = log_in(config, &link, control.as_ref(), fleet.first()).await;
+
+        tokio::time::sleep(REFUSED_WITHIN).await;
+        let logins = service::logins(config, &link, &fleet, control.as_ref());
+        let findings = logins.findings(quartermaster_runtime::clock::now().seconds());
+
         overseer.stop(STOP_WITHIN).await;
         let report = report?;
         vault.probe_certificates().await.map_err(|error| ConnectError {
@@ -65,7 +76,7 @@ pub(crate) fn connect_check(config: &Config) -> Result<ConnectReport, ConnectErr
             what: quartermaster_runtime::text::chain(&error),
             help: "see docs/certificates.md#vault".to_owned(),
         })?;
-        Ok(report)
+        Ok((report, findings))
     })
 }
 

@@ -10,6 +10,8 @@ use quartermaster_actors::link::{LinkHandle, LinkObserver};
 use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
 use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
+use quartermaster_proto::choria::event::EventKind;
+use quartermaster_proto::choria::subject;
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::config::Choice as _;
 use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
@@ -19,7 +21,7 @@ use super::settings;
 use crate::app::responder::{self, ControlResponder};
 use crate::config::{ClusterMode, Config};
 use crate::machine::link_parts;
-use crate::operate::{Audit, AuditPublisher, Operator, Peers};
+use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, Operator, Peers};
 
 /// The control service of one instance.
 pub(super) struct ControlService {
@@ -93,12 +95,28 @@ pub(super) fn log_changes(component: &'static str) -> LinkObserver {
     })
 }
 
+/// All connections of an instance, each once.
+pub(super) fn logins(
+    config: &Config,
+    provisioning: &LinkHandle,
+    fleet: &[LinkHandle],
+    control: Option<&LinkHandle>,
+) -> BrokerLogins {
+    let mut links = vec![("provisioning", provisioning.clone())];
+    links.extend(fleet.iter().map(|link| ("fleet", link.clone())));
+    if config.control.enabled && config.control.has_login() {
+        links.extend(control.map(|link| ("control", link.clone())));
+    }
+    BrokerLogins { links, announcements: subject::event(EventKind::Startup, &config.lifecycle_component) }
+}
+
 /// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
 pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHandle) -> Arc<Operator> {
     let (link, cluster) = (parts.link.clone(), parts.cluster.clone());
     let (discovery, service) = (parts.slots.discovery.clone(), parts.service.handle.clone());
     let journal = config.state_dir.is_some().then(|| parts.journal.clone());
     let (rules, replies) = (parts.rules.clone(), Arc::clone(&parts.replies));
+    let logins = logins(config, &link, &parts.fleet_links, Some(&parts.service.link));
     Arc::new(Operator {
         instance: config.identity.clone(),
         site: config.site.clone(),
@@ -110,7 +128,13 @@ pub(super) fn operator(config: &Config, parts: &AppParts, overseer: &OverseerHan
         rollout: Arc::clone(&parts.rollout),
         start_discovery: Arc::new(move || discovery.try_send(StartDiscovery("requested by an operator"))),
         link: Arc::new(move || link.snapshot()),
-        cluster: Arc::new(move || cluster.view()),
+        cluster: Arc::new(move || {
+            let findings = logins.findings(quartermaster_runtime::clock::now().seconds());
+            ClusterView {
+                findings: findings.into_iter().map(|(_, finding)| finding).collect(),
+                ..cluster.view()
+            }
+        }),
         peers: (config.cluster.mode != ClusterMode::Off && config.control.enabled).then(|| {
             let (link, prefix) = (parts.service.link.clone(), config.control.subject_prefix.clone());
             Arc::new(Peers::new(link, prefix, config.identity.clone(), config.site.clone()))

@@ -10,6 +10,7 @@ pub mod compat;
 mod decisions;
 mod facts;
 pub mod keys;
+mod login;
 mod network;
 mod pattern;
 #[cfg(test)]
@@ -35,6 +36,7 @@ use serde_json::json;
 pub use self::keys::Config;
 use self::keys::KEYS;
 pub(crate) use self::keys::default_file;
+pub(crate) use self::login::load_login;
 pub(crate) use self::network::BrokerConfig;
 pub(crate) use self::rollout::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;
@@ -42,7 +44,7 @@ pub use self::sections::ListenAddress;
 pub(crate) use self::sections::{
     Brokers, ClaimsConnection, ClusterMode, ControlConfig, HelperCommand, HelperProtocol, ListenTls,
 };
-use crate::account::how_to_read;
+use crate::account::{how_to_read, user_name};
 use quartermaster_runtime::config::SettingType as _;
 use quartermaster_runtime::config::yaml::{YamlNode, YamlValue};
 use quartermaster_runtime::file::{NotUnicode, SMALL_FILE, decode, read_bytes};
@@ -73,6 +75,26 @@ pub(crate) fn initialised_file(system: &SystemContext<'_>) -> Option<PathBuf> {
     file.ancestors().take(2).all(is_own).then_some(file)
 }
 
+/// Why the default configuration can't be used, if it is for lack of rights.
+pub(crate) fn closed_default(system: &SystemContext<'_>) -> Option<String> {
+    if initialised_file(system).is_some() {
+        return None;
+    }
+
+    let user = user_name();
+    let packaged = Path::new(PACKAGED_FILE);
+    if how_to_read(packaged).is_some() {
+        return Some(format!("the user `{user}` has no permission to read {PACKAGED_FILE}: use sudo"));
+    }
+
+    let local = system.absolute(Path::new(INITIALISED_FILE));
+    let is_closed = local.parent().is_some_and(Path::is_dir) && how_to_read(&local).is_some();
+    let is_foreign = is_closed || local.exists();
+    (is_foreign && !packaged.exists()).then(|| {
+        format!("the user `{user}` has no permission to use {INITIALISED_FILE}: run the command as its owner")
+    })
+}
+
 #[derive(Debug)]
 pub struct Loaded {
     /// `None` if a file can't be read or has no valid identity. Otherwise present even if there are errors; invalid values are
@@ -98,6 +120,17 @@ impl Loaded {
 pub fn load(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
     let mut faults = schema::faults(yaml, Path::new(""));
     let config = read_yaml(yaml, &mut faults);
+    complete(config, faults, yaml, choria, system)
+}
+
+/// Adds choria.cfg to what was read from the YAML file, and checks both.
+fn complete(
+    config: Option<Config>,
+    mut faults: Faults,
+    yaml: &Path,
+    choria: Option<&Path>,
+    system: &SystemContext<'_>,
+) -> Loaded {
     let named = || Some(yaml.parent()?.join(config.as_ref()?.choria_cfg.as_ref()?));
     let choria =
         choria.map(Path::to_owned).or_else(named).unwrap_or_else(|| choria_cfg::default_path(system));

@@ -167,7 +167,9 @@ impl Config {
     fn check_verify_key(&mut self, system: &SystemContext<'_>, faults: &mut Faults) {
         let Some(source) = &self.vault.jwt_verify_cert else { return };
         let is_key = hex::decode_to_slice(source.trim(), &mut [0; 32]).is_ok();
-        if !is_key && !system.absolute(Path::new(source)).exists() {
+        // If rights are missing, reading the file says so.
+        let file = system.absolute(Path::new(source));
+        if !is_key && !file.exists() && crate::account::how_to_read(&file).is_none() {
             let what =
                 format!("`{source}` is neither an existing file nor a public key of 64 hexadecimal digits");
             let help = "set jwt_verify_cert to the certificate or public key that verifies provisioning.jwt";

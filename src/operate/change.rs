@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use super::report::{RunStateView, run_state_view};
 use super::verb::bad;
-use super::{NewInvitation, OperateError, Operator, RequestFields};
+use super::{ForgetPreview, NewInvitation, OperateError, Operator, RequestFields};
 
 /// Maximum length of the requester's name, in characters.
 pub(crate) const MAX_WHO: usize = 200;
@@ -94,6 +94,7 @@ pub struct ChangeEffect {
     pub retried: Option<RetriedHosts>,
     pub reprovision: Option<CallPlan>,
     pub forgotten: Option<usize>,
+    pub would_forget: Option<ForgetPreview>,
     pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
 }
@@ -123,6 +124,9 @@ pub struct ChangeReport {
     /// Number of hosts that `forget` has removed by a pattern or a filter. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub forgotten: Option<usize>,
+    /// Result of a dry run of `forget`. Missing otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub would_forget: Option<ForgetPreview>,
     /// Result of `invite`. Missing for other changes, and if another instance makes the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invited: Option<NewInvitation>,
@@ -161,6 +165,11 @@ impl Operator {
             Err(ref error) => error.code(),
         };
         let [host, cause] = selected_hosts(fields);
+        // A record would read as if the servers had been forgotten.
+        if verb == "forget" && fields.get("dry_run") == Some(&Value::Bool(true)) {
+            return Ok(self.change_report(verb, host, done?));
+        }
+
         let invited = done.as_ref().ok().and_then(|effect| effect.invited.as_ref());
         let detail = detail(fields, invited);
         let (id, via) = (uuid::Uuid::new_v4().to_string(), via.as_str());
@@ -196,20 +205,26 @@ impl Operator {
             run_state,
         };
         self.audit.record(&record).await;
-        let ChangeEffect { changed, retried, reprovision, forgotten, invited, warning } = done?;
-        Ok(ChangeReport {
-            instance: record.instance,
+        Ok(self.change_report(verb, record.host, done?))
+    }
+
+    fn change_report(&self, verb: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
+        let ChangeEffect { changed, retried, reprovision, forgotten, would_forget, invited, warning } =
+            effect;
+        ChangeReport {
+            instance: self.instance.clone(),
             verb: verb.to_owned(),
-            host: record.host,
+            host,
             retried,
             reprovision,
             forgotten,
+            would_forget,
             invited,
             warning,
             changed,
             run_state: run_state_view(&self.control.state()),
             in_flight: self.fleet.snapshot().counts.provisioning,
-        })
+        }
     }
 }
 

@@ -5,6 +5,7 @@ mod admission;
 mod change;
 pub mod compat;
 mod diff;
+mod forget;
 mod peers;
 mod report;
 mod running;
@@ -20,9 +21,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quartermaster_actors::control::ControlHandle;
-use quartermaster_actors::fleet::FleetHandle;
+use quartermaster_actors::fleet::{FleetHandle, HostQuery};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
+use quartermaster_actors::model::HostState;
 use quartermaster_actors::rollout::Rollout;
 use quartermaster_runtime::supervise::{AskError, OverseerHandle, SendRefused};
 use serde_json::Value;
@@ -33,7 +35,7 @@ pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_fi
 pub use self::change::Audit;
 pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
-use self::peers::PeerGap;
+pub(crate) use self::forget::ForgetPreview;
 pub use self::peers::Peers;
 pub(crate) use self::report::{ClusterView, StatusReport};
 use self::report::{HealthView, ReadyView, fleet_view, run_state_view};
@@ -44,8 +46,10 @@ pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
 pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
-pub(crate) use self::verdict::{FleetVerdict, TroubleKind, servers};
-pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, run_for_cluster};
+pub(crate) use self::verdict::{
+    BrokerLogins, Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports, servers,
+};
+pub(crate) use self::whole::{HOSTS_PER_MESSAGE, counts_of, joined_overview, run_for_cluster};
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -109,18 +113,36 @@ impl Operator {
         view
     }
 
-    /// The complete status, taken from published snapshots without waiting for an actor.
+    /// The member `deferral` of the status, for which the fleet has to be asked.
+    pub(crate) async fn deferral(&self) -> Option<String> {
+        if self.fleet.snapshot().counts.deferred == 0 {
+            return None;
+        }
+
+        let query = HostQuery { state: Some(HostState::Deferred), most: 1, ..HostQuery::default() };
+        let host = self.fleet.hosts(query).await.ok()?.hosts.pop()?;
+        Some(format!("{} was {}", host.identity, host.note?))
+    }
+
+    /// Whether the latest requests to the other instances could have reached all of them.
+    pub(crate) fn asked_all(&self) -> bool {
+        self.peers.as_ref().is_some_and(|peers| peers.reaches_all())
+    }
+
+    /// The status, taken from published snapshots without waiting for an actor.
     pub fn status(&self) -> StatusReport {
         let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
         let cluster = cluster();
 
         let mut faults = [warnings(), rollout.warnings()].concat();
         let mut advice = [(self.advice)(), rollout.advice()].concat();
-        match self.peers.as_ref().and_then(|peers| peers.gap()) {
-            Some(gap @ PeerGap::MayNotAsk { .. }) => advice.push(gap.to_string()),
-            Some(gap @ PeerGap::Silent(_)) => faults.push(gap.to_string()),
-            None => {}
+        let mut findings = cluster.findings;
+        findings.extend(self.peers.as_ref().and_then(|peers| peers.gap()));
+        for finding in &findings {
+            let list = if finding.level == FindingLevel::Bad { &mut faults } else { &mut advice };
+            list.push(finding.text.clone());
         }
+        advice.extend(self.peers.as_ref().and_then(|peers| peers.refusal()));
 
         StatusReport {
             instance: self.instance.clone(),
@@ -131,6 +153,9 @@ impl Operator {
             ready: self.ready(),
             warnings: [faults, advice.clone()].concat(),
             advice,
+            findings,
+            missing: cluster.missing,
+            deferral: None,
             rollout: rollout.view(),
             outlook: Some(rollout.outlook.summary()),
             run_state: run_state_view(&self.control.state()),

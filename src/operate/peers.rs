@@ -1,7 +1,6 @@
 //! The other instances of a cluster, asked through their control service.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::RequestFields;
+use super::{Finding, FindingKind, RequestFields};
 
 /// Timeout for the reply to a query.
 const QUERY_LIMIT: Duration = Duration::from_secs(1);
@@ -30,39 +29,28 @@ const STRAGGLERS: Duration = Duration::from_millis(150);
 /// How long an instance that has stopped answering is reported.
 const MISSED_FOR: Duration = Duration::from_mins(1);
 const MAX_PEERS: usize = 64;
+const INCOMPLETE: &str = "servers in provisioning mode may be missing here, because";
 
 #[derive(Default)]
 struct KnownPeers {
     pinged: Option<Instant>,
     /// When this instance last answered its own ping, which shows that it may ask.
     heard_self: Option<Instant>,
+    /// When it first did so since the list was outdated.
+    first_heard: Option<Instant>,
+    /// Since when its pings are neither answered nor refused.
+    unanswered: Option<Instant>,
+    /// When the broker last refused a request.
+    refused: Option<Instant>,
+    heard_other_site: Option<Instant>,
+    /// The members of the cluster that a ping has looked for.
+    members: Vec<String>,
     /// Each with the time since when it has been silent.
     names: BTreeMap<String, Option<Instant>>,
 }
 
 fn is_recent(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time.elapsed() < OUTDATED)
-}
-
-/// Why the servers of other instances are missing from an answer.
-pub(super) enum PeerGap {
-    /// A site need not grant this permission, so it is no fault.
-    MayNotAsk {
-        prefix: String,
-    },
-    Silent(Vec<String>),
-}
-
-impl fmt::Display for PeerGap {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("servers in provisioning mode may be missing here, because ")?;
-        match self {
-            Self::MayNotAsk { prefix } => {
-                write!(f, "this instance cannot ask the others: let its login publish on `{prefix}.>`")
-            }
-            Self::Silent(names) => write!(f, "{} did not answer", names.join(", ")),
-        }
-    }
 }
 
 pub struct Peers {
@@ -86,21 +74,58 @@ impl Peers {
 
     /// Why the latest answers were incomplete.
     pub fn warning(&self) -> Option<String> {
-        self.gap().map(|gap| gap.to_string())
+        self.gap().map(|gap| gap.text).or_else(|| self.refusal())
     }
 
-    pub(super) fn gap(&self) -> Option<PeerGap> {
+    /// A site need not grant the permission to ask, so a refusal is only advice.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let prefix = &self.prefix;
+        is_recent(self.known.borrow().refused).then(|| {
+            format!("{INCOMPLETE} this instance cannot ask the others: let its login publish on `{prefix}.>`")
+        })
+    }
+
+    /// Who is silent: the broker, or other instances.
+    pub(super) fn gap(&self) -> Option<Finding> {
         let known = self.known.borrow();
         if !is_recent(known.pinged) || !self.link.is_connected() {
             return None;
         }
-        if !is_recent(known.heard_self) {
-            return Some(PeerGap::MayNotAsk { prefix: self.prefix.clone() });
+
+        if known.unanswered.is_some_and(|since| since.elapsed() >= QUERY_LIMIT) {
+            let finding = Finding::bad(FindingKind::BrokerSilent, "the broker does not deliver messages")
+                .text(format!("{INCOMPLETE} the broker did not answer"));
+            return Some(finding.remedy("check the broker and the network: quartermaster check --connect"));
         }
 
         let silent: Vec<_> =
             known.names.iter().filter(|(_, since)| since.is_some()).map(|(name, _)| name.clone()).collect();
-        (!silent.is_empty()).then_some(PeerGap::Silent(silent))
+        (!silent.is_empty()).then(|| Finding::silent(&silent))
+    }
+
+    /// Whether every running instance of the cluster would have been found and asked.
+    pub(super) fn reaches_all(&self) -> bool {
+        let known = self.known.borrow();
+        let has_settled = known.first_heard.is_some_and(|first| first.elapsed() >= STRAGGLERS);
+        let is_limited = is_recent(known.refused) || is_recent(known.heard_other_site);
+        has_settled && is_recent(known.heard_self) && !is_limited
+    }
+
+    /// Makes the next request wait for a ping if one of these members of the cluster is new.
+    pub(super) fn look_for(&self, members: Vec<String>) {
+        self.known.send_modify(|known| {
+            if members.iter().any(|member| !known.members.contains(member)) {
+                known.pinged = None;
+            }
+            known.members = members;
+        });
+    }
+
+    fn note_refusal(&self) {
+        self.known.send_modify(|known| {
+            known.refused = Some(Instant::now());
+            known.unanswered = None;
+        });
     }
 
     /// The instances that answer.
@@ -110,7 +135,14 @@ impl Peers {
         self.known.send_modify(|known| {
             is_outdated = !is_recent(known.pinged);
             is_due = known.pinged.is_none_or(|pinged| pinged.elapsed() > PING_EVERY);
-            known.pinged = if is_due { Some(Instant::now()) } else { known.pinged };
+            if is_outdated {
+                known.first_heard = None;
+                known.unanswered = None;
+            }
+            if is_due {
+                known.pinged = Some(Instant::now());
+                known.unanswered = known.unanswered.or(known.pinged);
+            }
             known.names.retain(|_, since| since.is_none_or(|since| since.elapsed() < MISSED_FOR));
         });
         if is_due {
@@ -119,7 +151,7 @@ impl Peers {
         }
         if is_outdated {
             let mut known = self.known.subscribe();
-            let heard = async { known.wait_for(|known| is_recent(known.heard_self)).await.is_ok() };
+            let heard = async { known.wait_for(|known| known.unanswered.is_none()).await.is_ok() };
             if timeout(QUERY_LIMIT, heard).await.is_ok() {
                 sleep(STRAGGLERS).await;
             }
@@ -129,18 +161,36 @@ impl Peers {
     }
 
     /// Notes all instances that answer, until it is dropped. [`Self::warning`] shows a failure.
-    async fn ping(&self, client: Client) -> Option<()> {
+    async fn ping(&self, client: Client) {
+        let subject = format!("{}.ping", self.prefix);
         let inbox = inbox();
+
+        // The broker can refuse the ping, the subscription to it, and the reply.
+        if self.link.condition().refused.contains(&subject) {
+            return self.note_refusal();
+        }
+        tokio::select! {
+            () = self.link.refusal_of(vec![subject.clone(), inbox.clone()]) => self.note_refusal(),
+            _ = self.collect_pongs(client, subject, inbox) => {}
+        }
+    }
+
+    async fn collect_pongs(&self, client: Client, subject: String, inbox: String) -> Option<()> {
         let mut replies = client.subscribe(inbox.clone()).await.ok()?;
-        client.publish_with_reply(format!("{}.ping", self.prefix), inbox, Bytes::new()).await.ok()?;
+        client.publish_with_reply(subject, inbox, Bytes::new()).await.ok()?;
         while let Some(reply) = replies.next().await {
-            let pong = serde_json::from_slice::<Pong>(&reply.payload).ok();
-            let Some(Pong { instance, .. }) = pong.filter(|pong| pong.site == self.own.site) else {
+            let Ok(Pong { instance, site }) = serde_json::from_slice(&reply.payload) else {
+                // An error also shows that the broker delivers.
+                self.known.send_modify(|known| known.unanswered = None);
                 continue;
             };
             self.known.send_modify(|known| {
-                if instance == self.own.instance {
+                if site != self.own.site {
+                    known.heard_other_site = Some(Instant::now());
+                } else if instance == self.own.instance {
                     known.heard_self = Some(Instant::now());
+                    known.first_heard = known.first_heard.or(known.heard_self);
+                    known.unanswered = None;
                 } else if is_token(&instance)
                     && (known.names.len() < MAX_PEERS || known.names.contains_key(&instance))
                 {
@@ -178,7 +228,14 @@ impl Peers {
         // In a task of its own, so that the silence is noted even if the caller gives up earlier.
         let asked = tokio::spawn(async move {
             let subject = format!("{}.{verb}.{name}", peers.prefix);
-            match timeout(limit, client.send_request(subject, request)).await {
+            let reply = tokio::select! {
+                () = peers.link.refusal_of(vec![subject.clone()]) => {
+                    peers.note_refusal();
+                    return None;
+                }
+                reply = timeout(limit, client.send_request(subject, request)) => reply,
+            };
+            match reply {
                 Ok(Ok(reply)) => return serde_json::from_slice(&reply.payload).ok(),
                 Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
                     peers.known.send_modify(|known| {

@@ -12,6 +12,8 @@ use quartermaster_runtime::telemetry::plain_text;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::Finding;
+
 /// Liveness of the process, as returned by `/healthz`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct HealthView {
@@ -61,13 +63,17 @@ pub struct ElectionView {
     pub trouble: Option<String>,
 }
 
-/// The cluster as seen by this instance.
+/// The other instances and the brokers, as seen by this instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterView {
     /// Only with `cluster.mode: election`.
     pub election: Option<ElectionView>,
     /// Only with `cluster.mode: shared`.
     pub claims: Option<ClaimsView>,
+    /// The instances that no longer take part.
+    pub missing: Vec<String>,
+    /// What is wrong with the connections to the brokers.
+    pub findings: Vec<Finding>,
 }
 
 /// How this instance shares the work with others.
@@ -103,6 +109,15 @@ pub struct StatusReport {
     /// Those of `warnings` that only give advice or early notice. Any other one means that something is wrong now.
     #[serde(default)]
     pub advice: Vec<String>,
+    /// Those of `warnings` that concern the connections to brokers and other instances, each with its kind.
+    #[serde(default)]
+    pub findings: Vec<Finding>,
+    /// Instances that have taken part in the cluster within the last day, and no longer do.
+    #[serde(default)]
+    pub missing: Vec<String>,
+    /// Why the first deferred host is deferred, and its name. Null if there is none.
+    #[serde(default)]
+    pub deferral: Option<String>,
     /// Whether the instance is working, paused, on standby or draining.
     pub run_state: RunStateView,
     /// Connection to the broker.
@@ -404,7 +419,12 @@ mod tests {
             leader: Some(leader),
             trouble: trouble.map(str::to_owned),
         };
-        readiness(&health, &standby, &link, ClusterView { election: Some(election), claims: None })
+        readiness(
+            &health,
+            &standby,
+            &link,
+            ClusterView { election: Some(election), ..ClusterView::default() },
+        )
     }
 
     #[test]

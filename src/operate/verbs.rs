@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use quartermaster_actors::fleet::{FleetOverview, ForgetOutcome, HostPage, HostQuery, HostView};
+use quartermaster_actors::fleet::{FleetOverview, HostPage, HostView};
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, FailureReason, HostState, Rehearsal};
 use quartermaster_proto::choria::Identity;
@@ -16,10 +16,11 @@ use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
 use super::diff::{FilteredHosts, REHEARSE_FOR};
+use super::forget::forget;
 use super::report::run_state_view;
 use super::running::{progress, reject, reprovision};
 use super::verb::{Button, ButtonPlace, Verb, bad};
-use super::{OperateError, Operator, StatusReport};
+use super::{FleetVerdict, OperateError, Operator, StatusReport};
 use crate::operate::compat::states::HostsRequest;
 
 /// Timeout for the fleet's part of a status; the fleet keeper may be busy.
@@ -166,20 +167,6 @@ pub(super) struct HostName {
     pub name: String,
 }
 
-/// At least one of the fields. All that are given have to match.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct ForgetRequest {
-    /// Name of the server. `*` stands for any text.
-    #[schema(max_length = 255)]
-    name: Option<String>,
-    /// Only servers in this state, such as `absent`.
-    state: Option<HostState>,
-    /// Only servers that fail with this cause or reason.
-    #[schema(max_length = 255)]
-    cause: Option<String>,
-}
-
 /// Either `name` or `cause`.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -215,6 +202,9 @@ pub struct StatusReply {
     /// Status of the other instances that have answered. Only in the HTTP API of a cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<StatusReport>,
+    /// The verdict on this instance and `others`. Null for instances of version 0.2.0 and earlier.
+    #[serde(default)]
+    pub verdict: Option<FleetVerdict>,
 }
 
 /// Configuration of an instance.
@@ -267,7 +257,7 @@ impl HostReport {
 }
 
 /// Refuses a cause that no server can have. An empty one selects all servers.
-fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
+pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
     let is_known =
         |cause| FailureReason::selectors().chain(["", "take_back", "other"]).any(|known| known == cause);
     let Some(cause) = cause.filter(|cause| !is_known(*cause)) else { return Ok(()) };
@@ -285,11 +275,14 @@ async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, Operate
 
 async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
     let asked = tokio::time::timeout(OVERVIEW_LIMIT, operator.fleet.overview());
-    let mut overview = asked.await.ok().and_then(Result::ok);
+    let (overview, deferral) = tokio::join!(asked, tokio::time::timeout(OVERVIEW_LIMIT, operator.deferral()));
+    let mut overview = overview.ok().and_then(Result::ok);
     for group in overview.iter_mut().flat_map(|overview| &mut overview.failures) {
         without_output(&mut group.example);
     }
-    Ok(StatusReply { status: operator.status(), overview, others: Vec::new() })
+
+    let status = StatusReport { deferral: deferral.ok().flatten(), ..operator.status() };
+    Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_verdict(false))
 }
 
 async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
@@ -451,30 +444,5 @@ async fn retry(
             bad("/name", "it is missing: name a server, or give a `cause` for all that fail with it")
         }
         (Some(_), Some(_)) => bad("/cause", "give either `name` or `cause`"),
-    }
-}
-
-async fn forget(
-    operator: Arc<Operator>,
-    request: ForgetRequest,
-    _: Reason,
-) -> Result<ChangeEffect, OperateError> {
-    match request {
-        ForgetRequest { name: None, state: None, cause: None } => {
-            bad("/name", "it is missing: name a server, or give a `state` or a `cause`")
-        }
-        ForgetRequest { name: Some(name), state: None, cause: None } if !name.contains('*') => {
-            match operator.fleet.forget(identity(&name)?).await? {
-                ForgetOutcome::Forgotten => Ok(true.into()),
-                ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
-                ForgetOutcome::Committed => Err(OperateError::Committed { name }),
-            }
-        }
-        ForgetRequest { name, state, cause } => {
-            check_cause(cause.as_deref())?;
-            let query = HostQuery { state, cause, pattern: name, ..HostQuery::default() };
-            let forgotten = operator.fleet.forget_all(query).await?;
-            Ok(ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() })
-        }
     }
 }

@@ -15,8 +15,8 @@ use super::compat::states::HostsRequest;
 use super::diff::FilteredHosts;
 use super::verb::{bad, query_response, typed};
 use super::{
-    ChangeReport, HostReport, HostsReport, OperateError, Operator, Peers, ProgressReport, RequestFields,
-    StatusReply, Verb, VerbFuture, Via,
+    ChangeReport, FleetVerdict, HostReport, HostsReport, OperateError, Operator, Peers, ProgressReport,
+    RequestFields, SiteReports, StatusReply, Verb, VerbFuture, Via,
 };
 
 /// Hosts per request, few enough for the default message size limit of brokers.
@@ -86,20 +86,27 @@ impl ClusterRequest {
     }
 
     async fn status(&self) -> Result<StatusReply, OperateError> {
+        self.peers
+            .look_for((self.operator.cluster)().claims.map(|claims| claims.members).unwrap_or_default());
         let others: Vec<StatusReply> = self.others("status").await;
-        let StatusReply { mut status, mut overview, .. } = self.own().await?;
-        status.fleet.own = Some(status.fleet.counts);
-        status.fleet.counts.join(&counts_of(&others));
-        if let Some(overview) = &mut overview {
-            join(overview, &others);
+        for busy in others.iter().filter(|other| other.overview.is_none()) {
+            self.peers.missed(busy.status.instance.clone());
         }
-        Ok(StatusReply { status, overview, others: others.into_iter().map(|other| other.status).collect() })
+
+        let mut reply: StatusReply = self.own().await?;
+        let overview = joined_overview(&reply, &others);
+        reply.status.fleet.own = Some(reply.status.fleet.counts);
+        reply.status.fleet.counts.join(&counts_of(&others));
+        reply.overview = reply.overview.and(Some(overview));
+        reply.others = others.into_iter().map(|other| other.status).collect();
+        Ok(reply.with_verdict(self.peers.reaches_all()))
     }
 
     async fn overview(&self) -> Result<FleetOverview, OperateError> {
-        let others = self.others("status").await;
-        let mut overview = self.own().await?;
-        join(&mut overview, &others);
+        let others: Vec<StatusReply> = self.others("status").await;
+        let mut overview: FleetOverview = self.own().await?;
+        overview.counts.join(&counts_of(&others));
+        others.into_iter().filter_map(|other| other.overview).for_each(|other| overview.join(other));
         Ok(overview)
     }
 
@@ -175,6 +182,9 @@ impl ClusterRequest {
                         all.unfinished |= other.unfinished;
                     }
                     all.reprovision = all.reprovision.or(other.reprovision);
+                    if let Some((all, other)) = all.would_forget.as_mut().zip(other.would_forget) {
+                        all.join(other);
+                    }
                     // Instances that share their records forget the same servers.
                     all.forgotten = all.forgotten.max(other.forgotten);
                     Ok(ChangeReport { changed: all.changed || other.changed, ..all })
@@ -194,7 +204,27 @@ pub fn counts_of(others: &[StatusReply]) -> Vec<(Counts, Counts)> {
     others.iter().map(|other| (other.status.fleet.counts, other.status.fleet.shared)).collect()
 }
 
-fn join(overview: &mut FleetOverview, others: &[StatusReply]) {
+/// The servers of all these instances, with the same examples whichever of them is `first`.
+pub fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOverview {
+    let counts = first.overview.as_ref().map_or(first.status.fleet.counts, |overview| overview.counts);
+    let mut overview = FleetOverview { counts, ..FleetOverview::default() };
     overview.counts.join(&counts_of(others));
-    others.iter().filter_map(|other| other.overview.clone()).for_each(|other| overview.join(other));
+
+    let mut all: Vec<_> = others.iter().chain([first]).collect();
+    all.sort_by_key(|reply| &reply.status.instance);
+    all.into_iter().filter_map(|reply| reply.overview.clone()).for_each(|one| overview.join(one));
+    overview
+}
+
+impl StatusReply {
+    /// Adds the verdict on this instance and `others`.
+    pub(super) fn with_verdict(self, asked_all: bool) -> Self {
+        let verdict = FleetVerdict::new(SiteReports {
+            instances: self.others.iter().chain([&self.status]).collect(),
+            overview: &joined_overview(&self, &[]),
+            silent: self.overview.is_none().then(|| self.status.instance.clone()).into_iter().collect(),
+            asked_all,
+        });
+        Self { verdict: Some(verdict), ..self }
+    }
 }

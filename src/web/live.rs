@@ -49,6 +49,8 @@ struct LastOverview {
     view: FleetOverview,
     /// The other instances of a cluster, whose servers it includes.
     others: Vec<StatusReport>,
+    deferral: Option<String>,
+    asked_all: bool,
     updated: Option<Instant>,
 }
 
@@ -76,13 +78,16 @@ impl WebSite {
     pub(crate) async fn page_data(&self) -> PageData {
         let fresh = self.refresh_overview().await;
         let mut status = self.state.operator.status();
-        let LastOverview { view: overview, others, .. } = lock(&self.live.overview).clone();
+        let LastOverview { view: overview, others, deferral, asked_all, .. } =
+            lock(&self.live.overview).clone();
+        status.deferral = deferral;
         if fresh && self.state.operator.peers.is_some() {
             status.fleet.counts = overview.counts;
         }
         PageData {
             status,
             others,
+            asked_all,
             rate: lock(&self.live.rates).now(),
             overview,
             overview_is_fresh: fresh,
@@ -96,8 +101,8 @@ impl WebSite {
             return true;
         }
         match tokio::time::timeout(OVERVIEW_LIMIT, self.ask_overview()).await {
-            Ok(Ok((view, others))) => {
-                *lock(&self.live.overview) = LastOverview { view, others, updated: Some(Instant::now()) };
+            Ok(Ok(overview)) => {
+                *lock(&self.live.overview) = overview;
                 true
             }
             Ok(Err(error)) => {
@@ -108,12 +113,21 @@ impl WebSite {
         }
     }
 
-    async fn ask_overview(&self) -> Result<(FleetOverview, Vec<StatusReport>), OperateError> {
-        if self.state.operator.peers.is_none() {
-            return Ok((self.state.ask("overview", &()).await?, Vec::new()));
-        }
-        let StatusReply { overview, others, .. } = self.state.ask("status", &()).await?;
-        Ok((overview.ok_or(OperateError::Busy)?, others))
+    async fn ask_overview(&self) -> Result<LastOverview, OperateError> {
+        let operator = &self.state.operator;
+        let (view, others, deferral) = if operator.peers.is_none() {
+            (self.state.ask("overview", &()).await?, Vec::new(), operator.deferral().await)
+        } else {
+            let StatusReply { status, overview, others, .. } = self.state.ask("status", &()).await?;
+            (overview.ok_or(OperateError::Busy)?, others, status.deferral)
+        };
+        Ok(LastOverview {
+            view,
+            others,
+            deferral,
+            asked_all: operator.asked_all(),
+            updated: Some(Instant::now()),
+        })
     }
 
     fn sample(&self) {

@@ -18,6 +18,7 @@ mod rollout;
 mod secrets;
 mod steps;
 mod support;
+mod verdict;
 mod web;
 
 mod packaging;

@@ -18,7 +18,7 @@ pub use self::examine::examine;
 pub(crate) use self::render::Style;
 pub use self::render::render;
 use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::config::{FaultKind, Faults};
+use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::telemetry::LogTarget;
 
@@ -26,10 +26,11 @@ use self::service::InstalledService;
 use crate::account::user_name;
 use crate::app::{ConnectError, ConnectReport, connect_check};
 use crate::config::{
-    Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, default_file,
-    initialised_file, load,
+    Config, ListenAddress, Loaded, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
+    default_file, initialised_file, load,
 };
 use crate::machine;
+use crate::operate::{FindingKind, FindingLevel};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -133,6 +134,11 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
         None => None,
     };
     let Some(service) = service.transpose().map_err(|error| error.to_string())? else {
+        if args.config.is_none()
+            && let Some(why) = closed_default(&system)
+        {
+            say(&format!("note: {why}\n"));
+        }
         return Ok(inspect(args, &system, None));
     };
     let acted = service.account.act(service.capabilities, || {
@@ -190,7 +196,14 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
 /// Tests the login to the broker.
 fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
-        Ok(report) => {
+        Ok((report, findings)) => {
+            for (login, finding) in findings {
+                let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
+                let is_unusable =
+                    finding.kind == FindingKind::Subscription && finding.level == FindingLevel::Bad;
+                let severity = if is_unusable { Severity::Error } else { Severity::Warning };
+                faults.about(severity, key, finding.text, &finding.remedy);
+            }
             if report.control_open_to_all {
                 faults.warning("control.enabled", OPEN_TO_ALL, "");
             }

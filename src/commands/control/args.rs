@@ -18,7 +18,8 @@ use serde_json::Value;
 use super::ask::Instances;
 use super::diff::DiffArgs;
 use super::reprovision::ReprovisionArgs;
-use super::route;
+use super::route::route;
+use super::verdict::FailOn;
 use crate::machine;
 use crate::operate::compat::states::hidden_values;
 use crate::operate::{FieldKind, RequestField, RequestFields, VERBS, Verb, find_verb};
@@ -97,6 +98,7 @@ pub struct WatchArgs {
 #[derive(Debug, Clone)]
 pub enum LocalOptions {
     None,
+    Status(Vec<FailOn>),
     Diff(DiffArgs),
     Reprovision(ReprovisionArgs),
 }
@@ -142,6 +144,9 @@ impl FromArgMatches for VerbCommand {
         let options = match verb.name {
             "diff" => LocalOptions::Diff(DiffArgs::from_arg_matches(matches)?),
             "reprovision" => LocalOptions::Reprovision(ReprovisionArgs::from_arg_matches(matches)?),
+            "status" => {
+                LocalOptions::Status(matches.get_many("fail_on").into_iter().flatten().copied().collect())
+            }
             _ => LocalOptions::None,
         };
         Ok(Self { verb, options, fields: given.collect(), access: AccessArgs::from_arg_matches(matches)? })
@@ -174,6 +179,16 @@ fn definition(verb: &'static Verb) -> Command {
         // The command makes the secret itself.
         command = command.mut_arg("why", |why| why.required(false).default_value("new machines"));
         command = command.mut_arg("digest", |digest| digest.hide(true));
+    }
+    if verb.name == "status" {
+        command = command.arg(FailOn::argument());
+    }
+    if verb.name == "forget" {
+        command = command.mut_arg("why", |why| {
+            why.required(false)
+                .required_unless_present("dry_run")
+                .default_value_if("dry_run", "true", "dry run")
+        });
     }
     if verb.one_of.contains(&"all") && verb.field("all").is_none() {
         let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
@@ -294,7 +309,7 @@ fn query_instances(verb: &'static str, fields: RequestFields) -> Vec<Value> {
         matches.as_ref().and_then(|matches| AccessArgs::from_arg_matches(matches.subcommand()?.1).ok());
     let Some(mut access) = access else { return Vec::new() };
     (access.timeout, access.instance) = (COMPLETION_TIMEOUT, None);
-    let Ok((route, prefix)) = route(&access, &machine::system_context()) else { return Vec::new() };
+    let Ok((route, prefix)) = route(&access, &machine::system_context(), |_| {}) else { return Vec::new() };
     let replies = actix_rt::System::new().block_on(async {
         let instances = Instances::connect(&access, &route, prefix).await.ok()?;
         instances.ask(verb, fields).await.ok()

@@ -58,6 +58,8 @@ pub struct InstanceReplies {
     pub replies: Vec<InstanceReply>,
     /// Instances that responded to the ping but not to the request.
     pub silent: Vec<String>,
+    /// False if the request went to one instance.
+    pub asked_all: bool,
 }
 
 impl InstanceReplies {
@@ -213,7 +215,7 @@ impl<'a> Instances<'a> {
         if replies.is_empty() && silent.is_empty() {
             return Err(AskFault::Nobody("no response in time"));
         }
-        Ok(InstanceReplies { replies, silent })
+        Ok(InstanceReplies { replies, silent, asked_all: instance.is_none() })
     }
 
     /// Lists the hosts of every instance, page by page.

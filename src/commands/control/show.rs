@@ -12,25 +12,32 @@ use super::ask::{InstanceReplies, InstanceReply};
 use super::{admission, hosts, reprovision, status};
 use crate::operate::compat::json::with_exit;
 use crate::operate::{
-    ChangeReport, ConfigReply, HostReport, HostsReport, InvitationsReport, StatusReply, retry_summary,
-    servers,
+    ChangeReport, ConfigReply, FleetVerdict, ForgetPreview, HostReport, HostsReport, InvitationsReport,
+    StatusReply, retry_summary, servers,
 };
 
 /// All replies as one JSON object, for scripts.
 pub fn json(replies: &InstanceReplies) -> String {
+    with_exit(json_members(replies), replies.exit()).to_string()
+}
+
+pub(super) fn json_members(replies: &InstanceReplies) -> Value {
     let errors = replies.replies.iter().filter_map(|reply| {
         let error = reply.body.as_ref().err()?;
         Some(json!({"instance": reply.instance, "error": error}))
     });
     let (answers, errors): (Vec<_>, Vec<_>) = (replies.bodies().collect(), errors.collect());
-    let output =
-        json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent});
-    with_exit(output, replies.exit()).to_string()
+    json!({"ok": replies.is_success(), "answers": answers, "errors": errors, "silent": replies.silent})
 }
 
 /// The same object for a request that got no reply.
-pub(super) fn json_failure(why: &str) -> String {
-    let output = json!({"ok": false, "error": why, "answers": [], "errors": [], "silent": []});
+pub(super) fn json_failure(verb: &str, why: &str) -> String {
+    let mut output = json!({"ok": false, "error": why, "answers": [], "errors": [], "silent": []});
+    if verb == "status"
+        && let Some(members) = output.as_object_mut()
+    {
+        members.insert("verdict".to_owned(), json!(FleetVerdict::unanswered(why)));
+    }
     with_exit(output, Exit::Failure).to_string()
 }
 
@@ -76,6 +83,7 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
         "config" => each(replies, |ConfigReply { instance, config }: &ConfigReply| {
             format!("{instance}:\n{config:#}\n")
         }),
+        "forget" if let Some(preview) = would_forget(replies) => preview,
         "invite" => admission::file(replies),
         "invitations" => admission::invitations(replies),
         _ => each(replies, change),
@@ -115,6 +123,22 @@ fn left_out(body: &Value) -> Option<String> {
             Some(format!("{shown} of {} servers; more with --after {next} or --most 0", page.total))
         }
     }
+}
+
+/// The result of `forget --dry-run`, with each server once.
+fn would_forget(replies: &InstanceReplies) -> Option<String> {
+    let mut previews = readable(replies).filter_map(|report: ChangeReport| report.would_forget);
+    let mut all = previews.next()?;
+    previews.for_each(|other| all.join(other));
+
+    let ForgetPreview { hosts, names } = all;
+    let is_cut = names.len() < hosts;
+    let bound = if is_cut && replies.replies.len() > 1 { "at least " } else { "" };
+
+    let mut lines = vec![format!("would forget {bound}{}", servers(hosts))];
+    lines.extend(names);
+    lines.extend(is_cut.then(|| "…".to_owned()));
+    Some(lines.join("\n  ") + "\n")
 }
 
 fn change(report: &ChangeReport) -> String {

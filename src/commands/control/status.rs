@@ -7,29 +7,58 @@ use quartermaster_runtime::clock::{now, rfc3339};
 use quartermaster_runtime::page;
 
 use super::ask::InstanceReplies;
-use super::show::{each, readable, span};
-use crate::operate::{FleetVerdict, StatusReply, StatusReport, counts_of, servers};
+use super::show::{each, problems, readable, span};
+use super::verdict::{JudgedSite, sites};
+use crate::operate::{Finding, FindingKind, FindingLevel, StatusReply, StatusReport, counts_of, servers};
 
-pub(super) fn text(replies: &InstanceReplies) -> String {
-    let Some(terminal) = Terminal::of_stdout() else {
-        return total(replies).unwrap_or_default() + each(replies, status).as_str();
-    };
-    let mut all: Vec<StatusReply> = readable(replies).collect();
-    all.sort_by(|a, b| a.status.site.cmp(&b.status.site));
-    let sites = all.chunk_by(|a, b| a.status.site == b.status.site);
-    sites.map(|site| screen(site, &replies.silent).render(terminal)).collect::<Vec<_>>().join("\n")
+/// The rows below the screen, for the prompt or the footer of `watch`.
+const RESERVED_ROWS: usize = 3;
+
+/// The rows that a screen may take.
+pub(super) fn rows() -> usize {
+    Terminal::rows_of_stdout().map_or(usize::MAX, |rows| rows.saturating_sub(RESERVED_ROWS))
 }
 
-/// The screen for the instances of one site.
-fn screen(all: &[StatusReply], silent: &[String]) -> Screen {
-    let Some((first, others)) = all.split_first() else { return Screen::default() };
-    let mut overview = FleetOverview { counts: first.status.fleet.counts, ..FleetOverview::default() };
-    overview.counts.join(&counts_of(others));
-    all.iter().filter_map(|one| one.overview.clone()).for_each(|one| overview.join(one));
-    let instances: Vec<_> = all.iter().map(|one| &one.status).collect();
-    let busy = all.iter().filter(|one| one.overview.is_none()).map(|one| one.status.instance.clone());
-    let verdict =
-        FleetVerdict::new(&instances, &overview, &busy.chain(silent.iter().cloned()).collect::<Vec<_>>());
+pub(super) fn text(replies: &InstanceReplies) -> String {
+    let sites = sites(replies);
+    let Some(terminal) = Terminal::of_stdout() else {
+        let verdicts = sites.iter().rev().map(|site| verdict_lines(site, sites.len() > 1));
+        return total(replies).into_iter().chain([each(replies, status)]).chain(verdicts).collect();
+    };
+
+    // Errors follow the screens, and an empty line separates them from each other.
+    let other_rows = terminal.height(&problems(replies).join("\n")) + sites.len().saturating_sub(1);
+    let rows = rows().saturating_sub(other_rows) / sites.len().max(1);
+    let render = |site: &JudgedSite| {
+        screen(site).render_within(site.verdict.mark(), terminal, rows, "quartermaster status | less")
+    };
+    sites.iter().map(render).collect::<Vec<_>>().join("\n")
+}
+
+/// The end of the text for other programs. The verdict is its last line.
+fn verdict_lines(JudgedSite { name, overview, verdict, .. }: &JudgedSite, names_site: bool) -> String {
+    let mut lines = Vec::new();
+    for Problem { hosts, example, advice, .. } in &overview.problems {
+        let who = format!("{} with reason `{}`, such as {example}", servers(*hosts), advice.reason);
+        lines.push(format!("finding: {who}: {} → {}\n", advice.detail, advice.remedy));
+    }
+    for finding in verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing) {
+        lines.push(format!("finding: {}\n", with_remedy(finding)));
+    }
+
+    let site = if names_site { format!(" (site {name})") } else { String::new() };
+    lines.push(format!("verdict: {} {}{site}\n", verdict.mark().sign(), verdict.headline));
+    lines.concat()
+}
+
+fn with_remedy(finding: &Finding) -> String {
+    format!("{} → {}", finding.text, finding.remedy)
+}
+
+fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen {
+    let instances: Vec<_> = replies.iter().map(|reply| &reply.status).collect();
+    let Some(first) = instances.first() else { return Screen::default() };
+
     let others = HostState::ALL
         .into_iter()
         .filter(|state| *state != HostState::Serving && overview.counts.of(*state) > 0);
@@ -37,30 +66,34 @@ fn screen(all: &[StatusReply], silent: &[String]) -> Screen {
         .into_iter()
         .chain(others)
         .map(|state| format!("{} {}", state.name(), overview.counts.of(state)));
+
+    // The table shows the servers that fail.
+    let findings = verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing);
+    let deciding = if verdict.is_bad { FindingLevel::Bad } else { FindingLevel::Unproven };
+    let (troubles, remarks): (Vec<_>, Vec<_>) = findings.partition(|finding| finding.level == deciding);
+
+    let mut lines: Vec<_> = remarks.into_iter().map(|finding| ("note", with_remedy(finding))).collect();
+    lines.extend(verdict.advice.iter().map(|advice| ("warning", advice.clone())));
     // A standby knows less about staging and renewal.
-    let active = instances.iter().find(|one| one.run_state.leading).copied().unwrap_or(&first.status);
-    let mut notes = notes(&active.rollout);
-    if overview.counts.unconfirmed > 0 && !instances.iter().any(|one| one.fleet.sees_restarts) {
-        notes.push(("note", format!("unconfirmed servers: {CANNOT_CONFIRM}")));
-    }
+    let active = instances.iter().find(|one| one.run_state.leading).unwrap_or(first);
+    lines.extend(notes(&active.rollout));
     if let Some(oldest) = &overview.oldest_waiting {
-        notes.push(("queue", format!("{} has waited longest, {}", oldest.identity, span(oldest.waited_ms))));
+        lines.push(("queue", format!("{} has waited longest, {}", oldest.identity, span(oldest.waited_ms))));
     }
-    notes.extend(verdict.warnings.into_iter().map(|warning| ("warning", warning)));
-    notes.extend(overview.problems.first().map(|problem| ("runbook", problem.advice.runbook.clone())));
+    lines.extend(overview.problems.first().map(|problem| ("runbook", problem.advice.runbook.clone())));
+
     Screen {
         is_good: verdict.is_good,
-        verdict: verdict.headline,
-        context: context(&first.status, &instances),
-        troubles: verdict
-            .troubles
+        verdict: verdict.headline.clone(),
+        context: context(first, &instances),
+        troubles: troubles
             .into_iter()
-            .map(|trouble| (trouble.text, trouble.remedy.to_owned()))
+            .map(|finding| (finding.text.clone(), finding.remedy.clone()))
             .collect(),
         counts: vec![counts.collect::<Vec<_>>().join("   ")],
         columns: ["servers", "cause", "since"],
-        problems: overview.problems.into_iter().map(row).collect(),
-        notes,
+        problems: overview.problems.iter().cloned().map(row).collect(),
+        notes: lines,
     }
 }
 

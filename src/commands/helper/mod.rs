@@ -113,6 +113,12 @@ fn configuration(args: &HelperTestArgs) -> Option<Config> {
     let system = crate::machine::system_context();
     let yaml =
         args.config.clone().or_else(|| initialised_file(&system)).unwrap_or_else(|| PACKAGED_FILE.into());
+    if args.config.is_none()
+        && let Some(why) = crate::config::closed_default(&system)
+    {
+        say(&format!("error: {why}, or use --config\n"));
+        return None;
+    }
     // Helper authors often have no choria.cfg, and that of the user may be for another network.
     let mut loaded = load(&yaml, Some(args.choria_config.as_deref().unwrap_or(Path::new(NO_FILE))), &system);
     if let Some(config) = loaded.config.as_ref().filter(|_| args.choria_config.is_none()) {

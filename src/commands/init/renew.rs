@@ -18,6 +18,7 @@ use super::files::{NewFiles, read, unusable};
 use super::keys::{self, certificate_terms, token_terms};
 use super::network::SIGNER_NAME;
 use super::{InitArgs, InitError};
+use crate::account::how_to_read;
 
 const LOGINS: [&str; 4] =
     ["provisioner/provisioner", "provisioner/signer", "provisioner/fleet", "client/admin"];
@@ -36,10 +37,13 @@ pub(super) fn renew(args: &InitArgs) -> Result<String, InitError> {
     };
     let (tokens, certificates) = (existing("jwt"), existing("pem"));
     if tokens.is_empty() && certificates.is_empty() {
+        if let Some(why) = stems.iter().find_map(|stem| how_to_read(&dir.join(stem))) {
+            return Err(unusable(dir, why));
+        }
         return Err(unusable(dir, "it has no logins of `init`; name their folder with --dir"));
     }
     let key_file = |given: &Option<PathBuf>, name: &str, option: &str| {
-        let offline = Some(dir.join(name)).filter(|file| file.exists());
+        let offline = Some(dir.join(name)).filter(|file| file.exists() || how_to_read(file).is_some());
         given
             .clone()
             .or(offline)

@@ -11,16 +11,18 @@ use crate::account::how_to_read;
 use crate::config::SECRET_KEYS;
 use crate::machine::SystemContext;
 
-/// The default path: the first existing file in the home directory, then in the system's folders. If there is none, a path that
-/// doesn't exist.
+/// The default path: the first existing file in the home directory, then in the system's folders. If there is none, one that
+/// the user may not look for, or else one that doesn't exist.
 pub(crate) fn default_path(system: &SystemContext<'_>) -> PathBuf {
     let home = system.home().map(PathBuf::from);
     let users = home.iter().flat_map(|home| [home.join(".choriarc"), home.join(".mcollective")]);
     let systems = ["/etc/choria/client.conf", "/usr/local/etc/choria/client.conf"].map(PathBuf::from);
+    let last = PathBuf::from("/etc/puppetlabs/mcollective/client.cfg");
     users
-        .chain(systems)
+        .chain(systems.clone())
         .find(|path| path.exists())
-        .unwrap_or_else(|| "/etc/puppetlabs/mcollective/client.cfg".into())
+        .or_else(|| systems.into_iter().find(|path| !last.exists() && how_to_read(path).is_some()))
+        .unwrap_or(last)
 }
 
 /// Reads the main file, the files in its `plugin.d` and the project files. Returns `None` and adds an error if the main file

@@ -149,10 +149,15 @@ pub(super) fn csrf(session: &LoginSession) -> Markup {
 /// The buttons for this place, with a field for the reason if one of them needs it. For a host, `host` is its name.
 fn buttons(is_here: impl Fn(ButtonPlace) -> bool, host: Option<&str>) -> Markup {
     let offered = VERBS.iter().filter_map(|verb| Some((verb.name, verb.button?)));
-    let offered: Vec<_> = offered.filter(|(_, button)| is_here(button.place)).collect();
+    let mut offered: Vec<_> = offered.filter(|(_, button)| is_here(button.place)).collect();
+
+    // Enter presses the first button of a form. That is the one that the field asks about, or a disabled one if
+    // it asks about several.
+    offered.sort_by_key(|(_, button)| !button.needs_reason);
     let need_reason: Vec<_> =
         offered.iter().filter(|(_, button)| button.needs_reason).map(|(verb, _)| *verb).collect();
     html! {
+        @if need_reason.len() > 1 { button disabled hidden {} }
         @if !need_reason.is_empty() { (reason_field(&format!("why {}?", need_reason.join(" or ")))) }
         @for (verb, Button { class, label, .. }) in &offered {
             @let (name, value) = host.map_or(("do", *verb), |host| (*verb, host));

@@ -65,6 +65,8 @@ pub(crate) struct PageData {
     pub status: StatusReport,
     /// The other instances of a cluster.
     pub others: Vec<StatusReport>,
+    /// Whether all of them were asked.
+    pub asked_all: bool,
     pub rate: Rate,
     pub overview: FleetOverview,
     /// False if `overview` is outdated, because the fleet didn't respond in time.
@@ -95,7 +97,7 @@ pub(in crate::web) fn title(data: &PageData) -> Markup {
     let (_, state) = badge(&data.status);
     let rate = grouped(data.rate.provisioned);
     let verdict = verdict(data);
-    html! { (state) " · " @if !verdict.is_good { (Text(&verdict.headline)) " · " } (rate) "/min · " (Text(&data.status.instance)) }
+    html! { (state) " · " @if verdict.is_bad { (Text(&verdict.headline)) " · " } (rate) "/min · " (Text(&data.status.instance)) }
 }
 
 /// CSS class and label for the state of the instance.
@@ -113,7 +115,7 @@ fn badge(status: &StatusReport) -> (&'static str, &'static str) {
 
 fn state(data: &PageData) -> Markup {
     let (class, word) = badge(&data.status);
-    let class = if class == "good" && !verdict(data).is_good { "warn" } else { class };
+    let class = if class == "good" && verdict(data).is_bad { "warn" } else { class };
     html! {
         span.badge.(class) { (word) } " "
         span.told {

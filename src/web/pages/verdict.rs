@@ -3,47 +3,42 @@
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
 use quartermaster_actors::model::FailureReason;
+use quartermaster_runtime::cli::screen::Mark;
 use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};
 
 use super::overview::{PageData, host_link, upper_first};
-use crate::operate::{FleetVerdict, TroubleKind};
+use crate::operate::{Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports};
 
 pub(super) fn verdict(data: &PageData) -> FleetVerdict {
     let mut overview = data.overview.clone();
     overview.counts = data.status.fleet.counts;
-    let instances: Vec<_> = std::iter::once(&data.status).chain(&data.others).collect();
-    FleetVerdict::new(&instances, &overview, &[])
+    FleetVerdict::new(SiteReports {
+        instances: data.others.iter().chain([&data.status]).collect(),
+        overview: &overview,
+        silent: Vec::new(),
+        // Older figures may be from before an instance joined.
+        asked_all: data.asked_all && data.overview_is_fresh,
+    })
 }
 
 /// The verdict with its root cause. All other messages are folded.
 pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
-    let FleetVerdict { is_good, headline, troubles, warnings } = verdict(data);
-    let (class, mark) = match (is_good, data.overview_is_fresh) {
-        (true, true) => ("good", "✓"),
-        (true, false) => ("warn", "?"),
-        (false, _) => ("bad", "✗"),
+    let verdict = verdict(data);
+    let mark = if data.overview_is_fresh { verdict.mark() } else { verdict.mark().min(Mark::Unproven) };
+    let class = match mark {
+        Mark::Good => "good",
+        Mark::Unproven => "warn",
+        Mark::Bad => "bad",
     };
-    let is_warned = !is_good && troubles.is_empty() && data.overview.problems.is_empty();
-    let (shown, warnings) = warnings.split_at_checked(usize::from(is_warned)).unwrap_or_default();
-    let more = troubles.len().saturating_sub(1) + warnings.len();
+
+    let FleetVerdict { headline, findings, advice, .. } = verdict;
+    let mut findings = findings.iter().peekable();
+    let root = findings.next_if(|finding| finding.level != FindingLevel::Note);
+    let more = findings.len() + advice.len();
     html! {
         div.verdict.(class) {
-            p.headline { (mark) " " (Text(&upper_first(&headline))) }
-            @if let Some(root) = troubles.first() {
-                p { (Text(&root.text)) }
-                @if root.kind == TroubleKind::Paused && !data.status.rollout.not_serving.is_empty() {
-                    p { "Not serving:" @for host in &data.status.rollout.not_serving { " " (host_link(host)) } }
-                }
-                @if admin && root.kind == TroubleKind::Paused && data.status.run_state.paused.is_some() {
-                    p { button.primary name="do" value="resume" { "Resume" } }
-                } @else {
-                    p { "What to do: " (remedy(root.remedy)) }
-                }
-            } @else if let Some(first) = data.overview.problems.first() {
-                p.frequent { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
-                p.frequent { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
-            }
-            @for warning in shown { p { (with_code(&upper_first(warning))) } }
+            p.headline { (mark.sign()) " " (Text(&upper_first(&headline))) }
+            @if let Some(root) = root { (root_cause(root, data, admin)) }
             @if !data.overview_is_fresh {
                 p { strong { "Older figures:" } " the current ones are not available, so what needs attention may have changed" }
             }
@@ -51,9 +46,32 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
         @if more > 0 {
             details.more data-key="more" {
                 summary { (count(more)) @if more == 1 { " more message" } @else { " more messages" } }
-                @for trouble in troubles.iter().skip(1) { p { (Text(&trouble.text)) ". What to do: " (remedy(trouble.remedy)) } }
-                @for warning in warnings { p { strong { "Warning:" } " " (with_code(warning)) } }
+                @for finding in findings { p { (with_code(&finding.text)) ". What to do: " (remedy(&finding.remedy)) } }
+                @for advice in &advice { p { strong { "Warning:" } " " (with_code(advice)) } }
             }
+        }
+    }
+}
+
+fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
+    if let (FindingKind::Failing, Some(first)) = (root.kind, data.overview.problems.first()) {
+        return html! {
+            p.frequent { "The most frequent cause is " b { (Text(&first.advice.reason)) } ", as for " (host_link(first.example.as_str())) ": " (Text(&first.advice.detail)) }
+            p.frequent { "What to do: " (remedy(&first.advice.remedy)) " " (retry_button(first, admin)) }
+        };
+    }
+
+    let is_pause = root.kind == FindingKind::Paused;
+    let not_serving = &data.status.rollout.not_serving;
+    html! {
+        @if root.text != root.summary { p { (with_code(&root.text)) } }
+        @if is_pause && !not_serving.is_empty() {
+            p { "Not serving:" @for host in not_serving { " " (host_link(host)) } }
+        }
+        @if admin && is_pause && data.status.run_state.paused.is_some() {
+            p { button.primary name="do" value="resume" { "Resume" } }
+        } @else {
+            p { "What to do: " (remedy(&root.remedy)) }
         }
     }
 }

@@ -124,6 +124,7 @@ impl FakeDesk {
         let report = ChangeReport {
             invited: None,
             forgotten: None,
+            would_forget: None,
             warning: None,
             reprovision: None,
             instance,

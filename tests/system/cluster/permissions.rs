@@ -61,6 +61,17 @@ impl Cluster {
         Self { members: members(&site, &dir, 2, &yaml), site, control, _dir: dir }
     }
 
+    async fn view_is_partial(&mut self) {
+        eventually_within(PATIENCE, "the verdict is neither good nor bad", || {
+            let verdict = self.members[0].process().status()["verdict"].take();
+            verdict["is_good"] == false
+                && verdict["is_bad"] == false
+                && verdict["headline"].to_string().contains("lacks the servers of p2.example.net")
+                && verdict["advice"].to_string().contains("cannot ask the others")
+        })
+        .await;
+    }
+
     async fn share_a_batch(&mut self) {
         share(&mut self.members).await;
 
@@ -100,6 +111,15 @@ async fn released_permissions_only_get_advice() {
     let status = cluster.members[0].process().status();
     assert!(status["advice"].to_string().contains("cannot ask the others"), "{status}");
     assert_eq!(status["warnings"], status["advice"]);
+    cluster.view_is_partial().await;
+}
+
+#[tokio::test]
+async fn refused_query_is_not_silence() {
+    let mut cluster = Cluster::new(&json!([&RELEASED[..], &["quartermaster.ping"]].concat()), true);
+    share(&mut cluster.members).await;
+
+    cluster.view_is_partial().await;
 }
 
 /// This is the subject that 0152f7e9 uses, so sites may have allowed it instead.

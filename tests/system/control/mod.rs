@@ -4,6 +4,8 @@ mod cli;
 mod compat;
 pub mod creds;
 mod flood;
+mod forget;
+mod mistakes;
 mod pause;
 mod permissions;
 mod schema;

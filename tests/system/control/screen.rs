@@ -54,7 +54,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     let _good = site.servers("web", 5, |_| {}).await;
     eventually("all serve", || process.fleet("serving") == 5).await;
     let calm = shown(&site, "status", 100);
-    assert!(calm.starts_with("✓ 5 servers, and none needs attention"), "{calm}");
+    assert!(calm.starts_with("✓ 5 servers came into service; not checked or renewed"), "{calm}");
 
     let _unknown = site.servers("new", 4, |_| {}).await;
     let _old = site
@@ -66,7 +66,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     eventually("each has its reason", || problems(&process) == expected).await;
     let wide = shown(&site, "status", 160);
     assert!(
-        wide.starts_with("✗ 9 of 14 servers need attention  ")
+        wide.starts_with("✗ 9 of 14 servers need attention, most often: no record in the asset database")
             && wide.contains("\n  serving 5   retrying 9\n"),
         "{wide}"
     );
@@ -101,7 +101,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
 
     run(&site, "pause --why maintenance").await;
     let paused = shown(&site, "status", 160);
-    assert!(paused.starts_with("✗ provisioning is paused, and 9 of 14"), "{paused}");
+    assert!(paused.starts_with("✗ provisioning is paused: maintenance; 9 of 14"), "{paused}");
     let remedy = paused.lines().find_map(|line| line.split_once(": quartermaster ")).unwrap().1;
     assert_eq!(run(&site, remedy).await.code, Some(0));
     assert!(shown(&site, "status", 160).starts_with("✗ 9 of 14"));

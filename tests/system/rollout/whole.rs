@@ -124,6 +124,20 @@ async fn server_that_both_retry_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn dry_run_of_forget_covers_the_cluster() {
+    let (mut members, _fleets, _site, _dir) = cluster().await;
+    let process = members[0].process();
+
+    let request = r#"{"who":"ann","why":"a look","dry_run":true}"#;
+    let (_, body) = process.post("/api/v1/hosts/*/forget", TOKEN, request).unwrap();
+    assert_eq!(serde_json::from_str::<Value>(&body).unwrap()["would_forget"]["hosts"], 16, "{body}");
+
+    let ran = members[1].command(&["forget", "*", "--dry-run"]).await;
+    assert!(ran.out.starts_with("would forget 16 servers\n  db1.example.net\n"), "{ran:?}");
+    assert_eq!(members[1].command(&["hosts"]).await.out.lines().count(), 16);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn silent_instance_is_named() {
     let (mut members, _fleets, _site, _dir) = cluster().await;
     members[1].process().signal(Signal::STOP);
@@ -146,6 +160,7 @@ async fn page_knows_that_another_instance_is_paused() {
     let (site, dir) = site();
     let mut members = members(&site, &dir, 2, &format!("cluster: {{mode: shared}}\n{FLEET_LOGIN}"));
     share(&mut members).await;
+    let _fleet = site.servers("web", 1, |_| ()).await;
     let shows = |text: &str| members[0].process.as_ref().unwrap().get("/").unwrap().1.contains(text);
     eventually("all is right", || shows("✓")).await;
     good(&client(&site).await, "quartermaster.pause.p2.example.net", by("ann", "the move")).await;

@@ -153,6 +153,11 @@ impl Browser {
         self.patiently(&format!("{selector} cannot be clicked on"), done).await;
     }
 
+    /// Presses the Enter key in the first matching element.
+    pub async fn press_enter(&self, selector: &str) {
+        self.driver.find(By::Css(selector.to_owned())).await.unwrap().send_keys("\u{e007}").await.unwrap();
+    }
+
     /// Types into the first matching element.
     pub async fn enter(&self, selector: &str, text: &str) {
         let typed = async || {

@@ -143,6 +143,8 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
         "keys wrap on a phone"
     );
     browser.enter("#why", "it is ours").await;
+    // The field asks about several actions, so Enter runs none.
+    browser.press_enter("#why").await;
     browser.click("button[name=accept]").await;
     browser.until(".notice.good", "now belongs to this machine").await;
     eventually("it serves", || fleet.stats().provisioned == 2).await;

@@ -196,6 +196,11 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
         "logged with who and why, never with the token"
     );
 
+    // Enter runs the action that the field asks about.
+    browser.enter("#why[placeholder='why forget?']", "it is gone").await;
+    browser.press_enter("#why").await;
+    browser.until("main", "its history were removed").await;
+
     browser.click(".person button").await;
     browser.until("a.person", "Log in").await;
 

@@ -92,7 +92,8 @@ pub async fn run(args: &ProviderCheckArgs, out: &mut Out) -> CommandResult {
     let limit = args.timeout.max(Duration::from_secs(1));
     settings.timeouts.schema = limit;
     if !settings.program().is_file() {
-        return Err(format!("{} is not a file", args.program.display()));
+        let closed = crate::account::how_to_read(settings.program());
+        return Err(closed.unwrap_or_else(|| format!("{} is not a file", args.program.display())));
     }
     let report = check(settings, config, tries, limit).await;
     out.escaped(&if args.json { report.json() } else { report.text() });

@@ -1,0 +1,88 @@
+//! Finds the broker and the login of a command, in its options or in the configuration of an instance.
+
+use std::io::IsTerminal as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::file::{SMALL_FILE, read_text};
+use secrecy::SecretString;
+
+use super::AccessArgs;
+use crate::app::Route;
+use crate::commands::check::{Style, render};
+use crate::config::{
+    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
+    initialised_file, load_login,
+};
+
+/// Determines how to connect, and the prefix of the subjects. Returns the exit code and a message if the options are invalid.
+pub(super) fn route(
+    access: &AccessArgs,
+    system: &SystemContext<'_>,
+    warn: impl Fn(&str),
+) -> Result<(Route, String), (Exit, String)> {
+    let named = |default: &str| access.prefix.clone().unwrap_or_else(|| default.to_owned());
+    if let Some(list) = &access.server {
+        let brokers = Brokers::parse(list);
+        let brokers = brokers.map_err(|error| (Exit::Usage, format!("error: --server: {error}\n")))?;
+        let control = ControlConfig { server: Some(brokers), ..login(access)? };
+        return Ok((Route::Server(Box::new(control)), named("quartermaster")));
+    }
+    let packaged = Path::new(PACKAGED_FILE);
+    let (file, choria) = match &access.config.clone().or_else(|| initialised_file(system)) {
+        Some(file) => (file.clone(), access.choria_config.as_deref()),
+        None if let Some(why) = closed_default(system) => {
+            let exit = if packaged.exists() { Exit::Failure } else { Exit::Usage };
+            return Err((exit, format!("error: {why}, or use --server or --config\n")));
+        }
+        None if packaged.exists() => (packaged.to_owned(), Some(Path::new(PACKAGED_CHORIA_FILE))),
+        None => {
+            let why = format!("error: {PACKAGED_FILE} does not exist: use --server or --config\n");
+            return Err((Exit::Usage, why));
+        }
+    };
+
+    let (loaded, other_errors) = load_login(&file, choria, system);
+    match loaded.usable() {
+        Ok((config, _)) => {
+            if other_errors > 0 {
+                let file = file.display();
+                warn(&format!(
+                    "warning: an instance would not start with {file}: see `quartermaster check`\n"
+                ));
+            }
+            let prefix = named(&config.control.subject_prefix);
+            Ok((Route::Instance(Arc::new(config)), prefix))
+        }
+        Err(faults) => {
+            let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
+            Err((Exit::Failure, render(&faults, style)))
+        }
+    }
+}
+
+fn login(access: &AccessArgs) -> Result<ControlConfig, (Exit, String)> {
+    let unreadable = |file: &Path, error: &std::io::Error| {
+        (Exit::Failure, format!("error: failed to read `{}`: {error}\n", file.display()))
+    };
+    let password = match &access.password_file {
+        None => None,
+        Some(file) => match read_text(file, SMALL_FILE) {
+            Ok(text) => Some(SecretString::from(text.trim_end_matches(['\r', '\n']))),
+            Err(error) => return Err(unreadable(file, &error)),
+        },
+    };
+    for file in [&access.creds, &access.tls_ca, &access.tls_cert, &access.tls_key].into_iter().flatten() {
+        std::fs::File::open(file).map_err(|error| unreadable(file, &error))?;
+    }
+    Ok(ControlConfig {
+        credentials: access.creds.clone(),
+        user: access.user.clone(),
+        password,
+        certificate: access.tls_cert.clone(),
+        key: access.tls_key.clone(),
+        ca: access.tls_ca.clone(),
+        ..ControlConfig::default()
+    })
+}

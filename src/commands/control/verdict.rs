@@ -1,0 +1,129 @@
+//! The verdict of `status` on each site that has answered, as JSON and as an exit code.
+
+use std::collections::BTreeMap;
+
+use clap::{Arg, ArgAction, ValueEnum, value_parser};
+use quartermaster_actors::fleet::FleetOverview;
+use quartermaster_runtime::exit::Exit;
+use serde_json::json;
+
+use super::ask::InstanceReplies;
+use super::show::{json_members, readable};
+use crate::operate::compat::json::with_exit;
+use crate::operate::{FindingKind, FindingLevel, FleetVerdict, SiteReports, StatusReply, joined_overview};
+
+/// The instances of one site, with the verdict on them.
+pub(super) struct JudgedSite {
+    pub name: String,
+    pub replies: Vec<StatusReply>,
+    pub overview: FleetOverview,
+    pub verdict: FleetVerdict,
+}
+
+/// The site with the worst verdict comes first.
+pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
+    let mut by_site = BTreeMap::<_, Vec<_>>::new();
+    for reply in readable::<StatusReply>(replies) {
+        by_site.entry(reply.status.site.clone()).or_default().push(reply);
+    }
+
+    let failed = replies.replies.iter().filter(|reply| reply.body.is_err()).map(|reply| &reply.instance);
+    let unanswered: Vec<_> = failed.chain(&replies.silent).collect();
+    // The members of a cluster may have answered for another site.
+    let asked_all = replies.asked_all && by_site.len() == 1;
+
+    let mut sites = Vec::new();
+    for (name, replies) in by_site {
+        let Some((first, others)) = replies.split_first() else { continue };
+        let overview = joined_overview(first, others);
+
+        let busy =
+            replies.iter().filter(|reply| reply.overview.is_none()).map(|reply| &reply.status.instance);
+        let verdict = FleetVerdict::new(SiteReports {
+            instances: replies.iter().map(|reply| &reply.status).collect(),
+            overview: &overview,
+            silent: busy.chain(unanswered.iter().copied()).cloned().collect(),
+            asked_all,
+        });
+        sites.push(JudgedSite { name, replies, overview, verdict });
+    }
+
+    sites.sort_by_key(|site| site.verdict.mark());
+    sites
+}
+
+pub(super) fn json(replies: &InstanceReplies, exit: Exit) -> String {
+    let sites = sites(replies);
+    let unanswered = FleetVerdict::unanswered("no instance has sent a status that can be read");
+    let worst = sites.first().map_or(&unanswered, |site| &site.verdict);
+
+    let mut output = json_members(replies);
+    if let Some(members) = output.as_object_mut() {
+        members.insert("verdict".to_owned(), json!(worst));
+        if sites.len() > 1 {
+            members.insert(
+                "sites".to_owned(),
+                sites.iter().map(|site| (&site.name, json!(site.verdict))).collect(),
+            );
+        }
+    }
+    with_exit(output, exit).to_string()
+}
+
+pub(super) fn exit(replies: &InstanceReplies, fail_on: &[FailOn]) -> Exit {
+    let fails = |site: &JudgedSite| fail_on.iter().any(|state| state.is_met(&site.verdict));
+    if sites(replies).iter().any(fails) { Exit::Failure } else { replies.exit() }
+}
+
+/// The values of `status --fail-on`.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum FailOn {
+    #[value(alias = "failed")]
+    Failing,
+    Renewal,
+    Deferred,
+    Outdated,
+    Unbound,
+    Absent,
+    Missing,
+    Broker,
+    Paused,
+    Unknown,
+    Bad,
+    Any,
+}
+
+impl FailOn {
+    pub(super) fn argument() -> Arg {
+        Arg::new("fail_on")
+            .long("fail-on")
+            .value_name("STATE,...")
+            .value_delimiter(',')
+            .action(ArgAction::Append)
+            .value_parser(value_parser!(Self))
+            .help("Exit with 1 if the verdict names one of these, if it is `bad`, or on `any` verdict that is not good")
+    }
+
+    fn is_met(self, verdict: &FleetVerdict) -> bool {
+        use FindingKind as Kind;
+
+        let names = |kinds: &[Kind]| verdict.findings.iter().any(|finding| kinds.contains(&finding.kind));
+        let lacks_evidence = verdict.findings.iter().any(|finding| finding.level == FindingLevel::Unproven);
+        match self {
+            Self::Failing => names(&[Kind::Failing]),
+            Self::Renewal => names(&[Kind::WouldFail, Kind::LockedOut, Kind::Stranded, Kind::Renewal]),
+            Self::Deferred => names(&[Kind::Deferred]),
+            Self::Outdated => names(&[Kind::Outdated]),
+            Self::Unbound => names(&[Kind::Unbound]),
+            Self::Absent => names(&[Kind::Absent]),
+            Self::Missing => names(&[Kind::Missing, Kind::NoLeader]),
+            Self::Broker => {
+                names(&[Kind::NotConnected, Kind::Subscription, Kind::BrokerSilent, Kind::BrokerCertificate])
+            }
+            Self::Paused => names(&[Kind::Paused]),
+            Self::Unknown => lacks_evidence || names(&[Kind::Unknown]),
+            Self::Bad => verdict.is_bad,
+            Self::Any => !verdict.is_good,
+        }
+    }
+}

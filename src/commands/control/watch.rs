@@ -1,0 +1,100 @@
+//! `watch`: repeats `status`, or `host` for one server.
+
+use std::io::IsTerminal as _;
+use std::ops::ControlFlow;
+
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::cli::screen::{REDRAW, Terminal};
+use quartermaster_runtime::exit::Exit;
+use serde_json::Value;
+
+use super::ask::{InstanceReplies, InstanceReply, Instances};
+use super::{WatchArgs, connected, print, show, status, verdict};
+use crate::config::SystemContext;
+use crate::operate::RequestFields;
+
+const CLEAR: &str = "\x1b[2J";
+
+pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exit {
+    let verb = if args.name.is_some() { "host" } else { "status" };
+    connected(&args.access, verb, system, out, async |instances, out| {
+        let redraws = std::io::stdout().is_terminal() && !args.access.json;
+        if redraws {
+            out.text(CLEAR);
+        }
+        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        let mut is_first = true;
+        loop {
+            tokio::select! {
+                _ = &mut interrupt => return Exit::Success,
+                next = print_replies(args, instances, is_first, out) => {
+                    if let ControlFlow::Break(exit) = next {
+                        return exit;
+                    }
+                }
+            }
+            is_first = false;
+            if out.is_closed() {
+                return Exit::Success;
+            }
+            tokio::select! {
+                _ = &mut interrupt => return Exit::Success,
+                () = tokio::time::sleep(args.every) => {}
+            }
+        }
+    })
+}
+
+/// Asks once and prints the replies. Ends the watch if one of them can't be read, because asking again won't help,
+/// or if the server is unknown from the start.
+async fn print_replies(
+    args: &WatchArgs,
+    instances: &Instances<'_>,
+    is_first: bool,
+    out: &mut Out,
+) -> ControlFlow<Exit> {
+    let (verb, fields) = match &args.name {
+        Some(name) => ("host", RequestFields::from_iter([("name".to_owned(), name.as_str().into())])),
+        None => ("status", RequestFields::new()),
+    };
+    let mut replies = instances.ask(verb, fields).await;
+    if let Ok(replies) = &mut replies {
+        show::report_unreadable(verb, replies);
+        let is_unknown =
+            replies.silent.is_empty() && replies.replies.iter().all(InstanceReply::is_unknown_host);
+        if (is_first && is_unknown) || replies.replies.iter().any(InstanceReply::is_unreadable) {
+            print(&args.access, verb, replies, out);
+            return ControlFlow::Break(Exit::Failure);
+        }
+    }
+    let shown = match replies {
+        Ok(replies) if args.access.json && args.name.is_none() => verdict::json(&replies, replies.exit()),
+        Ok(replies) if args.access.json => show::json(&replies),
+        Err(fault) if args.access.json => show::json_failure(verb, &fault.to_string()),
+        Ok(mut replies) => {
+            keep_newest_attempt(&mut replies);
+            format!("{}{}", show::text(verb, &replies), show::problems(&replies).join("\n"))
+        }
+        Err(fault) => format!("✗ {fault}\n"),
+    };
+    let now = quartermaster_runtime::clock::rfc3339(quartermaster_runtime::clock::now().seconds());
+    out.text(&match (args.access.json, Terminal::of_stdout()) {
+        (true, _) => format!("{shown}\n"),
+        (false, Some(terminal)) => {
+            format!("{REDRAW}{}\n{now}   Ctrl-C ends\n", terminal.clip(&shown, status::rows()))
+        }
+        (false, None) => format!("{now}\n{shown}\n"),
+    });
+    ControlFlow::Continue(())
+}
+
+/// Only keeps the newest attempt, because all of them wouldn't fit on a terminal.
+fn keep_newest_attempt(replies: &mut InstanceReplies) {
+    for report in replies.replies.iter_mut().filter_map(|reply| reply.body.as_mut().ok()) {
+        let is_running = report.get("running").is_some_and(|running| !running.is_null());
+        if let Some(history) = report.get_mut("history").and_then(Value::as_array_mut) {
+            let surplus = history.len().saturating_sub(usize::from(!is_running));
+            history.drain(..surplus);
+        }
+    }
+}

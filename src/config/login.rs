@@ -1,0 +1,100 @@
+//! Loads a configuration for the commands that only need its login, so that a mistake elsewhere in the file
+//! doesn't keep an operator from pausing the instance.
+
+use std::path::Path;
+
+use quartermaster_runtime::config::{Fault, Faults, yaml};
+use quartermaster_runtime::file::{SMALL_FILE, read_any_text};
+use quartermaster_runtime::suggest::misspells;
+
+use super::keys::KEYS;
+use super::{Config, Loaded, SystemContext, complete, read_root, read_yaml, schema};
+
+/// The top-level keys of the YAML file that decide where a command connects, and how.
+const LOGIN_KEYS: [&str; 4] = ["control", "choria_cfg", "choria_insecure", "broker_provisioning_password"];
+
+/// Returns the configuration with the problems of its login, and the number of other errors.
+pub(crate) fn load_login(file: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> (Loaded, usize) {
+    let mut faults = schema::faults(file, Path::new(""));
+    let mut config = read_yaml(file, &mut faults);
+
+    let mut syntax_errors = None;
+    if config.is_none()
+        && let Some((part, its_faults)) = read_login_part(file)
+    {
+        syntax_errors = Some(faults.errors().count());
+        config = Some(part);
+        faults = its_faults;
+    }
+
+    let Loaded { config, faults } = complete(config, faults, file, choria, system);
+    let has_own_broker = config.as_ref().is_some_and(|config| config.control.server.is_some());
+    let matters = |fault: &Fault| config.is_none() || concerns_login(fault, has_own_broker);
+
+    let others = syntax_errors.unwrap_or_else(|| faults.errors().filter(|fault| !matters(fault)).count());
+    let faults = faults.only(matters);
+    (Loaded { config, faults }, others)
+}
+
+fn concerns_login(fault: &Fault, has_own_broker: bool) -> bool {
+    let Some(key) = &fault.key else { return true };
+    match key.split(['.', '[']).next().unwrap_or_default() {
+        "plugin" | "identity" | "choria_insecure" | "broker_provisioning_password" => !has_own_broker,
+        section => is_login_key(section) || key.split('.').any(|part| LOGIN_KEYS.contains(&part)),
+    }
+}
+
+/// Includes keys that are misspelled or have slipped out of `control`. Without them, a command could reach other
+/// instances than those that were meant.
+fn is_login_key(key: &str) -> bool {
+    if KEYS.iter().any(|known| known.path == key) {
+        return LOGIN_KEYS.contains(&key);
+    }
+    misspells(key, LOGIN_KEYS).is_some()
+        || KEYS.iter().any(|known| known.path.strip_prefix("control.") == Some(key))
+}
+
+/// Reads the keys of the login from a file that is not valid YAML as a whole.
+fn read_login_part(file: &Path) -> Option<(Config, Faults)> {
+    let text = read_any_text(file, SMALL_FILE).ok()?;
+    if yaml::parse(&text).is_ok() {
+        return None;
+    }
+
+    let part = login_lines(&text)?;
+    let root = yaml::parse(&part).ok()?.root?;
+    let mut faults = schema::faults(file, Path::new(""));
+    faults.add_text(file, &part);
+    Some((read_root(root, &mut faults)?, faults))
+}
+
+/// Empties the lines of all other top-level keys. `None` if one of those lines may belong to the login.
+fn login_lines(text: &str) -> Option<zeroize::Zeroizing<String>> {
+    const END: &str = "strict: true\n";
+    let mut part = zeroize::Zeroizing::new(String::with_capacity(text.len() + END.len() + 1));
+
+    let mut is_kept = false;
+    for line in text.lines() {
+        let content = line.split('#').next().unwrap_or_default().trim();
+        let words: Vec<_> = content
+            .split([':', ' ', '\t', '"', '\'', '{', ',', '='])
+            .filter(|word| !word.is_empty())
+            .collect();
+        if let Some(key) = words.first()
+            && !line.starts_with([' ', '\t'])
+        {
+            is_kept = is_login_key(key);
+        }
+
+        if is_kept {
+            part.push_str(line);
+        } else if words.iter().any(|word| LOGIN_KEYS.contains(word) || *word == "subject_prefix") {
+            return None;
+        }
+        part.push('\n');
+    }
+
+    // What is left has to be exactly right.
+    part.push_str(END);
+    Some(part)
+}

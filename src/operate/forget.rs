@@ -1,0 +1,141 @@
+//! The verb `forget`, and its dry run.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery};
+use quartermaster_actors::model::HostState;
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::change::{ChangeEffect, Reason};
+use super::verb::bad;
+use super::verbs::{check_cause, identity};
+use super::{OperateError, Operator};
+
+/// Few enough for the default message size limit of brokers.
+const MAX_NAMED: usize = 2000;
+
+/// At least one of `name`, `state` and `cause`. All that are given have to match.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ForgetRequest {
+    /// Name of the server. `*` stands for any text.
+    #[schema(max_length = 255)]
+    name: Option<String>,
+    /// Only servers in this state, such as `absent`.
+    state: Option<HostState>,
+    /// Only servers that fail with this cause or reason.
+    #[schema(max_length = 255)]
+    cause: Option<String>,
+    /// Only show which servers would be forgotten.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// The hosts that `forget` would remove.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ForgetPreview {
+    /// Number of hosts. In a cluster, it is a lower bound if `names` is not complete.
+    pub hosts: usize,
+    /// Their names, in order; at most 2,000 from each instance.
+    #[schema(value_type = Vec<String>)]
+    pub names: BTreeSet<String>,
+}
+
+impl ForgetPreview {
+    fn add(&mut self, host: &Identity) {
+        self.hosts += 1;
+        if self.names.len() < MAX_NAMED {
+            self.names.insert(host.to_string());
+        }
+    }
+
+    /// Adds the hosts of another instance, which may know the same ones.
+    pub(crate) fn join(&mut self, other: Self) {
+        self.names.extend(other.names);
+        self.hosts = self.hosts.max(other.hosts).max(self.names.len());
+    }
+}
+
+impl From<ForgetPreview> for ChangeEffect {
+    fn from(preview: ForgetPreview) -> Self {
+        Self { would_forget: Some(preview), ..Self::default() }
+    }
+}
+
+pub(super) async fn forget(
+    operator: Arc<Operator>,
+    request: ForgetRequest,
+    _: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let ForgetRequest { name, state, cause, dry_run } = request;
+    let has_filter = state.is_some() || cause.is_some();
+    if name.is_none() && !has_filter {
+        return bad("/name", "it is missing: name a server, or give a `state` or a `cause`");
+    }
+    check_cause(cause.as_deref())?;
+
+    let single = name.as_deref().filter(|name| !name.contains('*'));
+    if let Some(name) = single
+        && !has_filter
+    {
+        let host = identity(name)?;
+        return if dry_run { preview_one(&operator, host).await } else { forget_one(&operator, host).await };
+    }
+
+    let named = HostQuery { pattern: name.clone(), ..HostQuery::default() };
+    let is_unknown = single.is_some() && operator.fleet.hosts(named.clone()).await?.total == 0;
+
+    // Also for an unknown name, because this instance may keep the server in reserve for another one.
+    let query = HostQuery { state, cause, ..named };
+    let effect = if dry_run {
+        preview_all(&operator, query).await?.into()
+    } else {
+        let forgotten = operator.fleet.forget_all(query).await?;
+        ChangeEffect { forgotten: Some(forgotten), ..(forgotten > 0).into() }
+    };
+    match name {
+        Some(name) if is_unknown => Err(OperateError::UnknownHost { name }),
+        _ => Ok(effect),
+    }
+}
+
+async fn forget_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
+    let name = host.to_string();
+    match operator.fleet.forget(host).await? {
+        ForgetOutcome::Forgotten => Ok(true.into()),
+        ForgetOutcome::Unknown => Err(OperateError::UnknownHost { name }),
+        ForgetOutcome::Committed => Err(OperateError::Committed { name }),
+    }
+}
+
+async fn preview_one(operator: &Operator, host: Identity) -> Result<ChangeEffect, OperateError> {
+    let name = host.to_string();
+    if operator.fleet.committed().await?.contains(&host) {
+        return Err(OperateError::Committed { name });
+    }
+
+    let has_history = !operator.journal.history(&host).is_empty();
+    if !has_history && operator.fleet.host(host).await?.is_none() {
+        return Err(OperateError::UnknownHost { name });
+    }
+    Ok(ForgetPreview { hosts: 1, names: [name].into() }.into())
+}
+
+async fn preview_all(operator: &Operator, mut query: HostQuery) -> Result<ForgetPreview, OperateError> {
+    let committed = operator.fleet.committed().await?;
+    let mut preview = ForgetPreview::default();
+
+    query.most = 1000;
+    loop {
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        for host in hosts.iter().filter(|host| !committed.contains(&host.identity)) {
+            preview.add(&host.identity);
+        }
+
+        let Some(next) = next else { return Ok(preview) };
+        query.after = Some(next.to_string());
+    }
+}

@@ -1,0 +1,99 @@
+//! The evidence that servers serve and can be renewed, and where it is missing.
+
+use quartermaster_actors::fleet::CANNOT_CONFIRM;
+use quartermaster_actors::model::{Counts, RehearsalResult};
+
+use super::servers::ServerFigures;
+use super::{Finding, FindingKind, FindingLevel, by_number, servers};
+
+const ADD_FLEET: &str = "add the login `fleet`, see docs/renewal.md";
+
+pub(super) fn gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
+    if figures.answering() == 0 {
+        return vec![none_serves(figures)];
+    }
+
+    if !figures.has_outlook() {
+        let finding = Finding::note(FindingKind::Unknown, "renewal unknown")
+            .text("instances of this version do not rehearse renewals");
+        return vec![finding.remedy("upgrade the instances")];
+    }
+
+    if !figures.any(|outlook| outlook.sees_servers) {
+        let finding = Finding::note(FindingKind::Unknown, "not checked or renewed without `fleet`")
+            .text("whether servers still serve is unknown, and they are not renewed");
+        return vec![finding.remedy(ADD_FLEET)];
+    }
+
+    let mut gaps = renewal(figures);
+    // Stored records only say what was true before the instance started.
+    if !figures.any(|outlook| outlook.has_census) {
+        gaps.push(unproven("the running servers have not been counted yet").remedy("wait a moment"));
+    }
+    gaps
+}
+
+/// What a good verdict can claim.
+pub(super) fn summary(figures: &ServerFigures<'_>, findings: &[Finding]) -> String {
+    let count = figures.answering();
+    let all = figures.all();
+    let who = if count < all { format!("{count} of {}", servers(all)) } else { servers(count) };
+
+    if !figures.any(|outlook| outlook.sees_servers) {
+        return format!("{who} came into service");
+    }
+
+    let limits_renewal = |finding: &Finding| {
+        matches!(finding.kind, FindingKind::Unknown | FindingKind::NotRenewed | FindingKind::WouldFail)
+    };
+    let renewal = if findings.iter().any(limits_renewal) { "" } else { " and can be renewed" };
+    format!("{who} {}{renewal}", by_number(count, "serves", "serve"))
+}
+
+fn unproven(summary: impl Into<String>) -> Finding {
+    Finding::new(FindingLevel::Unproven, FindingKind::Unknown, summary)
+}
+
+fn none_serves(figures: &ServerFigures<'_>) -> Finding {
+    let Counts { unconfirmed, .. } = figures.counts;
+
+    if figures.all() == 0 {
+        unproven("no server has been seen yet").remedy("start a server that has a provisioning.jwt")
+    } else if unconfirmed > 0 && !figures.any(|outlook| outlook.sees_servers) {
+        unproven(format!("no server fails, but the restart of {} is not confirmed", servers(unconfirmed)))
+            .text(format!("unconfirmed servers: {CANNOT_CONFIRM}"))
+            .remedy(ADD_FLEET)
+    } else {
+        unproven("no server is known to serve").remedy("quartermaster hosts")
+    }
+}
+
+fn renewal(figures: &ServerFigures<'_>) -> Vec<Finding> {
+    if !figures.any(|outlook| outlook.renews) {
+        return vec![
+            Finding::note(FindingKind::NotRenewed, "renewal is off").remedy("set `renewal.enabled`"),
+        ];
+    }
+
+    let mut unknown = figures.reasons();
+    unknown.retain(|group| group.rehearsal.result != RehearsalResult::WouldFail);
+    let total: usize = unknown.iter().map(|group| group.hosts).sum();
+    let summary = format!("renewal unknown for {}", total.min(figures.all()));
+
+    let mut gaps = Vec::new();
+    for group in unknown {
+        let text = format!("renewal is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
+        gaps.push(Finding::note(FindingKind::Unknown, &summary).text(text).remedy(group.remedy));
+    }
+
+    let rehearsed =
+        figures.count(|outlook| outlook.same + outlook.outdated + outlook.would_fail + outlook.unknown);
+    let waiting =
+        figures.count(|outlook| outlook.unrehearsed).max(figures.answering().saturating_sub(rehearsed));
+    if waiting > 0 {
+        let level = if rehearsed == 0 { FindingLevel::Unproven } else { FindingLevel::Note };
+        let summary = format!("renewal is not rehearsed yet for {}", servers(waiting));
+        gaps.push(Finding::new(level, FindingKind::Unknown, summary).remedy("quartermaster diff"));
+    }
+    gaps
+}

@@ -1,0 +1,122 @@
+//! What is wrong with the instances, and which of them are missing.
+
+use std::collections::BTreeSet;
+
+use quartermaster_runtime::clock::rfc3339;
+
+use super::finding::shortened;
+use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number};
+
+const CHECK: &str = "quartermaster check --connect";
+const LOOK_THERE: &str = "on its machine: systemctl status quartermaster";
+
+pub(super) fn findings(site: &SiteReports<'_>) -> Vec<Finding> {
+    let is_all_paused = site.instances.iter().all(|status| status.run_state.paused.is_some());
+
+    let mut findings = missing(site);
+    findings.extend(leadership(site));
+    for status in &site.instances {
+        findings.extend(status.findings.iter().cloned());
+        findings.extend(not_ready(status));
+        findings.extend(pause(status, is_all_paused));
+        findings.extend(warnings(status));
+    }
+    findings
+}
+
+impl Finding {
+    /// These instances were asked, and have not answered.
+    pub(crate) fn silent(names: &[String]) -> Self {
+        let names = names.join(", ");
+        Self::bad(FindingKind::Missing, format!("{names} did not answer"))
+            .text(format!("servers in provisioning mode may be missing here, because {names} did not answer"))
+            .remedy(LOOK_THERE)
+    }
+}
+
+fn not_ready(status: &StatusReport) -> Option<Finding> {
+    let cause = status.ready.reasons.first()?;
+    let what = format!("{} is not ready", status.instance);
+
+    let finding = if status.link.connected {
+        Finding::bad(FindingKind::NotReady, &what).because(cause)
+    } else {
+        Finding::bad(FindingKind::NotConnected, "the broker is not connected")
+    };
+    let remedy = if status.run_state.draining { "wait until it has stopped" } else { CHECK };
+    Some(finding.text(format!("{what}: {}", status.ready.reasons.join("; "))).remedy(remedy))
+}
+
+fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
+    let pause = status.run_state.paused.as_ref()?;
+    let what = if is_all_paused { "Paused".to_owned() } else { format!("{} is paused", status.instance) };
+
+    let finding = Finding::bad(FindingKind::Paused, "provisioning is paused")
+        .text(format!("{what} by {} since {}", pause.who, rfc3339(pause.since)))
+        .because(&pause.why);
+    Some(finding.remedy("when the cause is gone: quartermaster resume --why REASON"))
+}
+
+/// The warnings that the report has in no other member.
+fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
+    let mut covered: BTreeSet<_> = status.advice.iter().collect();
+    covered.extend(&status.ready.reasons);
+    covered.extend(&status.rollout.renewal_held);
+    covered.extend(status.findings.iter().map(|finding| &finding.text));
+
+    status.warnings.iter().filter(move |warning| !covered.contains(warning)).map(|warning| {
+        Finding::bad(FindingKind::Warning, shortened(warning))
+            .text(warning)
+            .remedy("correct the cause; the warning then ends")
+    })
+}
+
+fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
+    let is_standby = |status: &&StatusReport| status.election.is_some() && !status.run_state.leading;
+    if site.instances.is_empty() || !site.instances.iter().all(is_standby) {
+        return None;
+    }
+
+    // A leader that doesn't answer may be a Choria Provisioner, so that alone is not a fault.
+    Some(match site.instances.iter().find_map(|status| status.ready.leader.as_ref()) {
+        Some(leader) => {
+            let summary = format!("on standby; only the leader {} knows whether servers fail", leader.name);
+            Finding::new(FindingLevel::Unproven, FindingKind::Missing, summary)
+                .remedy(format!("quartermaster status --instance {}", leader.name))
+        }
+        None => Finding::bad(FindingKind::NoLeader, "no instance leads")
+            .text("No instance leads, so no server is provisioned. A takeover can take a minute")
+            .remedy(format!("if it lasts: {CHECK}")),
+    })
+}
+
+fn missing(site: &SiteReports<'_>) -> Vec<Finding> {
+    let lacks_report = |name: &&String| site.instances.iter().all(|status| status.instance != **name);
+    let sorted = |names: BTreeSet<&String>| names.into_iter().cloned().collect::<Vec<_>>();
+    let mut findings = Vec::new();
+
+    let members = site.instances.iter().flat_map(|status| &status.claims).flat_map(|claims| &claims.members);
+    let unseen = sorted(members.filter(lacks_report).collect());
+    let mut silent: BTreeSet<_> = site.silent.iter().collect();
+    if site.asked_all {
+        silent.extend(&unseen);
+    } else if !unseen.is_empty() {
+        let summary = format!("this view lacks the servers of {}", unseen.join(", "));
+        let finding = Finding::new(FindingLevel::Unproven, FindingKind::Missing, summary);
+        findings.push(finding.remedy("to ask all instances: quartermaster status"));
+    }
+    if !silent.is_empty() {
+        findings.push(Finding::silent(&sorted(silent)));
+    }
+
+    // The others have taken over the work of these.
+    let gone =
+        sorted(site.instances.iter().flat_map(|status| &status.missing).filter(lacks_report).collect());
+    if !gone.is_empty() {
+        let what = format!("{} missing from the cluster", by_number(gone.len(), "is", "are"));
+        let names = gone.join(", ");
+        let finding = Finding::note(FindingKind::Missing, format!("{} {what}", shortened(&names)));
+        findings.push(finding.text(format!("{names} {what}")).remedy(LOOK_THERE));
+    }
+    findings
+}

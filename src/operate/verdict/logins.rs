@@ -1,0 +1,72 @@
+//! What is wrong with the connections of an instance although they are up, for `status` and `check --connect`.
+
+use quartermaster_actors::link::{LinkCondition, LinkHandle};
+use quartermaster_actors::vault::PresentedCertificate;
+use quartermaster_runtime::clock::rfc3339;
+
+use super::{Finding, FindingKind, FindingLevel};
+
+const HOUR: i64 = 3600;
+const WEEK: i64 = 7 * 24 * HOUR;
+
+/// All connections of an instance.
+pub struct BrokerLogins {
+    /// Each with the name of its login.
+    pub links: Vec<(&'static str, LinkHandle)>,
+    /// The subject on which servers in provisioning mode announce themselves.
+    pub announcements: String,
+}
+
+impl BrokerLogins {
+    /// Each finding once, with the first login that has it.
+    pub fn findings(&self, now: i64) -> Vec<(&'static str, Finding)> {
+        let mut findings = Vec::new();
+        for (login, link) in &self.links {
+            let condition = link.condition();
+            let expiry =
+                condition.certificate.and_then(|presented| certificate(&condition.broker, presented, now));
+
+            for finding in self.subscriptions(login, &condition).into_iter().chain(expiry) {
+                if findings.iter().all(|(_, known)| *known != finding) {
+                    findings.push((*login, finding));
+                }
+            }
+        }
+        findings
+    }
+
+    fn subscriptions(&self, login: &str, condition: &LinkCondition) -> Option<Finding> {
+        // A broker that was set up for the Choria Provisioner, or for an earlier release, need not allow more.
+        let refused = &condition.refused;
+        let needed = refused.get(&condition.replies).or_else(|| refused.get(&self.announcements));
+        let subject = needed.or_else(|| refused.first())?;
+
+        let summary = format!("the broker refuses the subscription to `{subject}`");
+        let others = if refused.len() > 1 { " and others" } else { "" };
+        let text = format!("{summary}{others} for the login `{login}`");
+
+        let finding = match needed {
+            Some(_) => Finding::bad(FindingKind::Subscription, summary),
+            None => Finding::note(FindingKind::Subscription, "a subscription is refused"),
+        };
+        Some(finding.text(text).remedy("allow it in the broker's permissions, then restart the instance"))
+    }
+}
+
+pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i64) -> Option<Finding> {
+    if !presented.ends_soon(now) {
+        return None;
+    }
+
+    // Short-lived certificates are always in their last week, and are replaced before their last tenth.
+    let PresentedCertificate { issued, expires, is_verified } = presented;
+    let left = expires.saturating_sub(now);
+    let is_urgent = left < (expires.saturating_sub(issued) / 10).clamp(HOUR, WEEK);
+    let level = if is_urgent && is_verified { FindingLevel::Bad } else { FindingLevel::Note };
+
+    let end = format!("{} at {}", if left < 0 { "expired" } else { "expires" }, rfc3339(expires));
+    let finding =
+        Finding::new(level, FindingKind::BrokerCertificate, format!("the broker's certificate {end}"))
+            .text(format!("the certificate that the broker {broker} presents {end}"));
+    Some(finding.remedy("renew the certificate, then restart or reload the broker"))
+}

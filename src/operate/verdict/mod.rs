@@ -1,0 +1,128 @@
+//! The answer to "is it all right?", for the terminal, the page and JSON.
+//!
+//! A good verdict needs two things: `instances` and `servers` find no fault, and `evidence` shows that servers
+//! serve. `logins` has what each instance finds out about its own connections.
+
+mod evidence;
+mod finding;
+mod instances;
+mod logins;
+mod servers;
+#[cfg(test)]
+mod tests;
+
+use quartermaster_actors::fleet::FleetOverview;
+use quartermaster_runtime::cli::screen::Mark;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+pub(crate) use self::finding::{Finding, FindingKind, FindingLevel};
+pub(crate) use self::logins::BrokerLogins;
+use self::servers::ServerFigures;
+use super::StatusReport;
+
+/// What the instances of one site have reported.
+#[derive(Debug, Clone)]
+pub struct SiteReports<'a> {
+    pub instances: Vec<&'a StatusReport>,
+    /// The servers of all these instances.
+    pub overview: &'a FleetOverview,
+    /// The instances whose servers `overview` lacks, because they did not answer in time.
+    pub silent: Vec<String>,
+    /// Whether every instance of the cluster was asked. Only then a missing answer is a fault.
+    pub asked_all: bool,
+}
+
+/// Whether all is right with a site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FleetVerdict {
+    /// True if servers are known to serve, and nothing is wrong.
+    pub is_good: bool,
+    /// True if something is wrong. If neither is true, evidence is missing.
+    pub is_bad: bool,
+    /// The verdict in one line, with its cause.
+    pub headline: String,
+    /// All that it names. The root cause comes first.
+    pub findings: Vec<Finding>,
+    /// The advice of the instances that `findings` does not repeat.
+    pub advice: Vec<String>,
+}
+
+/// `1 server`, or `3 servers`.
+pub fn servers(count: usize) -> String {
+    format!("{count} {}", by_number(count, "server", "servers"))
+}
+
+const fn by_number(count: usize, one: &'static str, many: &'static str) -> &'static str {
+    if count == 1 { one } else { many }
+}
+
+impl FleetVerdict {
+    pub fn new(mut site: SiteReports<'_>) -> Self {
+        // The verdict must not depend on which instance draws it.
+        site.instances.sort_by_key(|status| &status.instance);
+        let figures = ServerFigures::new(&site);
+
+        let mut findings =
+            [instances::findings(&site), figures.findings(), evidence::gaps(&figures)].concat();
+        findings.sort_by_key(|finding| (finding.level, finding.kind));
+        let findings = distinct(findings);
+
+        let advice = site.instances.iter().flat_map(|status| &status.advice);
+        let advice = advice.filter(|advice| findings.iter().all(|finding| finding.text != **advice));
+
+        let level = findings.first().map_or(FindingLevel::Note, |first| first.level);
+        Self {
+            is_good: level == FindingLevel::Note,
+            is_bad: level == FindingLevel::Bad,
+            headline: headline(&findings, &figures),
+            advice: distinct(advice.cloned()),
+            findings,
+        }
+    }
+
+    /// The verdict when there is no report at all.
+    pub fn unanswered(why: &str) -> Self {
+        let finding = Finding::bad(FindingKind::Missing, why).remedy("quartermaster check --connect");
+        Self {
+            is_good: false,
+            is_bad: true,
+            headline: why.to_owned(),
+            findings: vec![finding],
+            advice: Vec::new(),
+        }
+    }
+
+    pub const fn mark(&self) -> Mark {
+        match (self.is_good, self.is_bad) {
+            (true, _) => Mark::Good,
+            (false, true) => Mark::Bad,
+            (false, false) => Mark::Unproven,
+        }
+    }
+}
+
+fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
+    let notes = findings.iter().filter(|finding| finding.level == FindingLevel::Note);
+    let notes = distinct(notes.map(|note| note.summary.clone()));
+
+    let (start, rest) = match findings.first() {
+        Some(root) if root.kind == FindingKind::Failing => (root.summary.clone(), Vec::new()),
+        Some(root) if root.level == FindingLevel::Bad => {
+            (root.summary.clone(), figures.need_attention().into_iter().collect())
+        }
+        Some(root) if root.level == FindingLevel::Unproven => (root.summary.clone(), notes),
+        _ => (evidence::summary(figures, findings), notes),
+    };
+    if rest.is_empty() { start } else { format!("{start}; {}", rest.join(", ")) }
+}
+
+fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut kept = Vec::new();
+    for item in items {
+        if !kept.contains(&item) {
+            kept.push(item);
+        }
+    }
+    kept
+}

@@ -1,0 +1,236 @@
+//! What is wrong with the servers, or would be at their renewal.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
+
+use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, servers};
+
+const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
+
+/// The figures of all instances, with each server counted once.
+pub(super) struct ServerFigures<'a> {
+    site: &'a SiteReports<'a>,
+    pub counts: Counts,
+}
+
+impl<'a> ServerFigures<'a> {
+    pub const fn new(site: &'a SiteReports<'a>) -> Self {
+        Self { site, counts: site.overview.counts }
+    }
+
+    /// Instances that share their records count the same servers, and any of them may have to renew them.
+    fn total(&self, count: impl Fn(&StatusReport) -> usize) -> usize {
+        let instances = &self.site.instances;
+        let has_own_servers = |status: &&StatusReport| status.rollout.is_partial || status.cluster == "off";
+
+        let counts = instances.iter().map(|status| count(status));
+        if instances.iter().all(has_own_servers) {
+            counts.fold(0, usize::saturating_add)
+        } else {
+            counts.max().unwrap_or(0)
+        }
+    }
+
+    fn outlooks(&self) -> impl Iterator<Item = &FleetOutlook> {
+        self.site.instances.iter().filter_map(|status| status.outlook.as_ref())
+    }
+
+    pub fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
+        self.total(|status| status.outlook.as_ref().map_or(0, &count))
+    }
+
+    pub fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
+        self.outlooks().any(holds)
+    }
+
+    /// Instances of earlier releases have no outlook.
+    pub fn has_outlook(&self) -> bool {
+        self.outlooks().next().is_some()
+    }
+
+    /// All servers, except those that were shut down on purpose.
+    pub fn all(&self) -> usize {
+        let all =
+            HostState::ALL.into_iter().map(|state| self.counts.of(state)).fold(0, usize::saturating_add);
+        all.saturating_sub(self.retired())
+    }
+
+    fn retired(&self) -> usize {
+        self.count(|outlook| outlook.retired).min(self.counts.absent)
+    }
+
+    /// The serving servers, except those that did not answer when they were last asked.
+    pub fn answering(&self) -> usize {
+        self.counts.serving.saturating_sub(self.count(|outlook| outlook.silent))
+    }
+
+    /// One group for each reason that rehearsals have found, the largest first.
+    pub fn reasons(&self) -> Vec<RehearsalGroup> {
+        let mut by_reason = BTreeMap::new();
+        for group in self.outlooks().flat_map(|outlook| &outlook.reasons) {
+            by_reason.entry(group.rehearsal.reason).or_insert_with(|| group.clone());
+        }
+
+        for (reason, group) in &mut by_reason {
+            group.hosts = self.count(|outlook| {
+                outlook.reasons.iter().find(|own| own.rehearsal.reason == *reason).map_or(0, |own| own.hosts)
+            });
+        }
+        let mut groups: Vec<_> = by_reason.into_values().collect();
+        groups.sort_by_key(|group| Reverse(group.hosts));
+        groups
+    }
+
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.renewal();
+        let reasons = self.reasons();
+        let failures = reasons.iter().filter(|group| group.rehearsal.would_fail());
+        findings.extend(failures.map(|group| self.would_fail(group)));
+
+        let others = [
+            self.failing(),
+            self.deferred(),
+            self.absent(),
+            self.locked_out(),
+            self.outdated(),
+            self.unbound(),
+        ];
+        findings.extend(others.into_iter().flatten());
+        findings
+    }
+
+    /// Such as `2 of 9 servers need attention`.
+    pub fn need_attention(&self) -> Option<String> {
+        // Instances that are busy, or of an earlier release, only report counts.
+        let Counts { retrying, failed, pending, .. } = self.counts;
+        let listed: usize = self.site.overview.problems.iter().map(|problem| problem.hosts).sum();
+        let count = listed.max(retrying + failed + pending);
+
+        let need = by_number(count, "needs", "need");
+        (count > 0).then(|| format!("{count} of {} {need} attention", servers(self.all().max(count))))
+    }
+
+    fn failing(&self) -> Option<Finding> {
+        let summary = self.need_attention()?;
+        let Some((first, others)) = self.site.overview.problems.split_first() else {
+            return Some(Finding::bad(FindingKind::Failing, summary).remedy("quartermaster hosts"));
+        };
+
+        let summary = if others.is_empty() { summary } else { format!("{summary}, most often") };
+        Some(
+            Finding::bad(FindingKind::Failing, summary)
+                .because(&first.advice.detail)
+                .remedy(&first.advice.remedy),
+        )
+    }
+
+    fn would_fail(&self, group: &RehearsalGroup) -> Finding {
+        let example = group.names.first().map_or("NAME", String::as_str);
+        let cause = group.rehearsal.detail.replace("NAME", example);
+        let summary = format!("{} cannot be renewed", servers(group.hosts));
+        let text = format!("{summary}, such as {example}: {cause}");
+
+        // A site that calls no server back is not harmed.
+        let calls_back = self.any(|outlook| outlook.sees_servers && outlook.renews)
+            || self.total(|status| status.rollout.requested) > 0
+            || group.rehearsal.reason == Some(RehearsalReason::CallRefused);
+        let finding = if calls_back {
+            Finding::bad(FindingKind::WouldFail, summary).because(&cause)
+        } else {
+            Finding::note(FindingKind::WouldFail, summary)
+        };
+        finding.text(text).remedy(&group.remedy)
+    }
+
+    fn deferred(&self) -> Option<Finding> {
+        let Counts { deferred, serving, restarting, unconfirmed, .. } = self.counts;
+        if deferred == 0 {
+            return None;
+        }
+
+        let example = self.site.instances.iter().filter_map(|status| status.deferral.as_deref()).min();
+        let example = example.unwrap_or("the rules or the helper have decided so");
+        let text = format!("{} {} deferred", servers(deferred), by_number(deferred, "is", "are"));
+
+        let finding = if serving + restarting + unconfirmed > 0 {
+            Finding::note(FindingKind::Deferred, format!("{deferred} deferred"))
+        } else if self.any(|outlook| outlook.sees_servers) {
+            Finding::bad(FindingKind::Deferred, format!("{text}, and none serves")).because(example)
+        } else {
+            let summary = format!("{text}, and none is known to serve");
+            Finding::new(FindingLevel::Unproven, FindingKind::Deferred, summary).because(example)
+        };
+        Some(finding.text(format!("{text}: {example}")).remedy("quartermaster hosts --state deferred"))
+    }
+
+    fn absent(&self) -> Option<Finding> {
+        let absent = self.counts.absent - self.retired();
+        let silent = absent + self.counts.serving - self.answering();
+        if silent == 0 {
+            return None;
+        }
+
+        let text = format!("{silent} of {} went silent", servers(self.all()));
+        let finding = if silent > self.all() / 2 {
+            Finding::bad(FindingKind::Absent, text)
+        } else {
+            Finding::note(FindingKind::Absent, format!("{silent} silent")).text(text)
+        };
+        let filter = if absent > 0 { " --state absent" } else { "" };
+        Some(finding.remedy(format!("switch them on, or forget them; see: quartermaster hosts{filter}")))
+    }
+
+    fn locked_out(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.locked_out);
+        (count > 0).then(|| {
+            let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
+            Finding::bad(FindingKind::LockedOut, summary)
+                .because("the certificate expired while the machine was off")
+                .remedy(format!("return each to provisioning mode, or forget it; see: {LIST_EXPIRED}"))
+        })
+    }
+
+    fn outdated(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.outdated);
+        (count > 0).then(|| {
+            Finding::note(FindingKind::Outdated, format!("{count} outdated"))
+                .text(format!("{} {} out of date", servers(count), by_number(count, "is", "are")))
+                .remedy("quartermaster diff")
+        })
+    }
+
+    fn unbound(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.unbound);
+        (count > 0).then(|| {
+            Finding::note(FindingKind::Unbound, format!("{count} unbound"))
+                .text(format!("no machine key is bound to the name of {}", servers(count)))
+                .remedy("its next renewal binds a server that shows its key; see docs/admission.md")
+        })
+    }
+
+    fn renewal(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+
+        let stranded = self.total(|status| status.rollout.credentials.stranded);
+        if stranded > 0 {
+            let summary = format!("{} {} stranded", servers(stranded), by_number(stranded, "is", "are"));
+            let finding = Finding::bad(FindingKind::Stranded, summary);
+            findings.push(finding.because("expired, or not back from a restart").remedy(LIST_EXPIRED));
+        }
+
+        for why in self.site.instances.iter().filter_map(|status| status.rollout.renewal_held.as_ref()) {
+            let finding = Finding::bad(FindingKind::Renewal, "renewal is held").because(why);
+            findings.push(finding.remedy("correct the cause; renewal then continues"));
+        }
+
+        let overdue = self.total(|status| status.rollout.credentials.overdue);
+        if overdue > 0 {
+            let finding =
+                Finding::bad(FindingKind::Renewal, format!("renewal is overdue for {}", servers(overdue)));
+            findings.push(finding.remedy("quartermaster hosts --expires-within 90d"));
+        }
+        findings
+    }
+}

@@ -1,0 +1,198 @@
+//! Tests the verdict on reports that differ from a healthy one.
+
+use quartermaster_actors::link::LinkState;
+use quartermaster_actors::vault::PresentedCertificate;
+use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::operate::{Operator, tests};
+
+fn merge(value: &mut Value, changes: &Value) {
+    match changes.as_object() {
+        Some(members) => members.iter().for_each(|(name, change)| merge(&mut value[name], change)),
+        None => *value = changes.clone(),
+    }
+}
+
+/// The status of `p1`, whose nine servers serve and can be renewed, with these changes.
+fn report(changes: &Value) -> StatusReport {
+    let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), std::sync::Arc::new(|_| {}));
+    let state = LinkState::Connected { server: "b:4222".into(), server_name: "b".into(), max_payload: 1 };
+    let link = std::sync::Arc::new(move || tests::link(state.clone()));
+
+    let mut status = json!(Operator { link, ..tests::parts(overseer) }.status());
+    let outlook = json!({"same": 9, "sees_servers": true, "has_census": true, "renews": true});
+    merge(&mut status, &json!({"instance": "p1", "fleet": {"serving": 9}, "outlook": outlook}));
+    merge(&mut status, changes);
+    serde_json::from_value(status).unwrap()
+}
+
+fn judge(instances: &[&StatusReport], asked_all: bool) -> FleetVerdict {
+    let overview = &FleetOverview { counts: instances[0].fleet.counts, ..FleetOverview::default() };
+    FleetVerdict::new(SiteReports { instances: instances.to_vec(), overview, silent: Vec::new(), asked_all })
+}
+
+fn line(instances: &[&StatusReport]) -> String {
+    let verdict = judge(instances, true);
+    format!("{} {}", verdict.mark().sign(), verdict.headline)
+}
+
+#[track_caller]
+fn check(changes: &Value, expected: &str) {
+    assert_eq!(line(&[&report(changes)]), expected);
+}
+
+fn found(result: &str, reason: &str, hosts: usize) -> Value {
+    let group = json!({
+        "result": result, "reason": reason, "detail": "it is so for NAME", "changes": [],
+        "hosts": hosts, "names": ["web1"], "remedy": "do this",
+    });
+    json!({"same": 9 - hosts, result: hosts, "reasons": [group]})
+}
+
+#[actix::test]
+async fn good_needs_evidence() {
+    check(&json!({}), "✓ 9 servers serve and can be renewed");
+    check(&json!({"fleet": {"serving": 0}}), "? no server has been seen yet");
+    check(&json!({"fleet": {"serving": 0, "waiting": 3}}), "? no server is known to serve");
+    check(&json!({"outlook": {"has_census": false}}), "? the running servers have not been counted yet");
+    check(&json!({"outlook": {"same": 0}}), "? renewal is not rehearsed yet for 9 servers");
+    check(
+        &json!({"outlook": {"unrehearsed": 1}}),
+        "✓ 9 servers serve; renewal is not rehearsed yet for 1 server",
+    );
+}
+
+#[actix::test]
+async fn unknown_is_named_and_not_bad() {
+    for reason in ["helper_decides", "facts_unknown", "route_unknown"] {
+        check(&json!({"outlook": found("unknown", reason, 4)}), "✓ 9 servers serve; renewal unknown for 4");
+    }
+    check(&json!({"outlook": null}), "✓ 9 servers came into service; renewal unknown");
+    check(&json!({"outlook": {"renews": false}}), "✓ 9 servers serve; renewal is off");
+    check(
+        &json!({"outlook": {"sees_servers": false, "has_census": false}}),
+        "✓ 9 servers came into service; not checked or renewed without `fleet`",
+    );
+    check(
+        &json!({"outlook": {"sees_servers": false}, "fleet": {"serving": 0, "unconfirmed": 2, "deferred": 1}}),
+        "? no server fails, but the restart of 2 servers is not confirmed; 1 deferred",
+    );
+}
+
+#[actix::test]
+async fn good_names_its_limits() {
+    check(
+        &json!({"fleet": {"deferred": 2}, "outlook": {"same": 6, "outdated": 3, "unbound": 4}, "missing": ["p2"]}),
+        "✓ 9 of 11 servers serve and can be renewed; p2 is missing from the cluster, 2 deferred, 3 outdated, 4 unbound",
+    );
+}
+
+#[actix::test]
+async fn counts_alone_make_it_bad() {
+    check(&json!({"fleet": {"absent": 1}}), "✓ 9 of 10 servers serve and can be renewed; 1 silent");
+    check(&json!({"fleet": {"retrying": 1}}), "✗ 1 of 10 servers needs attention");
+    check(&json!({"fleet": {"serving": 0, "absent": 9}}), "✗ 9 of 9 servers went silent");
+    check(&json!({"fleet": {"serving": 4, "absent": 5}}), "✗ 5 of 9 servers went silent");
+    check(&json!({"outlook": {"silent": 9}}), "✗ 9 of 9 servers went silent");
+    check(
+        &json!({"fleet": {"absent": 20}, "outlook": {"retired": 20}}),
+        "✓ 9 servers serve and can be renewed",
+    );
+}
+
+#[actix::test]
+async fn headline_names_the_cause() {
+    let late = json!({"renewal_held": "cycles fail", "credentials": {"overdue": 2, "stranded": 1}});
+
+    check(
+        &json!({"rollout": late, "outlook": found("would_fail", "call_refused", 2)}),
+        "✗ 2 servers cannot be renewed: it is so for web1",
+    );
+    check(
+        &json!({"rollout": late, "warnings": ["cycles fail", "the signer has expired"]}),
+        "✗ the signer has expired",
+    );
+    check(&json!({"rollout": late, "fleet": {"failed": 1}}), "✗ 1 of 10 servers needs attention");
+    check(
+        &json!({"rollout": late, "outlook": {"locked_out": 1}}),
+        "✗ 1 server is locked out: the certificate expired while the machine was off",
+    );
+}
+
+#[actix::test]
+async fn wording_decides_nothing() {
+    let warnings = json!(["the lease expires in May"]);
+    check(&json!({"warnings": warnings}), "✗ the lease expires in May");
+    check(&json!({"warnings": warnings, "advice": warnings}), "✓ 9 servers serve and can be renewed");
+
+    let status =
+        report(&json!({"ready": {"reasons": ["draining.example.net is full"]}, "warnings": ["is full"]}));
+    let findings = judge(&[&status], true).findings;
+    assert_eq!(findings[0].remedy, "quartermaster check --connect");
+    assert_eq!(findings[1].text, "is full");
+}
+
+#[actix::test]
+async fn standbys_need_a_leader() {
+    let mut changes = json!({"cluster": "election", "election": {"state": "candidate", "campaigns": 1}});
+    let leader = report(&changes);
+    merge(&mut changes, &json!({"instance": "p2", "run_state": {"leading": false}}));
+    assert_eq!(line(&[&report(&changes)]), "✗ no instance leads");
+
+    changes["ready"]["leader"] = json!({"name": "p1", "own": false, "for_seconds": 9, "silent_seconds": 1});
+    assert_eq!(line(&[&report(&changes)]), "? on standby; only the leader p1 knows whether servers fail");
+    assert_eq!(line(&[&report(&changes), &leader]), "✓ 9 servers serve and can be renewed");
+
+    changes["outlook"] = found("would_fail", "caller_denied", 9);
+    assert_eq!(line(&[&leader, &report(&changes)]), "✗ 9 servers cannot be renewed: it is so for web1");
+}
+
+#[actix::test]
+async fn partial_view_is_not_good() {
+    let status = report(&json!({"claims": {"members": ["p1", "p2"], "held": 0, "elsewhere": 0}}));
+
+    assert_eq!(line(&[&status]), "✗ p2 did not answer");
+    assert_eq!(judge(&[&status], false).mark(), Mark::Unproven);
+}
+
+#[actix::test]
+async fn shared_servers_count_once() {
+    for (is_partial, expected) in [(false, "; 3 outdated"), (true, "; 6 outdated")] {
+        let status = report(
+            &json!({"cluster": "shared", "rollout": {"is_partial": is_partial}, "outlook": {"outdated": 3}}),
+        );
+        assert!(line(&[&status, &status]).ends_with(expected));
+    }
+}
+
+#[actix::test]
+async fn a_single_paused_instance_is_named() {
+    let pause = json!({"who": "ann", "why": "the move", "since": 0});
+    let paused = report(&json!({"instance": "p2", "run_state": {"paused": pause}}));
+
+    let since = "by ann since 1970-01-01T00:00:00Z: the move";
+    assert_eq!(
+        judge(&[&report(&json!({})), &paused], true).findings[0].text,
+        format!("p2 is paused {since}")
+    );
+    assert_eq!(judge(&[&paused], true).findings[0].text, format!("Paused {since}"));
+}
+
+#[test]
+fn certificate_is_bad_near_its_end() {
+    for (hours_of_life, hours_left, is_verified, expected) in [
+        (9000, 800, true, None),
+        (9000, 700, true, Some(FindingLevel::Note)),
+        (9000, 160, true, Some(FindingLevel::Bad)),
+        (9000, -1, true, Some(FindingLevel::Bad)),
+        (9000, -1, false, Some(FindingLevel::Note)),
+        (24, 8, true, Some(FindingLevel::Note)),
+        (24, 2, true, Some(FindingLevel::Bad)),
+    ] {
+        let presented = PresentedCertificate { issued: 0, expires: hours_of_life * 3600, is_verified };
+        let finding = logins::certificate("b", presented, (hours_of_life - hours_left) * 3600);
+        assert_eq!(finding.map(|finding| finding.level), expected, "{hours_left} of {hours_of_life}");
+    }
+}

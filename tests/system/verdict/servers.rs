@@ -1,0 +1,125 @@
+//! Tests what the verdict says about servers, and how it is shown.
+
+use std::process::Command;
+
+use quartermaster_lab::emulate::FaultPlan;
+use quartermaster_testkit::terminal::on_terminal;
+
+use super::{everywhere, on_the_web, run, start};
+use crate::control::site::BINARY;
+use crate::rollout::staging::FLEET_LOGIN;
+use crate::support::eventually;
+use crate::support::site::Site;
+
+fn write_rules(site: &Site, rule: &str) {
+    std::fs::write(site.path("rules.new"), format!("rules: [{rule}]")).unwrap();
+    std::fs::rename(site.path("rules.new"), site.path("rules.yaml")).unwrap();
+}
+
+fn site_with_rules() -> Site {
+    let site = Site::new();
+    write_rules(&site, "{names: ['web*']}");
+    site.yaml(&format!("{FLEET_LOGIN}\nhelper: null\nrules: {}", site.path("rules.yaml").display()));
+    site
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn unmatched_server_is_not_good() {
+    let site = site_with_rules();
+    let process = start(&site).await;
+    on_the_web(&process, r"^\? no server has been seen yet$").await;
+
+    let _fleet = site.servers("db", 1, |_| ()).await;
+    everywhere(&site, &process, "^✗ 1 server is deferred, and none serves: db1.* no rule").await;
+
+    for (options, code) in [
+        ("", 0),
+        (" --fail-on any", 1),
+        (" --fail-on bad", 1),
+        (" --fail-on outdated,deferred", 1),
+        (" --fail-on outdated,failing", 0),
+    ] {
+        let ran = run(&site, &format!("status --json{options}")).await;
+        assert_eq!(ran.code, Some(code), "{options}");
+        assert_eq!(ran.json()["exit"], code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn verdict_follows_the_rules() {
+    let site = site_with_rules();
+    let process = start(&site).await;
+    let _fleet = site.servers("web", 2, |_| ()).await;
+    everywhere(&site, &process, "^✓ 2 servers serve and can be renewed$").await;
+
+    write_rules(&site, "{names: ['web*'], configuration: {loglevel: debug}}");
+    on_the_web(&process, "^✓ 2 servers serve and can be renewed; 2 outdated$").await;
+    assert_eq!(run(&site, "status --fail-on outdated").await.code, Some(1));
+
+    write_rules(&site, "{defer: not in the inventory}");
+    everywhere(&site, &process, "^✗ 2 servers cannot be renewed: .*not in the inventory").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn changed_token_shows() {
+    let site = Site::new();
+    site.yaml(&format!("{FLEET_LOGIN}\nstate_dir: {}", site.path("state").display()));
+    let mut process = start(&site).await;
+    let _fleet = site.servers("web", 2, |_| ()).await;
+    on_the_web(&process, "^✓ 2 servers serve; renewal unknown for 2$").await;
+
+    process.signal(rustix::process::Signal::TERM);
+    process.wait(crate::support::site::PATIENCE).await;
+    site.yaml("token: another");
+    on_the_web(&start(&site).await, "^✗ 2 servers cannot be renewed: .*token").await;
+}
+
+#[tokio::test]
+async fn no_answer_is_a_bad_verdict() {
+    let ran = run(&Site::new(), "status --json").await;
+
+    assert_eq!(ran.code, Some(1));
+    assert_eq!(ran.json()["verdict"]["is_good"], false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn screen_fits_80_by_24() {
+    let site = Site::new();
+    site.yaml("retry: {first: 10m}");
+    site.helper_also("echo no record in the asset database >&2; exit 3");
+    let process = start(&site).await;
+    let faults =
+        "wrong_token=@web1.example.net,jwt_expired=@web2.example.net,signature_wrong=@web3.example.net";
+    let _fleet = site.servers("web", 5, |settings| settings.faults = FaultPlan::parse(faults).unwrap()).await;
+    eventually("all fail", || process.fleet("retrying") == 5).await;
+    run(&site, &format!("pause --why {}", "x".repeat(900))).await;
+
+    let program = format!("stty rows 24; exec \"$0\" status --server {}", site.broker.url());
+    let status = on_terminal(Command::new("sh").args(["-c", &program, BINARY]).env("NO_COLOR", "1"), 80);
+    for screen in [status, first_screen_of_watch(&site).await] {
+        let rows: usize = screen.lines().map(|line| line.chars().count().div_ceil(80).max(1)).sum();
+        assert!(rows < 24, "{screen}");
+        assert!(screen.starts_with("✗ provisioning is paused") && screen.contains(" more: "), "{screen}");
+    }
+}
+
+async fn first_screen_of_watch(site: &Site) -> String {
+    let shown = site.path("screen");
+    let line = format!("stty cols 80 rows 24; exec \"$PROGRAM\" watch --server {}", site.broker.url());
+
+    let mut script = tokio::process::Command::new("script");
+    script.args(["-qc", &line, "/dev/null"]).envs([
+        ("PROGRAM", BINARY),
+        ("NO_COLOR", "1"),
+        ("SHELL", "/bin/sh"),
+    ]);
+    script.stdin(std::process::Stdio::null()).stdout(std::fs::File::create(&shown).unwrap());
+    let _watch = script.kill_on_drop(true).spawn().unwrap();
+
+    eventually("a screen is complete", || {
+        let text = std::fs::read_to_string(&shown).ok()?;
+        let (screen, _) = text.split_once("Ctrl-C ends")?;
+        Some(screen.rsplit_once("\x1b[J")?.1.to_owned())
+    })
+    .await
+}
