@@ -79,7 +79,7 @@ fn closed_folder_is_not_called_missing() {
         ("quartermaster", "status", "no permission"),
         ("quartermaster", "watch", "no permission"),
         ("quartermaster", "pause --why=x", "no permission"),
-        ("quartermaster", "helper test", "no permission"),
+        ("quartermaster", "helper test --identity web1", "no permission"),
         ("quartermaster", "init --renew", "cannot access"),
         ("quartermaster", "provider check provisioner/dns", "cannot access"),
         ("quartermaster-mesh", "status --site provisioner", "Permission denied"),
