@@ -256,7 +256,7 @@ pub struct FleetOutlook {
     pub unknown: usize,
     /// Number of hosts that have not been rehearsed since the last change. Their earlier results still count above.
     pub unrehearsed: usize,
-    /// One group for each reason of `would_fail` and `unknown`, with the details of its first host.
+    /// One group for each reason why a call would fail or its result is unknown, with the details of its first host.
     pub reasons: Vec<RehearsalGroup>,
     /// Number of absent hosts whose certificate has expired. They cannot connect when they are switched on.
     pub locked_out: usize,

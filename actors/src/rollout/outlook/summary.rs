@@ -129,7 +129,7 @@ impl Outlook {
                 RehearsalResult::Same => summary.same += 1,
                 RehearsalResult::WouldFail => summary.would_fail += 1,
                 RehearsalResult::Unknown => summary.unknown += 1,
-                RehearsalResult::Differs => continue,
+                RehearsalResult::Differs => {}
             }
             count_reason(&mut reasons, host, &found);
         }
