@@ -169,11 +169,7 @@ fn definition(verb: &'static Verb) -> Command {
         command = DiffArgs::augment_args(command);
     }
     if verb.name == "reprovision" {
-        command = ReprovisionArgs::augment_args(command).mut_arg("why", |why| {
-            why.required(false)
-                .required_unless_present("dry_run")
-                .default_value_if("dry_run", "true", "dry run")
-        });
+        command = ReprovisionArgs::augment_args(command);
     }
     if verb.name == "invite" {
         // The command makes the secret itself.
@@ -183,7 +179,7 @@ fn definition(verb: &'static Verb) -> Command {
     if verb.name == "status" {
         command = command.arg(FailOn::argument());
     }
-    if verb.name == "forget" {
+    if verb.field("dry_run").is_some() {
         command = command.mut_arg("why", |why| {
             why.required(false)
                 .required_unless_present("dry_run")

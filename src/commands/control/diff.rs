@@ -22,7 +22,7 @@ use super::show;
 use crate::app::rehearsal::candidate_rehearser;
 use crate::app::settings;
 use crate::commands::check::{Style, render};
-use crate::config::{Config, SystemContext};
+use crate::config::{Config, SystemContext, load};
 use crate::operate::{DiffPage, RequestFields, SLOW_PAGE_WITHIN, SnapshotsPage, servers};
 
 /// Number of servers that the text names in each group.
@@ -94,6 +94,12 @@ fn candidate_rules(
         return Ok(None);
     }
     let config = instances.config.clone().ok_or("other rules need the site's configuration: use --config")?;
+
+    // Only its login has been checked so far.
+    if let Some(error) = load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
+        return Err(format!("other rules need a valid configuration: {error}"));
+    }
+
     let path = args
         .rules
         .as_ref()
