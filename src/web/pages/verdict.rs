@@ -46,7 +46,13 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
         @if more > 0 {
             details.more data-key="more" {
                 summary { (count(more)) @if more == 1 { " more message" } @else { " more messages" } }
-                @for finding in findings { p { (with_code(&finding.text)) ". What to do: " (remedy(&finding.remedy)) } }
+                @for finding in findings {
+                    @if finding.kind == FindingKind::Warning {
+                        p { strong { "Warning:" } " " (with_code(&finding.text)) }
+                    } @else {
+                        p { (with_code(&finding.text)) ". What to do: " (remedy(&finding.remedy)) }
+                    }
+                }
                 @for advice in &advice { p { strong { "Warning:" } " " (with_code(advice)) } }
             }
         }

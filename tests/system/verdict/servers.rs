@@ -11,6 +11,8 @@ use crate::rollout::staging::FLEET_LOGIN;
 use crate::support::eventually;
 use crate::support::site::Site;
 
+const RENEWAL: &str = "renewal: {enabled: true}";
+
 fn write_rules(site: &Site, rule: &str) {
     std::fs::write(site.path("rules.new"), format!("rules: [{rule}]")).unwrap();
     std::fs::rename(site.path("rules.new"), site.path("rules.yaml")).unwrap();
@@ -19,7 +21,10 @@ fn write_rules(site: &Site, rule: &str) {
 fn site_with_rules() -> Site {
     let site = Site::new();
     write_rules(&site, "{names: ['web*']}");
-    site.yaml(&format!("{FLEET_LOGIN}\nhelper: null\nrules: {}", site.path("rules.yaml").display()));
+    site.yaml(&format!(
+        "{FLEET_LOGIN}\n{RENEWAL}\nhelper: null\nrules: {}",
+        site.path("rules.yaml").display()
+    ));
     site
 }
 
@@ -63,7 +68,7 @@ async fn verdict_follows_the_rules() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn changed_token_shows() {
     let site = Site::new();
-    site.yaml(&format!("{FLEET_LOGIN}\nstate_dir: {}", site.path("state").display()));
+    site.yaml(&format!("{FLEET_LOGIN}\n{RENEWAL}\nstate_dir: {}", site.path("state").display()));
     let mut process = start(&site).await;
     let _fleet = site.servers("web", 2, |_| ()).await;
     on_the_web(&process, "^✓ 2 servers serve; renewal unknown for 2$").await;
