@@ -11,7 +11,7 @@ use quartermaster_actors::fleet::{FleetOverview, RetryPolicy, Roster, RosterSett
 use quartermaster_actors::host::Resume;
 use quartermaster_actors::journal::{Clocks, HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::model::{AttemptResult, HostState};
+use quartermaster_actors::model::{AttemptResult, FailureReason, HostState};
 use quartermaster_actors::rollout::Rollout;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::agents::ConfigureInput;
@@ -20,8 +20,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const RELEASES: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
-/// The releases whose journal has an earlier format.
-const CONVERTED: [&str; 2] = ["929d29f", "313d80b9"];
 const MINUTE: Duration = Duration::from_mins(1);
 
 struct Sample {
@@ -146,6 +144,25 @@ fn servers_keep_state_failure_and_wait() {
 }
 
 #[test]
+fn stored_failures_get_reasons() {
+    use FailureReason::{Helper, StepUnknown, Undo};
+    for release in RELEASES {
+        let sample = Sample::of(release);
+
+        // The second start reads the converted file.
+        for _ in 0..2 {
+            let (roster, _) = sample.roster();
+            let reason = |number| roster.get(&node(number)).unwrap().history.failure.as_ref().unwrap().reason;
+            assert_eq!(
+                [2, 3, 4, 5].map(reason),
+                [Some(Helper), None, Some(StepUnknown), Some(Undo)],
+                "{release}"
+            );
+        }
+    }
+}
+
+#[test]
 fn cycles_in_flight_continue_without_undo() {
     for release in RELEASES {
         let (mut roster, now) = Sample::of(release).roster();
@@ -242,7 +259,7 @@ fn expiry_dates_are_kept() {
 /// Until the rename, a crash leaves the old journal and a copy: empty, partly written, complete, or converted.
 #[test]
 fn crash_during_conversion_loses_nothing() {
-    for release in CONVERTED {
+    for release in RELEASES {
         let other = Sample::of(release);
         let old = fs::read(other.path("state/journal.redb")).unwrap();
         drop(other.open());
@@ -258,7 +275,7 @@ fn crash_during_conversion_loses_nothing() {
 
 #[test]
 fn failed_conversion_leaves_old_journal() {
-    for release in CONVERTED {
+    for release in RELEASES {
         let sample = Sample::of(release);
         let old = fs::read(sample.path("state/journal.redb")).unwrap();
         fs::create_dir(sample.path("state/journal.redb.new")).unwrap();

@@ -141,7 +141,7 @@ impl FleetKeeper {
             let Some(entry) = roster.get(&identity) else { return };
             let (attempt, began) = (entry.attempt(), entry.state.since());
             let after = roster.finish(cycle, outcome.clone(), now, random);
-            roster.note_helper(&identity, progress.helper(), now);
+            roster.complete_failure(&identity, progress, now);
             (identity, attempt, began, after)
         };
         self.report_to_rollout(&identity, &outcome);

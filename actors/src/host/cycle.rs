@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::ports::{ClaimEnd, ClaimedHost};
+use super::ports::{ClaimEnd, ClaimedHost, TokenRefusal};
 use super::progress::CycleProgress;
 use super::provision::ServerData;
 use super::{Commitment, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
@@ -79,12 +79,11 @@ impl From<LinkError> for FailedAttempt {
     fn from(error: LinkError) -> Self {
         let (kind, may_have_arrived) = match error {
             LinkError::TimedOut { .. } => (CallFailure::NoReply, true),
-            LinkError::Malformed { .. } => (CallFailure::Other, true),
+            LinkError::Malformed { .. } => (CallFailure::InvalidReply, true),
             LinkError::ConnectionLost | LinkError::Down => (CallFailure::Disconnected, true),
             LinkError::NotConnected { .. } => (CallFailure::Disconnected, false),
-            LinkError::TooLarge { .. } | LinkError::Sign { .. } | LinkError::QueueFull => {
-                (CallFailure::Other, false)
-            }
+            LinkError::TooLarge { .. } => (CallFailure::TooLarge, false),
+            LinkError::Sign { .. } | LinkError::QueueFull => (CallFailure::Other, false),
         };
         Self { reason: chain(&error), can_retry: error.can_retry(), kind, may_have_arrived }
     }
@@ -405,6 +404,12 @@ impl Cycle {
         }
     }
 
+    /// The error for a provisioning token that was refused.
+    pub(super) fn token_refused(&self, refusal: TokenRefusal) -> CycleError {
+        self.progress.note_token_refusal(refusal.reason);
+        CycleError::Token(refusal.message)
+    }
+
     /// Handles an error reply or an invalid reply.
     fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedAttempt, CycleStop> {
         if error.is_lock_refusal() {
@@ -417,11 +422,12 @@ impl Cycle {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
-                // A retry would only add another line to the server's log.
-                let can_retry = !message.contains(WRONG_TOKEN);
-                (CallFailure::Refused, format!("the server refused: {message}"), can_retry)
+                // Choria has no status code for this. A retry would only add another line to the server's log.
+                let has_other_token = message.contains(WRONG_TOKEN);
+                let kind = if has_other_token { CallFailure::WrongToken } else { CallFailure::Refused };
+                (kind, format!("the server refused: {message}"), !has_other_token)
             }
-            error => (CallFailure::Other, format!("invalid reply: {}", chain(error)), true),
+            error => (CallFailure::InvalidReply, format!("invalid reply: {}", chain(error)), true),
         };
         Ok(FailedAttempt { reason, can_retry, kind, may_have_arrived: false })
     }

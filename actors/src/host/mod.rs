@@ -23,7 +23,7 @@ pub use decision::{
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use ports::HelperAnswer;
 pub(crate) use ports::{ClaimEnd, ClaimedHost, HelperPort};
-pub use ports::{ClaimPort, HelperFailure, LinkPort, VaultPort};
+pub use ports::{ClaimPort, HelperFailure, LinkPort, TokenRefusal, VaultPort};
 pub use progress::CycleProgress;
 pub use reply_check::ReplyCheck;
 pub(crate) use reply_check::ReplyRecipient;

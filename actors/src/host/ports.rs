@@ -6,7 +6,7 @@ use std::time::Duration;
 use quartermaster_kit::time::{rounded, whole_ms};
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::identity::Identity;
-use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError};
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_providers::provider::CallOutcome;
 use quartermaster_providers::steps::Boxed;
@@ -17,9 +17,9 @@ use super::Commitment;
 use crate::helper::{FailedRun, HelperError, HelperHandle, RunHelper};
 use crate::journal::HelperRecord;
 use crate::link::{AgentCall, LinkError, LinkHandle};
-use crate::model::RetryRule;
+use crate::model::{FailureReason, RetryRule};
 use crate::rules::Rules;
-use crate::vault::{IssuedCertificate, SealedKey, VaultHandle};
+use crate::vault::{IssuedCertificate, SealedKey, VaultError, VaultHandle};
 
 pub trait LinkPort: Send + Sync {
     /// Calls a server and returns the payload of its reply. Completes within the agent's timeout.
@@ -120,9 +120,32 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
     Some(HelperRecord { exit, ending, took_ms: whole_ms(took), stderr: error.stderr().to_vec() })
 }
 
+/// Why a provisioning token was refused.
+#[derive(Debug)]
+pub struct TokenRefusal {
+    pub reason: FailureReason,
+    pub message: String,
+}
+
+impl From<VaultError> for TokenRefusal {
+    fn from(error: VaultError) -> Self {
+        let reason = match error {
+            VaultError::Verify(TokenError::Expired { .. }) => FailureReason::ExpiredJwt,
+            _ => FailureReason::InvalidJwt,
+        };
+        Self { reason, message: chain(&error) }
+    }
+}
+
 pub trait VaultPort: Send + Sync {
     /// Verifies a provisioning token.
     fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>>;
+    /// Like [`Self::verify`]. By default, every refused token counts as invalid.
+    fn verify_with_reason(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+        let verified = self.verify(jwt);
+        let invalid = |message| TokenRefusal { reason: FailureReason::InvalidJwt, message };
+        Box::pin(async move { verified.await.map_err(invalid) })
+    }
     fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>>;
     /// Signs a certificate for the key in this request.
     fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>>;
@@ -136,6 +159,11 @@ impl VaultPort for VaultHandle {
         Box::pin(
             async move { handle.verify_provisioning(jwt).await.map(Box::new).map_err(|error| chain(&error)) },
         )
+    }
+
+    fn verify_with_reason(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+        let handle = self.clone();
+        Box::pin(async move { Ok(Box::new(handle.verify_provisioning(jwt).await?)) })
     }
 
     fn issue(&self, order: Box<ServerTokenOrder>) -> Boxed<Result<SecretString, String>> {

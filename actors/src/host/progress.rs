@@ -9,7 +9,7 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
-use crate::model::{AttemptResult, Step};
+use crate::model::{AttemptResult, FailureReason, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;
@@ -39,6 +39,8 @@ struct ProgressData {
     provider_steps: Vec<StepProgress>,
     helper: Option<HelperRecord>,
     details: Option<ServerDetails>,
+    /// Why the server's provisioning token was refused. The cycle's error only has the message.
+    token_refusal: Option<FailureReason>,
 }
 
 /// The progress of a cycle. Clones share the same data.
@@ -119,6 +121,14 @@ impl CycleProgress {
     /// Stores the record of the helper run.
     pub(crate) fn note_helper(&self, helper: Option<HelperRecord>) {
         self.lock().helper = helper;
+    }
+
+    pub(super) fn note_token_refusal(&self, reason: FailureReason) {
+        self.lock().token_refusal = Some(reason);
+    }
+
+    pub(crate) fn token_refusal(&self) -> Option<FailureReason> {
+        self.lock().token_refusal
     }
 
     pub(super) fn note_details(&self, details: ServerDetails) {

@@ -157,8 +157,9 @@ impl Cycle {
         }
         self.server.ecdh_public = reply.ecdh_public;
         self.server.provisioning_jwt = reply.jwt.clone().into();
-        let verified = self.context.vault.verify(reply.jwt).instrument(info_span!("step", step = "token"));
-        let claims = self.unless_stopped(verified).await?.map_err(CycleError::Token)?;
+        let verified =
+            self.context.vault.verify_with_reason(reply.jwt).instrument(info_span!("step", step = "token"));
+        let claims = self.unless_stopped(verified).await?.map_err(|refusal| self.token_refused(refusal))?;
         if !claims.chpd {
             static WARNED: std::sync::Once = std::sync::Once::new();
             WARNED.call_once(|| tracing::warn!("provisioning.jwt was made without --default, so servers with it may not start after they are called back"));

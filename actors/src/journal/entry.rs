@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{HelperRecord, StepRecord};
+use crate::model::FailureReason;
 
 /// The start of a cycle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +65,8 @@ pub struct ServerHistory<T> {
 pub struct AttemptFailure<T> {
     /// One of a fixed set of causes, also used as a metric label.
     pub cause: Cow<'static, str>,
+    /// What has happened. `None` for a deferral.
+    pub reason: Option<FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
     #[serde(rename = "at_ms")]
@@ -76,8 +79,8 @@ pub struct AttemptFailure<T> {
 }
 
 impl<T: Copy> AttemptFailure<T> {
-    pub const fn new(cause: &'static str, error: String, at: T) -> Self {
-        Self { cause: Cow::Borrowed(cause), error, at, since: at, helper: None }
+    pub const fn new(cause: &'static str, reason: Option<FailureReason>, error: String, at: T) -> Self {
+        Self { cause: Cow::Borrowed(cause), reason, error, at, since: at, helper: None }
     }
 }
 
@@ -102,8 +105,15 @@ impl<T: Copy> ServerHistory<T> {
             lost: self.lost,
             failing_since: self.failing_since.map(&convert),
             failure: self.failure.map(|failure| {
-                let AttemptFailure { cause, error, at, since, helper } = *failure;
-                Box::new(AttemptFailure { cause, error, at: convert(at), since: convert(since), helper })
+                let AttemptFailure { cause, reason, error, at, since, helper } = *failure;
+                Box::new(AttemptFailure {
+                    cause,
+                    reason,
+                    error,
+                    at: convert(at),
+                    since: convert(since),
+                    helper,
+                })
             }),
             first_seen: convert(self.first_seen),
             last_seen: convert(self.last_seen),

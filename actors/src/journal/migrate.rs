@@ -4,6 +4,8 @@
 //! has rows of both formats, so each row is recognized by its shape. A row of neither shape stays as it is.
 //! Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
 //! Format 4 adds the bindings of names. No row changes, but a version that would ignore them must not open the file.
+//! Format 5 stores the reason of each failure. Its records also have a snapshot, a request and a typed failure;
+//! `rollout` reads their earlier forms, because a cluster's bucket has them too.
 //!
 //! A copy of the file is converted and then renamed, so a crash leaves either the old journal or the complete new one.
 
@@ -18,6 +20,7 @@ use super::folder::StateFolder;
 use super::store::{
     ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
 };
+use crate::model::FailureReason;
 
 /// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
 pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> {
@@ -34,7 +37,13 @@ fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
             drop_overtaken_cycles(&transaction)?;
             convert_rows(&transaction)?;
         }
-        merge_pending(&transaction)?;
+        if old < 4 {
+            merge_pending(&transaction)?;
+        }
+        if old < 5 {
+            add_reasons(&transaction)?;
+        }
+
         transaction.open_table(META)?.insert("format", FORMAT)?;
         Ok(transaction.commit()?)
     })
@@ -96,7 +105,25 @@ fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
     Some(())
 }
 
-/// Changes a row of format 1 to format 2. Returns `None` if the row has to stay as it is.
+/// A server's last failure is in its own row, and in the first row of its running cycle.
+fn add_reasons(transaction: &WriteTransaction) -> Result<(), redb::Error> {
+    convert_table(&mut transaction.open_table(ROSTER)?, add_reason)?;
+    convert_table(&mut transaction.open_table(CYCLES)?, |row| add_reason(row.pointer_mut("/started/server")?))
+}
+
+fn add_reason(server: &mut Value) -> Option<()> {
+    let failure = server.get_mut("failure")?.as_object_mut()?;
+    let cause = failure.get("cause")?.as_str()?;
+    if cause == "deferred" {
+        return None;
+    }
+
+    let reason = FailureReason::of(cause, failure.get("error")?.as_str()?);
+    failure.insert("reason".to_owned(), reason.name().into());
+    Some(())
+}
+
+/// Changes a row to a later format. Returns `None` if the row has to stay as it is.
 type Conversion = fn(&mut Value) -> Option<()>;
 
 fn convert_table<K: redb::Key + 'static>(

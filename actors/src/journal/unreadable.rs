@@ -9,6 +9,7 @@ use quartermaster_providers::steps::LedgerRecord;
 use super::entry::{AttemptFailure, SavedServer, SavedState, ServerHistory};
 use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
+use crate::model::FailureReason;
 
 /// The cause of failure of a server whose provider steps wait for an operator because of such a row.
 pub(crate) const UNREADABLE_CAUSE: &str = "journal";
@@ -20,7 +21,9 @@ pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServ
     let mut history = known.map_or_else(|| ServerHistory::new(now_ms), |server| server.history.clone());
     history.failures = history.failures.max(1);
     history.failing_since.get_or_insert(now_ms);
-    history.failure = Some(Box::new(AttemptFailure::new(UNREADABLE_CAUSE, error.to_owned(), now_ms)));
+    let failure =
+        AttemptFailure::new(UNREADABLE_CAUSE, Some(FailureReason::Journal), error.to_owned(), now_ms);
+    history.failure = Some(Box::new(failure));
     SavedServer { state: SavedState::Failed { since_ms: now_ms }, history, unfinished: None }
 }
 

@@ -4,7 +4,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
 use quartermaster_runtime::supervise::ExitCause;
 
-use crate::model::{AttemptResult, Step};
+use crate::model::{AttemptResult, FailureReason, Step};
 
 /// Maximum length of an error message, in characters.
 const MAX_ERROR: usize = 500;
@@ -148,9 +148,14 @@ pub enum CallFailure {
     NoReply,
     /// The server answered with an error.
     Refused,
+    /// The server expects another provisioning token.
+    WrongToken,
+    InvalidReply,
+    /// The request is larger than the broker allows.
+    TooLarge,
     /// There was no connection to the broker. This says nothing about the server.
     Disconnected,
-    /// The request could not be sent, or the reply is invalid.
+    /// The request could not be signed or queued.
     Other,
 }
 
@@ -295,6 +300,42 @@ impl CycleError {
         }
     }
 
+    /// What has happened. A refused provisioning token counts as invalid, unless its cycle has noted that it
+    /// has expired.
+    pub(crate) const fn reason(&self) -> FailureReason {
+        match self {
+            Self::Call { kind, .. } => match kind {
+                CallFailure::NoReply => FailureReason::NoReply,
+                CallFailure::Refused => FailureReason::Refused,
+                CallFailure::WrongToken => FailureReason::WrongToken,
+                CallFailure::InvalidReply => FailureReason::InvalidReply,
+                CallFailure::TooLarge => FailureReason::UnfitReply,
+                CallFailure::Disconnected => FailureReason::Connection,
+                CallFailure::Other => FailureReason::Internal,
+            },
+            Self::Connection { .. } => FailureReason::Connection,
+            Self::InvalidReply { .. } => FailureReason::InvalidReply,
+            Self::Token(_) => FailureReason::InvalidJwt,
+            Self::KeyProof(_) | Self::KeyReplaced => FailureReason::KeyProof,
+            Self::Csr(_) => FailureReason::Csr,
+            Self::Helper { .. } => FailureReason::Helper,
+            Self::EmptyConfiguration | Self::UnfitReply(_) => FailureReason::UnfitReply,
+            Self::ServerToken(_) | Self::Certificate(_) | Self::SealKey(_) => FailureReason::Signing,
+            Self::Update { .. } => FailureReason::Update,
+            Self::ProviderStep { .. } => FailureReason::Step,
+            Self::ProviderStepUnknown { .. } | Self::NotUndone { asks_operator: true, .. } => {
+                FailureReason::StepUnknown
+            }
+            Self::NotUndone { .. } => FailureReason::Undo,
+            Self::Conflict => FailureReason::Conflict,
+            Self::Duplicate => FailureReason::Duplicate,
+            Self::CameBack => FailureReason::CameBack,
+            Self::AuthorityLost | Self::RestartLost | Self::ActorEnded(_) | Self::ActorStuck => {
+                FailureReason::Internal
+            }
+        }
+    }
+
     pub const fn retry(&self) -> RetryRule {
         match self {
             Self::Call { .. }
@@ -339,7 +380,10 @@ impl CycleError {
 
     /// Servers refuse to restart if their new configuration is invalid.
     pub(crate) fn is_refused_restart(&self) -> bool {
-        matches!(self, Self::Call { step: Step::Restart, kind: CallFailure::Refused, .. })
+        matches!(
+            self,
+            Self::Call { step: Step::Restart, kind: CallFailure::Refused | CallFailure::WrongToken, .. }
+        )
     }
 
     /// The error message, truncated and without control characters.

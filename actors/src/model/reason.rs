@@ -1,6 +1,7 @@
 //! What has happened to a server that needs attention, and what to do about it. A `cause` only says at which step.
 
 use quartermaster_kit::named_enum;
+use serde::{Deserialize, Serialize};
 
 use super::{CycleOutcome, HostState};
 
@@ -10,7 +11,8 @@ const RUNBOOK: &str = "file:///usr/share/doc/quartermaster/reasons.md";
 pub(crate) const WRONG_TOKEN: &str = "Incorrect provision token";
 
 named_enum! {
-    #[derive(PartialOrd, Ord)]
+    #[derive(PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
     pub enum FailureReason {
         NoReply = "no_reply",
         WrongToken = "wrong_token",
@@ -40,8 +42,8 @@ named_enum! {
 }
 
 impl FailureReason {
-    /// Reads the reason from a cause and its message. Journals keep only these two, so the failures of earlier releases have
-    /// reasons too.
+    /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it. This is only for their
+    /// journals and replies: today's failures are stored with their reason.
     pub fn of(cause: &str, error: &str) -> Self {
         match cause {
             "token" if error.contains("token is expired") => Self::ExpiredJwt,
@@ -82,7 +84,7 @@ impl FailureReason {
         Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels())
     }
 
-    /// The message with what has happened first.
+    /// Shortens the message for display, and puts what has happened first.
     pub fn detail(self, error: &str) -> String {
         let rest = error.split_once(": ");
         match (self, rest) {
@@ -148,22 +150,27 @@ impl FailureReason {
 #[cfg(test)]
 mod tests {
     use super::FailureReason as R;
-    use crate::link::LinkError;
     use crate::model::{CallFailure, CycleError as E, Step};
 
-    fn call(reason: &str) -> E {
-        E::Call { step: Step::Jwt, tries: 2, reason: reason.to_owned(), kind: CallFailure::Other }
+    #[test]
+    fn stored_name_is_the_shown_name() {
+        for reason in R::ALL {
+            assert_eq!(serde_json::json!(reason), reason.name());
+        }
     }
 
     #[test]
-    fn each_error_has_the_reason_that_says_what_happened() {
-        let text = || "x: no reply".to_owned();
-        let silence = LinkError::TimedOut { after: std::time::Duration::from_secs(1) };
+    fn reason_ignores_the_message() {
+        let text = || "no reply: token is expired".to_owned();
+        let call = |kind| E::Call { step: Step::Jwt, tries: 2, reason: text(), kind };
+
         for (error, reason) in [
-            (call(&silence.to_string()), R::NoReply),
-            (call("the server refused: Incorrect provision token supplied"), R::WrongToken),
-            (call("the server refused: no reply"), R::Refused),
-            (call("invalid reply: x"), R::InvalidReply),
+            (call(CallFailure::NoReply), R::NoReply),
+            (call(CallFailure::WrongToken), R::WrongToken),
+            (call(CallFailure::Refused), R::Refused),
+            (call(CallFailure::InvalidReply), R::InvalidReply),
+            (call(CallFailure::TooLarge), R::UnfitReply),
+            (call(CallFailure::Other), R::Internal),
             (E::InvalidReply { step: Step::Gencsr, reason: "x".to_owned() }, R::InvalidReply),
             (E::Connection { step: Step::Jwt, reason: text(), may_have_arrived: true }, R::Connection),
             (E::Token(text()), R::InvalidJwt),
@@ -183,7 +190,7 @@ mod tests {
             (E::AuthorityLost, R::Internal),
             (E::ActorStuck, R::Internal),
         ] {
-            assert_eq!(R::of(error.cause(), &error.message()), reason, "{error}");
+            assert_eq!(error.reason(), reason, "{error}");
         }
     }
 }

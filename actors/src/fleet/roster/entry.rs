@@ -102,11 +102,11 @@ impl AttemptFailure<Instant> {
     pub(super) const DEFERRED: &str = "deferred";
 
     pub(crate) fn reason(&self) -> FailureReason {
-        FailureReason::of(&self.cause, &self.error)
+        self.reason.unwrap_or(FailureReason::Internal)
     }
 
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {
-        Self::new(error.cause(), error.message(), at)
+        Self::new(error.cause(), Some(error.reason()), error.message(), at)
     }
 }
 

@@ -9,9 +9,9 @@ use quartermaster_proto::helper::HelperReply;
 use super::queue::Priority;
 use super::timeouts::spread;
 use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
-use crate::host::Resume;
-use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
-use crate::model::{CycleError, CycleOutcome, RetryRule};
+use crate::host::{CycleProgress, Resume};
+use crate::journal::{AttemptFailure, LastCommand};
+use crate::model::{CycleError, CycleOutcome, FailureReason, RetryRule};
 
 /// What the end of a cycle means for its server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +107,7 @@ impl Roster {
                 AfterCycle::Elsewhere
             }
             CycleOutcome::Deferred { message } => {
-                entry.note_failure(AttemptFailure::new(AttemptFailure::DEFERRED, message, now));
+                entry.note_failure(AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now));
                 let retry_in = spread(self.settings.interval, random);
                 let until = now + retry_in;
                 let state = ServerState::Retrying { since: now, until, began, deferred: true };
@@ -117,7 +117,7 @@ impl Roster {
             CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, now, random),
             CycleOutcome::Busy => {
                 let error = "another provisioner holds its lock".to_owned();
-                entry.note_failure(AttemptFailure::new("busy", error, now));
+                entry.note_failure(AttemptFailure::new("busy", Some(FailureReason::Busy), error, now));
                 // Wait longer than the lock lasts, so that the next attempt isn't refused too.
                 let retry_in = self.settings.busy + spread(self.settings.busy / 8, random);
                 self.set_retrying(&identity, began, retry_in, now);
@@ -235,12 +235,15 @@ impl Roster {
         self.set(identity, ServerState::Retrying { since: now, until, began, deferred: false }, Some(until));
     }
 
-    /// Adds the helper run to the failure that was just recorded.
-    pub(crate) fn note_helper(&mut self, identity: &Identity, helper: Option<HelperRecord>, now: Instant) {
+    /// Adds what only the cycle knows to the failure that was just recorded.
+    pub(crate) fn complete_failure(&mut self, identity: &Identity, progress: &CycleProgress, now: Instant) {
         if let Some(failure) = self.hosts.get_mut(identity).and_then(|entry| entry.history.failure.as_mut())
             && failure.at == now
         {
-            failure.helper = helper;
+            failure.helper = progress.helper();
+            if failure.reason == Some(FailureReason::InvalidJwt) {
+                failure.reason = progress.token_refusal().or(failure.reason);
+            }
         }
     }
 }

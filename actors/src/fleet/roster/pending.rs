@@ -9,7 +9,7 @@ use super::queue::Priority;
 use super::timeouts::spread;
 use super::{AfterCycle, Roster, ServerState};
 use crate::journal::AttemptFailure;
-use crate::model::{CycleOutcome, PendingMachine};
+use crate::model::{CycleOutcome, FailureReason, PendingMachine};
 
 impl Roster {
     pub(super) fn hold_pending(
@@ -27,7 +27,8 @@ impl Roster {
         }
         let Some(entry) = self.hosts.get_mut(identity) else { return AfterCycle::Unknown };
         entry.shown_key = machine.key;
-        entry.note_failure(AttemptFailure::new(CycleOutcome::PENDING, machine.reason, now));
+        let reason = Some(FailureReason::Pending);
+        entry.note_failure(AttemptFailure::new(CycleOutcome::PENDING, reason, machine.reason, now));
         let since = entry.refusal().map_or(now, |refusal| refusal.since);
         // The delay grows with the time for which it has been pending.
         let retry = self.settings.retry;

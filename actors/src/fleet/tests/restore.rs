@@ -12,7 +12,7 @@ use crate::journal::{
     AttemptFailure, Clocks, InterruptedCycle, LastCommand, RestoredServer, SavedServer, SavedState,
     ServerHistory, Unfinished,
 };
-use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
+use crate::model::{CallFailure, CycleError, CycleOutcome, FailureReason, Step};
 
 const RESTART: i64 = 1000;
 
@@ -28,6 +28,7 @@ fn saved(state: SavedState, failures: u32, unfinished: Option<Unfinished>) -> Sa
         failure: (failures > 0).then(|| {
             Box::new(AttemptFailure {
                 cause: "helper".into(),
+                reason: Some(FailureReason::Helper),
                 error: "it failed".into(),
                 at: 900_000,
                 since: 900_000,

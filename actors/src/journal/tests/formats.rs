@@ -12,7 +12,7 @@ use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError, Unfinished, examine,
 };
-use crate::model::AttemptResult;
+use crate::model::{AttemptResult, FailureReason};
 
 const NOW: i64 = 1000;
 
@@ -56,10 +56,10 @@ fn attempt(cycle: u64, ending: &str) -> Value {
 }
 
 #[test]
-fn new_journal_has_format_4() {
+fn new_journal_has_format_5() {
     let home = tempfile::tempdir().unwrap();
     drop(open(home.path()));
-    assert_eq!(stored_format(home.path()), 4);
+    assert_eq!(stored_format(home.path()), 5);
 }
 
 #[test]
@@ -143,7 +143,49 @@ fn every_old_ending_is_converted() {
             .iter()
             .all(|attempt| attempt.cause.as_deref() == Some("undo") && attempt.steps[0].step == "undo")
     );
-    assert_eq!(stored_format(home.path()), 4);
+    assert_eq!(stored_format(home.path()), 5);
+}
+
+/// The reasons that are restored for a failure: from a server's own row, and from the start of its cycle.
+fn restored_reasons(format: u64, mut failure: Value) -> Vec<Option<FailureReason>> {
+    failure["at_ms"] = 4.into();
+    failure["since_ms"] = 4.into();
+    let server = json!({
+        "state": {"name": "waiting"}, "failures": 1, "failure": failure, "first_seen_ms": 1, "last_seen_ms": 9,
+    });
+    let started = json!({"cycle": 1, "attempt": 2, "at_ms": 5, "server": server});
+    let cycle = json!({"entry": "started", "host": "web2", "started": started});
+    let home = folder(format, |transaction| {
+        transaction.open_table(ROSTER).unwrap().insert("web1", server.to_string().as_str()).unwrap();
+        transaction.open_table(CYCLES).unwrap().insert((1, 0), cycle.to_string().as_str()).unwrap();
+    });
+
+    let (_, found) = open(home.path());
+    found.hosts.into_iter().map(|host| host.server.history.failure.unwrap().reason).collect()
+}
+
+#[test]
+fn old_failures_get_reasons() {
+    use FailureReason as R;
+    for (cause, error, reason) in [
+        ("jwt", "jwt failed after 3 attempts: no reply within 20s", Some(R::NoReply)),
+        ("jwt", "jwt failed: the server refused: Incorrect provision token supplied", Some(R::WrongToken)),
+        ("restart", "restart failed after 3 attempts: the server refused: no reply", Some(R::Refused)),
+        ("jwt", "jwt failed after 3 attempts: invalid reply: not JSON", Some(R::InvalidReply)),
+        ("token", "its provisioning token was refused: token is expired", Some(R::ExpiredJwt)),
+        ("token", "its provisioning token was refused: it sent no token", Some(R::InvalidJwt)),
+        ("seal_key", "could not encrypt its private key: no key", Some(R::Signing)),
+        ("pending", "it has no invitation", Some(R::Pending)),
+        ("deferred", "inventory: no reply", None),
+    ] {
+        assert_eq!(restored_reasons(4, json!({"cause": cause, "error": error})), [reason; 2], "{error}");
+    }
+}
+
+#[test]
+fn stored_reason_ignores_the_message() {
+    let failure = json!({"cause": "jwt", "reason": "wrong_token", "error": "jwt failed: no reply"});
+    assert_eq!(restored_reasons(5, failure), [Some(FailureReason::WrongToken); 2]);
 }
 
 #[test]
@@ -198,12 +240,12 @@ fn check_refused(folder: &Path, words: &str) {
 
 #[test]
 fn newer_journal_is_refused_and_untouched() {
-    check_refused(folder(5, |_| {}).path(), "it has format 5, and this version writes format 4");
+    check_refused(folder(6, |_| {}).path(), "it has format 6, and this version writes format 5");
 }
 
 #[test]
 fn newer_journal_is_untouched_after_a_crash() {
-    let (home, crashed) = (folder(5, |_| {}), folder(4, |_| {}));
+    let (home, crashed) = (folder(6, |_| {}), folder(5, |_| {}));
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(STEPS).unwrap().insert(("web1", 0), "{}").unwrap();
@@ -211,7 +253,7 @@ fn newer_journal_is_untouched_after_a_crash() {
     // A copy of an open database needs a repair.
     std::fs::copy(home.path().join(FILE), crashed.path().join(FILE)).unwrap();
     assert!(redb::ReadOnlyDatabase::open(crashed.path().join(FILE)).is_err());
-    check_refused(crashed.path(), "format 5");
+    check_refused(crashed.path(), "format 6");
 }
 
 #[test]
