@@ -117,35 +117,31 @@ async fn log_in(
 
 async fn connected(link: &LinkHandle, hints: ConnectHints) -> Result<ConnectReport, ConnectError> {
     let started = tokio::time::Instant::now();
-    let error = loop {
-        match link.snapshot().state {
-            LinkState::Connected { server, server_name, max_payload } => {
-                return Ok(ConnectReport {
-                    broker: server,
-                    name: server_name,
-                    max_payload: u64::try_from(max_payload).unwrap_or(u64::MAX),
-                    control_open_to_all: false,
-                });
-            }
-            // A broker that refuses us would do so again; one that can't be reached may be starting.
-            LinkState::Connecting { rounds: 1.., last_error, .. }
-                if !last_error.ends_with(hints.address.help) || started.elapsed() >= CONNECT_WITHIN =>
-            {
-                break last_error;
-            }
-            LinkState::Connecting { .. } if started.elapsed() >= FIRST_ROUND_WITHIN => {
-                break format!("no broker answered within {}", rounded(FIRST_ROUND_WITHIN));
-            }
-            LinkState::Connecting { .. } => tokio::time::sleep(POLL_EVERY).await,
+    let no_hint = Hint { key: hints.address.key, help: "" };
+    let error = |what, hint: Hint| ConnectError { key: hint.key, what, help: hint.help.to_owned() };
+
+    loop {
+        if let LinkState::Connected { server, server_name, max_payload } = link.snapshot().state {
+            return Ok(ConnectReport {
+                broker: server,
+                name: server_name,
+                max_payload: u64::try_from(max_payload).unwrap_or(u64::MAX),
+                control_open_to_all: false,
+            });
         }
-    };
-    // The link appends the matching hint to its errors. Split it off to find the key.
-    let ConnectHints { address, tls, no_tls, login } = hints;
-    let split =
-        |hint: &Hint| Some((hint.key, error.strip_suffix(hint.help)?.trim_end_matches("; "), hint.help));
-    let (key, what, help) =
-        [address, tls, no_tls, login].iter().find_map(split).unwrap_or((address.key, &error, ""));
-    Err(ConnectError { key, what: what.to_owned(), help: help.to_owned() })
+
+        // A broker that refuses us would do so again; one that can't be reached may be starting.
+        if let Some(failure) = link.last_failure()
+            && (!failure.is_unreachable || started.elapsed() >= CONNECT_WITHIN)
+        {
+            return Err(error(failure.what, failure.hint.unwrap_or(no_hint)));
+        }
+        if started.elapsed() >= FIRST_ROUND_WITHIN {
+            return Err(error(format!("no broker answered within {}", rounded(FIRST_ROUND_WITHIN)), no_hint));
+        }
+
+        tokio::time::sleep(POLL_EVERY).await;
+    }
 }
 
 /// Time between two checks of the connection state.

@@ -17,6 +17,7 @@ use super::condition::{LinkCondition, Refusal};
 use super::instance::{Connected, LinkInstance};
 use super::messages::LinkState;
 use super::servers::{ServerAddress, candidates};
+use super::settings::ConnectFailure;
 use super::settings::{EventSubscription, Inbox, MAX_EVENT_BYTES};
 use crate::model::LinkEvent;
 use crate::vault::PresentedCertificate;
@@ -311,15 +312,19 @@ impl LinkInstance {
         };
         let hints = &self.settings.hints;
         let hint = match fault {
-            ConnectFault::Network(_) | ConnectFault::TimedOut(_) => hints.address.help,
-            ConnectFault::Tls(_) => hints.tls.help,
-            ConnectFault::NoTls => hints.no_tls.help,
-            ConnectFault::Refused(_) => hints.login.help,
+            ConnectFault::Network(_) | ConnectFault::TimedOut(_) => Some(hints.address),
+            ConnectFault::Tls(_) => Some(hints.tls),
+            ConnectFault::NoTls => Some(hints.no_tls),
+            ConnectFault::Refused(_) => Some(hints.login),
             // The message already names the file or the cure.
-            ConnectFault::Credentials(_) | ConnectFault::TlsDefect(_) => "",
+            ConnectFault::Credentials(_) | ConnectFault::TlsDefect(_) => None,
         };
-        if !hint.is_empty() {
-            text = format!("{text}; {hint}");
+        let is_unreachable = matches!(fault, ConnectFault::Network(_) | ConnectFault::TimedOut(_));
+        let failure = ConnectFailure { what: text.clone(), hint, is_unreachable };
+        self.shared.last_failure.send_replace(Some(failure));
+
+        if let Some(hint) = hint.filter(|hint| !hint.help.is_empty()) {
+            text = format!("{text}; {}", hint.help);
         }
         let rounds = u32::try_from(failed).unwrap_or(u32::MAX).saturating_add(1);
         self.shared.set_state(LinkState::Connecting { rounds, last_error: text.clone(), refused });

@@ -44,7 +44,9 @@ pub use resolver::SystemResolver;
 pub(crate) use servers::SrvError;
 pub(crate) use servers::SrvResolver;
 pub use servers::{ReservedNames, ServerAddress, ServerAddressError, Servers, SrvTarget, candidates};
-pub use settings::{AgentDeadlines, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull};
+pub use settings::{
+    AgentDeadlines, ConnectFailure, ConnectHints, EventSubscription, Hint, Inbox, LinkSettings, SinkFull,
+};
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
@@ -117,6 +119,7 @@ struct LinkShared {
     /// The snapshot and the time of its last state change.
     status: watch::Sender<(LinkSnapshot, Instant)>,
     session: watch::Sender<Option<Arc<dyn Session>>>,
+    last_failure: watch::Sender<Option<ConnectFailure>>,
     /// Number of the current instance of the actor.
     instance: watch::Sender<u64>,
     jetstream: watch::Sender<JetStreamHealth>,
@@ -166,6 +169,7 @@ impl LinkHandle {
     pub fn new(settings: LinkSettings, parts: LinkParts) -> Self {
         let slot = Slot::new(settings.position, settings.max_pending.saturating_add(1024));
         let shared = LinkShared {
+            last_failure: watch::Sender::new(None),
             status: watch::Sender::new((LinkSnapshot::default(), Instant::now())),
             session: watch::Sender::new(None),
             instance: watch::Sender::new(0),
@@ -269,6 +273,11 @@ impl LinkHandle {
     pub fn snapshot(&self) -> LinkSnapshot {
         let (snapshot, changed) = self.shared.status.borrow().clone();
         LinkSnapshot { since: changed.elapsed(), ..snapshot }
+    }
+
+    /// The latest failure to connect, even if the link has connected since.
+    pub fn last_failure(&self) -> Option<ConnectFailure> {
+        self.shared.last_failure.borrow().clone()
     }
 
     /// True if the link is connected and its subscriptions are active.

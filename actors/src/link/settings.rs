@@ -57,6 +57,18 @@ pub struct Hint {
     pub help: &'static str,
 }
 
+/// Why a round of connection attempts has failed.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ConnectFailure {
+    /// The error, without the hint.
+    pub what: String,
+    /// `None` if the error itself names the file or the cure.
+    pub hint: Option<Hint>,
+    /// No broker has answered. Otherwise the login or TLS has failed.
+    pub is_unreachable: bool,
+}
+
 /// How to fix a failed connection.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ConnectHints {
