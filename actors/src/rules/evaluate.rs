@@ -138,11 +138,17 @@ impl Rule {
     fn failed(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
         let problem = ValidationError::join(errors);
         let has_no_row = scope.roots.get("row").and_then(PartialValue::known).is_some_and(Value::is_null);
-        let help = match () {
-            () if has_no_row && problem.contains("`row") => "; the look-up found no row for this server",
-            () if problem.contains("does not exist") => "; `try(VALUE, DEFAULT)` allows a missing value",
-            () => "",
+
+        let mut missing: Vec<_> = self.templates().flat_map(StepTemplate::references).collect();
+        missing.retain(|reference| errors.iter().any(|error| reference.causes(error, scope)));
+        let help = if has_no_row && missing.iter().any(|reference| reference.below("row").is_some()) {
+            "; the look-up found no row for this server"
+        } else if missing.is_empty() {
+            ""
+        } else {
+            "; `try(VALUE, DEFAULT)` allows a missing value"
         };
+
         RulesError::Expression { place: self.title.clone(), problem: format!("{part}{problem}{help}") }
     }
 }

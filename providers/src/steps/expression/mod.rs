@@ -63,6 +63,12 @@ impl StepReference {
         let (first, rest) = self.path.split_first()?;
         matches!(first, Segment::Key(name) if name == root).then_some(rest)
     }
+
+    /// Whether evaluating this reference alone fails with this error.
+    pub fn causes(&self, error: &ValidationError, scope: &Scope) -> bool {
+        let alone = StepTemplate::Reference(self.clone()).evaluate(scope);
+        alone.is_err_and(|errors| errors.iter().any(|own| own.message == error.message))
+    }
 }
 
 impl fmt::Display for StepReference {

@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use quartermaster_kit::provider::{
-    AttrSchema, Attrs, Declared as _, Members, Segment, Type, ValidationError, Value,
-};
+use quartermaster_kit::provider::{AttrSchema, Attrs, Declared as _, Members, Segment, Type, Value};
 use quartermaster_providers::provider::absolute_paths;
 use quartermaster_providers::steps::{PartialValue, Scope};
 use quartermaster_runtime::suggest::near;
@@ -92,11 +90,10 @@ impl Values {
         match is_complete.then(|| expression.template.evaluate(&self.scope))? {
             Ok(value) => Some(Evaluated { value, is_secret }),
             Err(errors) => {
-                for ValidationError { message, .. } in errors {
+                for error in errors {
                     let mut references = expression.references.iter();
-                    let cause =
-                        references.find(|(_, reference)| message.starts_with(&format!("`{reference}`")));
-                    faults.error(cause.map_or(expression.line, |(line, _)| *line), message);
+                    let cause = references.find(|(_, reference)| reference.causes(&error, &self.scope));
+                    faults.error(cause.map_or(expression.line, |(line, _)| *line), error.message);
                 }
                 None
             }
