@@ -221,6 +221,18 @@ impl Fleet {
         }
     }
 
+    /// Changes the machines, as their administrator would: their provisioning.jwt, facts, host keys or faults.
+    /// They keep their configuration and their connections.
+    pub fn alter(&self, change: impl Fn(&mut EmulatorSettings)) {
+        for group in &self.groups {
+            group.each_mut(|server| {
+                let settings = Arc::make_mut(&mut server.settings);
+                change(settings);
+                server.faults = settings.faults.draw(settings.seed, server.identity.as_str()).into();
+            });
+        }
+    }
+
     /// Writes [`Self::report`] to a file, replacing it atomically.
     pub fn write_report(&self, file: &Path) -> std::io::Result<()> {
         let text = serde_json::to_vec_pretty(&self.report())?;

@@ -53,6 +53,10 @@ impl Group {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(visit);
     }
 
+    pub(super) fn each_mut(&self, visit: impl FnMut(&mut EmulatedServer)) {
+        self.servers.lock().unwrap_or_else(PoisonError::into_inner).iter_mut().for_each(visit);
+    }
+
     /// Calls `visit` with the named server, if it is in this group.
     pub(super) fn one<T>(&self, identity: &str, visit: impl FnOnce(&EmulatedServer) -> T) -> Option<T> {
         let position = *self.index.get(identity)?;
