@@ -256,6 +256,17 @@ fn expiry_dates_are_kept() {
     }
 }
 
+/// An instance whose disk is full sets its journal aside, and may be upgraded before it can write a new one.
+#[test]
+fn dates_are_read_from_an_old_journal_set_aside() {
+    let sample = Sample::of("0152f7e9");
+    fs::rename(sample.path("state/journal.redb"), sample.path("state/journal.redb.aside-1")).unwrap();
+
+    let values = sample.open().0.values::<Value>("credential.");
+    let seen = sample.seen("host-node1")["now"]["credential"]["expires"].clone();
+    assert!(seen.is_number() && values.iter().any(|(_, record)| record["expires"] == seen), "{values:?}");
+}
+
 /// Until the rename, a crash leaves the old journal and a copy: empty, partly written, complete, or converted.
 #[test]
 fn crash_during_conversion_loses_nothing() {

@@ -9,10 +9,10 @@ use rustix::fs::{Access, access};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-use super::inspect;
 use super::journal::RowChange;
 use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
+use super::{inspect, migrate};
 
 pub(super) const FILE: &str = "journal.redb";
 /// The new journal while it is being written.
@@ -205,6 +205,9 @@ impl StateFolder {
     /// The last file that was set aside, if no new one could be written since.
     pub(super) fn outdated(&self) -> Option<JournalFile> {
         let last = self.files_aside().ok()?.pop().filter(|_| !self.path.join(FILE).exists())?;
+        if let Some(old) = inspect::format(&last).ok()?.filter(|format| *format < FORMAT) {
+            migrate::convert_file(&last, old).ok()?;
+        }
         JournalFile::open(&last).ok()
     }
 

@@ -29,7 +29,8 @@ pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> 
     Ok(())
 }
 
-fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
+/// Converts a file in one transaction.
+pub(super) fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
     open_database(|builder| {
         let database = builder.open(path)?;
         let transaction = database.begin_write()?;
