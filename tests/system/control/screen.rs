@@ -80,7 +80,10 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     assert!(regex::Regex::new(r" old\d: expired 20\d\d-").unwrap().is_match(&wide), "{wide}");
     let narrow = shown(&site, "status", 80);
     assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
-    assert!(narrow.contains("→ replace provisioning.jwt in the image\n"), "{narrow}");
+    assert!(
+        narrow.contains("→ replace provisioning.jwt in the image and on them, and restart Choria\n"),
+        "{narrow}"
+    );
     let coloured = on_terminal(Command::new(BINARY).args(["status", "--server", &site.broker.url()]), 80);
     assert!(coloured.starts_with("\u{1b}[1;31m✗"), "{coloured:?}");
     assert!(shown(&site, "hosts --cause helper", 120).contains("no record in the asset database"));
