@@ -264,6 +264,24 @@ groups:
           summary: '{{ $labels.instance }} has slowed down or stopped renewal'
           description: 'Servers did not serve again after their call, or the helper fails. `quartermaster status` names the cause.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
+      - alert: QuartermasterRenewalWouldFail
+        expr: 'quartermaster_hosts_would_fail > 0'
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Servers of {{ $labels.instance }} cannot be renewed: {{ $labels.reason }}'
+          description: 'They keep serving, but are not called back because that would fail. `quartermaster diff` lists them with the remedy.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalwouldfail'
+      - alert: QuartermasterServersLockedOut
+        expr: 'quartermaster_hosts_locked_out > 0'
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Certificates of absent servers of {{ $labels.instance }} have expired'
+          description: 'These servers cannot connect when they are switched on.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserverslockedout'
       - alert: QuartermasterPendingAfterCall
         expr: 'quartermaster_hosts_pending_after_call > 0'
         for: 2m

@@ -780,6 +780,53 @@ tests:
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
   - interval: 1m
     input_series:
+      - series: 'quartermaster_hosts_would_fail{instance="prov1", job="quartermaster", site="lab", reason="would_defer"}'
+        values: '0x10 3x40 0x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: QuartermasterRenewalWouldFail
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: QuartermasterRenewalWouldFail
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+              reason: would_defer
+            exp_annotations:
+              summary: 'Servers of prov1 cannot be renewed: would_defer'
+              description: 'They keep serving, but are not called back because that would fail. `quartermaster diff` lists them with the remedy.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalwouldfail'
+      - eval_time: 60m
+        alertname: QuartermasterRenewalWouldFail
+        exp_alerts: []
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_hosts_locked_out{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 3x40 0x30'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: QuartermasterServersLockedOut
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: QuartermasterServersLockedOut
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'Certificates of absent servers of prov1 have expired'
+              description: 'These servers cannot connect when they are switched on.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserverslockedout'
+      - eval_time: 60m
+        alertname: QuartermasterServersLockedOut
+        exp_alerts: []
+  - interval: 1m
+    input_series:
       - series: 'quartermaster_hosts_pending_after_call{instance="prov1", job="quartermaster", site="lab"}'
         values: '0x10 1x100'
     alert_rule_test:
