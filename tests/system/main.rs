@@ -14,6 +14,7 @@ mod journal;
 mod lab;
 mod link;
 mod month;
+mod remedies;
 mod rollout;
 mod secrets;
 mod steps;

@@ -134,7 +134,7 @@ impl FailureReason {
             Self::Conflict => "rename the clone; if there is none, a reply is forged",
             Self::Duplicate => "rename one of them, or: quartermaster reject {host} --why duplicate",
             Self::Busy => "wait, or stop the other provisioner",
-            Self::Internal => "report a bug with the log, unless the leader has just changed",
+            Self::Internal => "report a bug with the log, unless a leader or claim was just lost",
             Self::Unconfirmed => {
                 "read Choria's log on the server, and: quartermaster hosts --state unconfirmed"
             }

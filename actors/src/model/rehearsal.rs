@@ -93,7 +93,8 @@ impl RehearsalReason {
                  quartermaster reprovision {host} --force --why corrected"
             }
             Self::CallRefused => {
-                "correct `token` or the server's policy, then: quartermaster reprovision {host} --why corrected"
+                "correct its provisioning.jwt or its policy and restart Choria there, then: \
+                 quartermaster reprovision {host} --why corrected"
             }
             Self::NotAdmitted => "accept the key of the running machine; see: quartermaster host {host}",
             Self::NameRefused => "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`",

@@ -1,0 +1,102 @@
+//! Drills for an instance that doesn't start, reaches a limit, or loses its broker.
+
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+
+use super::machine::fault;
+use super::scene::Scene;
+use crate::control::site::{client, heard};
+use crate::support::site::PATIENCE;
+
+pub async fn down(scene: &mut Scene) {
+    scene.set("workers: many");
+    let code = scene.spawn().wait(PATIENCE).await.code().unwrap();
+
+    let runbook = scene.consult("Down");
+    runbook.says(&format!("Exit code {code}: run `quartermaster check`"));
+    scene.exits_with(1, &runbook.command("check")).await.says("workers");
+
+    scene.restart("workers: 2").await;
+    let machine = scene.boot(|_| ()).await;
+    scene.recovers(&machine, 1).await;
+}
+
+pub async fn files_run_out(scene: &mut Scene) {
+    let percent_used = |scene: &Scene| {
+        100 * scene.process().metric("process_open_fds") / scene.process().metric("process_max_fds")
+    };
+    scene.start().await;
+    let pid = Pid::from_raw(scene.process().pid().try_into().unwrap());
+    let current = Some(scene.process().metric("process_open_fds") + 4);
+    let usual = prlimit(pid, Resource::Nofile, Rlimit { current, ..getrlimit(Resource::Nofile) }).unwrap();
+    scene.until("few files are left", || percent_used(scene) > 80).await;
+
+    scene.consult("FilesRunOut").says("raise `LimitNOFILE`");
+    prlimit(pid, Resource::Nofile, usual).unwrap();
+    scene.until("enough files are left", || percent_used(scene) < 80).await;
+
+    let machine = scene.boot(|_| ()).await;
+    scene.recovers(&machine, 1).await;
+}
+
+pub async fn too_few_workers(scene: &mut Scene) {
+    // The first server keeps its helper busy for the whole drill.
+    scene.write("mood", "case $identity in web-slow*) sleep 600 ;; esac");
+    scene.restart("workers: 1\nin_flight: 1\nqueue: 1\nhelper_timeout: 10m").await;
+    let slow = scene.boot_as("web-slow.example.net", |_| ()).await;
+    scene.until("the helper is busy", || scene.host(&slow)["step"] == "helper").await;
+    let machines = [scene.boot(|_| ()).await, scene.boot(|_| ()).await, scene.boot(|_| ()).await];
+
+    scene.alerts("SightingsDropped").await.says("Raise `queue`");
+    scene.alerts("Stalled").await.says("the web page names the slowest step");
+    assert!(scene.process().get("/").unwrap().1.contains(&slow.name));
+    assert!(machines.iter().all(|machine| machine.configures() == 0));
+
+    let runbook = scene.consult("QueueIsOld");
+    runbook.says("Raise `workers`");
+    runbook.says("If `in_flight` cycles are running, raise that setting");
+    scene.restart("workers: 2\nin_flight: 4\nqueue: 10").await;
+    for machine in &machines {
+        scene.serves(machine, 1).await;
+    }
+    assert_eq!(scene.process().metric("quartermaster_dropped_sightings_total"), 0);
+
+    scene.write("mood", "");
+    scene.restart("").await;
+    scene.recovers(&slow, 1).await;
+}
+
+pub async fn full_disk(scene: &mut Scene) {
+    scene.start().await;
+    scene.process().limit_files(Some(1));
+    let machine = scene.serving().await;
+
+    scene.alerts("NotDurable").await.says("Free some space; no restart is needed");
+    scene.process().limit_files(None);
+    scene.recovers(&machine, 1).await;
+
+    scene.restart("").await;
+    assert_eq!(scene.host(&machine)["credential"]["expires"], machine.expires());
+}
+
+pub async fn connection(scene: &mut Scene) {
+    let machine = scene.boot(fault("silence/gen25519")).await;
+    scene.until("a call is open", || scene.host(&machine)["step"] == "gen25519").await;
+    scene.site.broker.stop();
+    machine.repair();
+
+    let runbook = scene.alerts("NotConnected").await;
+    runbook.says("`/readyz` shows the reason");
+    scene.exits_with(1, &runbook.command("check")).await.says("plugin.choria.middleware_hosts");
+    assert!(scene.process().get("/readyz").unwrap().1.contains(&scene.site.broker.address()));
+
+    let remedy = scene.reports("connection").await;
+    scene.alerts("DiscoveryFails").await.says("`Could not discover hosts`");
+    scene.until("it is logged", || scene.process().log().contains("Could not discover hosts")).await;
+
+    scene.site.broker.restart();
+    scene.run(&remedy.command("check")).await;
+    scene.until("it is ready", || scene.process().get("/readyz").unwrap().0 == 200).await;
+    heard(&client(&scene.site).await).await;
+    scene.retry("connection").await;
+    scene.recovers(&machine, 1).await;
+}

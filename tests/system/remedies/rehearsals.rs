@@ -1,0 +1,154 @@
+//! Drills for running servers whose call would fail. Each must keep serving, and be renewed after the remedy.
+
+use serde_json::json;
+
+use super::advice::Advice;
+use super::machine::{Machine, image};
+use super::scene::{DAY, GOOD_RULES, Scene, after};
+
+/// Waits for the reason, and requests a call that must not be sent. Returns the remedy.
+pub async fn is_spared(scene: &mut Scene, machine: &Machine, reason: &'static str) -> Advice {
+    let restarts = machine.fleet.stats().restarts;
+    let remedy = scene.reports(reason).await;
+
+    scene.exits_with(1, &format!("quartermaster reprovision {} --why drill", machine.name)).await;
+    assert!(machine.is_serving());
+    assert_eq!(machine.fleet.stats().restarts, restarts);
+    remedy
+}
+
+pub async fn would_defer(scene: &mut Scene) {
+    let table = "identity,site\nweb.example.net,london\n";
+    scene.write("hosts.csv", table);
+    scene.use_rules(
+        "lookup: {file: hosts.csv}\n\
+         rules: [{when: '${row == null}', defer: not in the inventory}, {names: ['*.example.net']}]",
+    );
+    scene.restart("").await;
+    let machine = scene.boot_as("web.example.net", |_| ()).await;
+    scene.serves(&machine, 1).await;
+
+    scene.write("hosts.csv", "identity,site\n");
+    let remedy = is_spared(scene, &machine, "would_defer").await;
+    let runbook = scene.alerts("RenewalWouldFail").await;
+    let listed = scene.run(&runbook.command("diff")).await;
+    scene.run(&listed.command("helper test")).await.says("not in the inventory");
+
+    remedy.says("correct the rules or their table");
+    scene.write("hosts.csv", table);
+    scene.recovers(&machine, 2).await;
+}
+
+/// The remedy must lead to the `finding` that shows the mistake in this configuration.
+async fn correct_rules(scene: &mut Scene, reason: &'static str, configuration: &str, finding: &str) {
+    scene.use_rules(GOOD_RULES);
+    scene.restart("").await;
+    let machine = scene.serving().await;
+
+    scene.write("rules.yaml", &format!("all: {{configuration: {configuration}}}\n{GOOD_RULES}"));
+    let test = is_spared(scene, &machine, reason).await.command("helper test");
+    scene.exits_with(1, &test).await.says(finding);
+
+    scene.write("rules.yaml", GOOD_RULES);
+    scene.recovers(&machine, 2).await;
+    scene.run(&test).await;
+}
+
+pub async fn rules_fail(scene: &mut Scene) {
+    let finding = "`server.facts.level`: it does not exist; `try(VALUE, DEFAULT)` allows";
+    correct_rules(scene, "rules_fail", "{loglevel: '${server.facts.level}'}", finding).await;
+}
+
+pub async fn reply_unfit(scene: &mut Scene) {
+    let configuration = "{plugin.security.provider: '${server.facts.role}'}";
+    correct_rules(scene, "reply_unfit", configuration, "plugin.security.provider").await;
+}
+
+pub async fn call_refused(scene: &mut Scene) {
+    let machine = scene.serving().await;
+    machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "issuer.seed"));
+    scene.run(&format!("quartermaster reprovision {} --why drill", machine.name)).await;
+
+    let remedy = scene.reports("call_refused").await;
+    remedy.says("correct its provisioning.jwt");
+    machine.replace_jwt(&scene.read("provisioning.jwt"));
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 2).await;
+}
+
+pub async fn caller_denied(scene: &mut Scene) {
+    let login = scene.read("fleet.jwt");
+    let renamed = scene.reissue("fleet.jwt", &json!({"callerid": "choria=renamed"}), "issuer.seed");
+    let authorization = "{rpcauthorization: true, rpcauthprovider: action_policy}";
+    scene.use_rules(&format!("all: {{configuration: {authorization}}}\n{GOOD_RULES}"));
+    scene.restart("").await;
+    let machine = scene.serving().await;
+
+    scene.write("fleet.jwt", &renamed);
+    scene.restart("").await;
+    is_spared(scene, &machine, "caller_denied").await.says("the login that the policy names");
+    scene.write("fleet.jwt", &login);
+    scene.restart("").await;
+    scene.recovers(&machine, 2).await;
+
+    // An emulated server obeys every caller, like one whose policy has been corrected.
+    scene.write("fleet.jwt", &renamed);
+    scene.restart("").await;
+    let remedy = is_spared(scene, &machine, "caller_denied").await;
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 3).await;
+}
+
+pub async fn other_token(scene: &mut Scene) {
+    let machine = scene.serving().await;
+
+    scene.restart("token: another").await;
+    is_spared(scene, &machine, "other_token").await.says("set `token` back");
+    scene.restart("token: s3cret").await;
+    scene.recovers(&machine, 2).await;
+
+    scene.restart("token: another").await;
+    let remedy = is_spared(scene, &machine, "other_token").await;
+    remedy.says("replace its provisioning.jwt and restart Choria");
+    machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "issuer.seed"));
+    machine.restart_choria();
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 3).await;
+    assert_eq!(machine.fleet.stats().token_refusals, 0);
+}
+
+pub async fn cannot_sign(scene: &mut Scene) {
+    let machine = scene.serving().await;
+    scene.replace_signer(-1);
+
+    let remedy = is_spared(scene, &machine, "cannot_sign").await;
+    let runbook = scene.alerts("Blocked").await;
+    scene.run(&runbook.command("status")).await.says("jwt_signing_token");
+    scene.exits_with(1, &remedy.command("check")).await.says("jwt_signing_token");
+
+    scene.replace_signer(700 * DAY);
+    scene.run(&runbook.command("check")).await;
+    scene.recovers(&machine, 2).await;
+}
+
+pub async fn provisioning_jwt(scene: &mut Scene) {
+    scene.start().await;
+    let jwt = scene.reissue("provisioning.jwt", &json!({"exp": after(15)}), "issuer.seed");
+    let machine = scene.boot(image(&jwt)).await;
+    scene.serves(&machine, 1).await;
+
+    let remedy = is_spared(scene, &machine, "provisioning_jwt").await;
+    remedy.says("replace its provisioning.jwt");
+    machine.replace_jwt(&scene.read("provisioning.jwt"));
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 2).await;
+}
+
+pub async fn facts_unknown(scene: &mut Scene) {
+    let machine = scene.serving().await;
+    scene.lose_state().await;
+
+    let remedy = scene.reports("facts_unknown").await;
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 2).await;
+}

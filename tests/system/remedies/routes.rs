@@ -1,0 +1,74 @@
+//! Drills for the broker's address in a provisioning.jwt.
+
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use super::machine::{Machine, image};
+use super::rehearsals::is_spared;
+use super::scene::Scene;
+use crate::support::{free_port, replace};
+
+/// Lets this address lead to the broker, until the result is shut down.
+async fn forward(scene: &Scene, address: &str) -> JoinSet<()> {
+    let listener = TcpListener::bind(address).await.unwrap();
+    let broker = scene.site.broker.address();
+
+    let mut forwarder = JoinSet::new();
+    forwarder.spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut broker = TcpStream::connect(&broker).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut broker).await });
+        }
+    });
+    forwarder
+}
+
+/// A machine whose provisioning.jwt names an address that has been closed since it was provisioned.
+async fn behind_closed_address(scene: &mut Scene, address: &str) -> Machine {
+    let mut forwarder = forward(scene, address).await;
+    scene.restart("").await;
+
+    let jwt = scene.reissue("provisioning.jwt", &json!({"chu": format!("nats://{address}")}), "signer.seed");
+    let machine = scene.boot(image(&jwt)).await;
+    scene.serves(&machine, 1).await;
+
+    forwarder.shutdown().await;
+    machine
+}
+
+/// A machine that was provisioned before the broker moved away from this address.
+async fn left_behind(scene: &mut Scene, old: &str) -> Machine {
+    let new = scene.site.broker.address();
+    replace(&scene.path("choria.cfg"), &new, old);
+    let machine = behind_closed_address(scene, old).await;
+
+    replace(&scene.path("choria.cfg"), old, &new);
+    scene.restart("").await;
+    machine
+}
+
+pub async fn broker_gone(scene: &mut Scene) {
+    let old = format!("127.0.0.1:{}", free_port());
+
+    let machine = left_behind(scene, &old).await;
+    let remedy = is_spared(scene, &machine, "broker_gone").await;
+    remedy.says("replace its provisioning.jwt");
+    machine.replace_jwt(&scene.read("provisioning.jwt"));
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 2).await;
+
+    let machine = left_behind(scene, &old).await;
+    is_spared(scene, &machine, "broker_gone").await.says("let that address lead to the broker again");
+    let _forwarder = forward(scene, &old).await;
+    scene.recovers(&machine, 2).await;
+}
+
+/// Only the instance has lost its way to that address.
+pub async fn route_unknown(scene: &mut Scene) {
+    let machine = behind_closed_address(scene, &format!("127.0.0.1:{}", free_port())).await;
+
+    let remedy = scene.reports("route_unknown").await;
+    scene.run(&remedy.command("reprovision")).await;
+    scene.recovers(&machine, 2).await;
+}
