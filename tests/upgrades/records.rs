@@ -8,7 +8,9 @@ use quartermaster_actors::admission::{AdmissionSettings, Admissions};
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::FailureReason;
 use quartermaster_actors::rollout::{Rollout, RolloutSettings};
+use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::Identity;
 use quartermaster_testkit::samples;
@@ -65,4 +67,28 @@ fn bindings_invitations_and_facts_are_kept() {
         assert_eq!(json!([binding.key, binding.labels]), json!([machine["key"], machine["labels"]]));
         assert_eq!(json!(journal.details(&host)), seen["details"]);
     }
+}
+
+/// The expected values are those in the description of the sample.
+#[test]
+fn reasons_snapshots_and_requests_are_kept() {
+    let sample = samples::unpack("next", "rehearsal");
+    let folder = sample.path().join("rehearsal/state");
+    let (journal, found) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
+
+    let failures = found.hosts.iter().filter_map(|host| host.server.history.failure.as_ref());
+    let reasons: Vec<_> = failures.filter_map(|failure| failure.reason).collect();
+    assert_eq!(reasons, [FailureReason::WrongToken, FailureReason::ExpiredJwt]);
+
+    let node1 = Identity::parse("node1.example.net").unwrap();
+    let (_, record) = journal.values::<Value>("credential.node1").remove(0);
+    let sealed = serde_json::from_value(record["snapshot"].clone()).unwrap();
+    let snapshot = SnapshotKeys::new(Vec::new(), Some(&folder), false).open(&node1, &sealed).unwrap();
+    let inventory: Value = serde_json::from_str(&snapshot.helper_input().unwrap().inventory).unwrap();
+    assert_eq!(inventory["facts"], json!({"cores": 2, "role": "web"}));
+
+    let rollout = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
+    let progress = rollout.progress(record["request"]["at"].as_i64().unwrap());
+    assert_eq!(progress.retired, 1);
+    assert_eq!(progress.waiting + progress.stuck.len(), 1);
 }
