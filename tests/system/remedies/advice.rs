@@ -37,9 +37,13 @@ impl Advice {
         Self(self.0.replace("NAME", host))
     }
 
+    pub fn has(&self, words: &str) -> bool {
+        self.0.replace('\n', " ").contains(words)
+    }
+
     #[track_caller]
     pub fn says(&self, words: &str) {
-        assert!(self.0.replace('\n', " ").contains(words), "{words:?} is not in:\n{}", self.0);
+        assert!(self.has(words), "{words:?} is not in:\n{}", self.0);
     }
 
     /// The first command that begins with these arguments.

@@ -124,10 +124,11 @@ pub async fn cannot_sign(scene: &mut Scene) {
     let remedy = is_spared(scene, &machine, "cannot_sign").await;
     let runbook = scene.alerts("Blocked").await;
     scene.run(&runbook.command("status")).await.says("jwt_signing_token");
-    scene.exits_with(1, &remedy.command("check")).await.says("jwt_signing_token");
+    let finding = "signing.jwt`: the token expired";
+    scene.run(&remedy.command("check")).await.says(finding);
 
     scene.replace_signer(700 * DAY);
-    scene.run(&runbook.command("check")).await;
+    assert!(!scene.run(&runbook.command("check")).await.has(finding));
     scene.recovers(&machine, 2).await;
 }
 

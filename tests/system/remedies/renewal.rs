@@ -87,6 +87,9 @@ pub async fn locked_out(scene: &mut Scene) {
     // Censuses follow each other faster with a short time for confirmation.
     scene.certify("*.example.net", "90d");
     scene.restart("renewal: {enabled: true}\nstaging: {confirm_within: 3s}").await;
+
+    // A census that nobody answers makes no server absent.
+    let _running = scene.serving().await;
     scene.until("both have expired", || gone.expires() < after(0)).await;
     let runbook = scene.alerts("ServersLockedOut").await.about(&gone.name);
     let listed = scene.run(&runbook.command("hosts")).await;

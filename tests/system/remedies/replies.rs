@@ -25,7 +25,7 @@ pub async fn unfit_reply(scene: &mut Scene) {
     scene.write("mood", r#"case $request in *mainframe*) echo '{"configuration": {}}'; exit ;; esac"#);
     let machine = scene.boot(|settings| settings.facts = r#"{"role": "mainframe"}"#.to_owned()).await;
     let test = scene.reports("unfit_reply").await.command("helper test");
-    scene.exits_with(1, &test).await.says("empty configuration");
+    scene.exits_with(1, &test).await.says("`configuration` is empty");
 
     scene.write("mood", "");
     scene.run(&test).await;

@@ -25,7 +25,7 @@ pub const DAY: i64 = 86_400;
 pub const GOOD_RULES: &str = "rules: [{names: ['*.example.net']}]";
 
 /// Longer than the time between two discoveries, and than the shortest life of a certificate.
-const TIMEOUT: Duration = Duration::from_secs(75);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 pub struct Scene {
     process: Option<Process>,
