@@ -116,11 +116,11 @@ impl FailureReason {
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::NoReply => "check that they are on, or: quartermaster forget --cause no_reply --why gone",
-            Self::WrongToken => "set `token` back if you changed it; else replace their provisioning.jwt",
+            Self::WrongToken => "set `token` back if it changed, or replace their provisioning.jwt",
             Self::Refused | Self::InvalidReply | Self::KeyProof | Self::CameBack => {
                 "read Choria's log on the server, and: quartermaster host {host}"
             }
-            Self::ExpiredJwt => "replace provisioning.jwt in the image and on them, and restart Choria",
+            Self::ExpiredJwt => "replace provisioning.jwt in the image and on them; restart Choria",
             Self::InvalidJwt => "sign their provisioning.jwt with the key of `jwt_verify_cert`",
             Self::Helper | Self::UnfitReply => "quartermaster helper test --identity {host}",
             Self::Connection => "quartermaster check --connect",

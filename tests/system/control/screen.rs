@@ -81,7 +81,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     let narrow = shown(&site, "status", 80);
     assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
     assert!(
-        narrow.contains("→ replace provisioning.jwt in the image and on them, and restart Choria\n"),
+        narrow.contains("→ replace provisioning.jwt in the image and on them; restart Choria\n"),
         "{narrow}"
     );
     let coloured = on_terminal(Command::new(BINARY).args(["status", "--server", &site.broker.url()]), 80);

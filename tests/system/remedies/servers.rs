@@ -40,7 +40,7 @@ pub async fn expired_jwt(scene: &mut Scene) {
     let runbook = scene.alerts("ServersRefused").await;
     scene.run(&runbook.command("status")).await.says("expired");
 
-    remedy.says("replace provisioning.jwt in the image and on them, and restart Choria");
+    remedy.says("replace provisioning.jwt in the image and on them; restart Choria");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     machine.restart_choria();
     scene.retry("expired_jwt").await;
