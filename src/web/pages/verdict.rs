@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
-use quartermaster_actors::model::FailureReason;
+use quartermaster_actors::model::{FailureReason, RehearsalReason};
 use quartermaster_runtime::cli::screen::Mark;
 use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};
 
@@ -121,15 +121,17 @@ pub(super) fn problems(problems: &[Problem], admin: bool) -> Markup {
 /// `/runbook`: the sections of the manual about the reasons, for a browser on any machine.
 pub(in crate::web) fn runbooks() -> Markup {
     let manual = include_str!("../../../docs/reasons.md");
-    let section = |reason: FailureReason| {
-        let (_, rest) = manual.split_once(&format!("\n## {}\n", reason.name()))?;
+    let failures = FailureReason::ALL.map(FailureReason::name);
+    let rehearsals = RehearsalReason::ALL.map(RehearsalReason::name);
+    let section = |reason: &str| {
+        let (_, rest) = manual.split_once(&format!("\n## {reason}\n"))?;
         rest.split("\n#").next()
     };
     html! {
         h1 { "Runbook" }
-        @for reason in FailureReason::ALL {
-            section id=(reason.name()) {
-                h2 { (reason.name()) }
+        @for reason in failures.into_iter().chain(rehearsals) {
+            section id=(reason) {
+                h2 { (reason) }
                 @for paragraph in section(reason).unwrap_or_default().trim().split("\n\n") {
                     p { (with_code(&paragraph.replace('\n', " "))) }
                 }
