@@ -134,9 +134,11 @@ pub async fn cannot_sign(scene: &mut Scene) {
 
 pub async fn provisioning_jwt(scene: &mut Scene) {
     scene.start().await;
-    let jwt = scene.reissue("provisioning.jwt", &json!({"exp": after(15)}), "issuer.seed");
+    let expires = after(20);
+    let jwt = scene.reissue("provisioning.jwt", &json!({"exp": expires}), "issuer.seed");
     let machine = scene.boot(image(&jwt)).await;
     scene.serves(&machine, 1).await;
+    scene.until("it has expired", || expires < after(-1)).await;
 
     let remedy = is_spared(scene, &machine, "provisioning_jwt").await;
     remedy.says("replace its provisioning.jwt");

@@ -47,15 +47,16 @@ pub async fn slow_helper(scene: &mut Scene) {
 }
 
 pub async fn signing(scene: &mut Scene) {
-    scene.start().await;
     let key = scene.read("signer.seed");
-    scene.write("signer.seed", "half a key");
+    scene.write("signing.seed", &key);
+    scene.restart("jwt_signing_key: DIR/signing.seed").await;
+    scene.write("signing.seed", "half a key");
     let machine = scene.boot(|_| ()).await;
 
     let check = scene.reports("signing").await.command("check");
-    scene.exits_with(1, &check).await.says("signer.seed");
+    scene.exits_with(1, &check).await.says("signing.seed");
 
-    scene.write("signer.seed", &key);
+    scene.write("signing.seed", &key);
     scene.run(&check).await;
     scene.retry("signing").await;
     scene.recovers(&machine, 1).await;
