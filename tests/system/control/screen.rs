@@ -73,7 +73,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     for parts in [
         ["4  helper", ": no record in the asset database", "quartermaster helper test --identity new"],
         ["3  expired_jwt", "  old", "replace provisioning.jwt in the image"],
-        ["2  wrong_token", ": Incorrect provision token", "make `token` equal"],
+        ["2  wrong_token", ": Incorrect provision token", "set `token` back"],
     ] {
         assert!(wide.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}\n{wide}");
     }
