@@ -73,14 +73,17 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     for parts in [
         ["4  helper", ": no record in the asset database", "quartermaster helper test --identity new"],
         ["3  expired_jwt", "  old", "replace provisioning.jwt in the image"],
-        ["2  wrong_token", ": Incorrect provision token", "make `token` equal"],
+        ["2  wrong_token", ": Incorrect provision token", "set `token` back"],
     ] {
         assert!(wide.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}\n{wide}");
     }
     assert!(regex::Regex::new(r" old\d: expired 20\d\d-").unwrap().is_match(&wide), "{wide}");
     let narrow = shown(&site, "status", 80);
     assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
-    assert!(narrow.contains("→ replace provisioning.jwt in the image\n"), "{narrow}");
+    assert!(
+        narrow.contains("→ replace provisioning.jwt in the image and on them; restart Choria\n"),
+        "{narrow}"
+    );
     let coloured = on_terminal(Command::new(BINARY).args(["status", "--server", &site.broker.url()]), 80);
     assert!(coloured.starts_with("\u{1b}[1;31m✗"), "{coloured:?}");
     assert!(shown(&site, "hosts --cause helper", 120).contains("no record in the asset database"));
