@@ -324,6 +324,11 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
             return Err(Refusal::failed(format!("Could not save {what}: invalid policy file name {name}")));
         }
     }
+    for (name, policy) in &arguments.action_policies {
+        if let Some(policy) = policy.as_ref().filter(|policy| !policy.is_empty()) {
+            server.disk.policies.insert(name.clone(), policy.clone());
+        }
+    }
     // Only a server that fell back to provisioning mode may be configured again; other repetitions count as duplicates.
     server.note(FleetEvent::Configured(server.record.configures > server.record.returns()));
     server.record.configures += 1;

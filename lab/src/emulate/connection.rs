@@ -90,6 +90,12 @@ impl Connector {
     }
 
     async fn open(&self, name: Option<String>, login: BrokerLogin) -> Result<Client, FleetConnectError> {
+        let network = &self.settings.network;
+        let brokers = match login {
+            BrokerLogin::Provisioning if network.is_dialled => network.brokers(),
+            _ => self.settings.brokers.clone(),
+        };
+
         let settings = Arc::clone(&self.settings);
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {
             let auth = auth(&login, &settings, &nonce);
@@ -121,7 +127,6 @@ impl Connector {
             }
             std::future::ready(())
         });
-        let brokers = &self.settings.brokers;
         let connected = options.connect(brokers.as_slice()).await;
         connected.map_err(|source| FleetConnectError::Connect { broker: brokers.join(","), source })
     }

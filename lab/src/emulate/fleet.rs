@@ -16,7 +16,7 @@ use super::connection::{Connector, FleetConnectError};
 use super::fault::FaultPlan;
 use super::group::{Group, GroupTask, PowerCommand};
 use super::network::{KeyPool, Network};
-use super::record::{EmulatedHistory, FleetStats, FleetTimes, ServerPhase, Totals};
+use super::record::{EmulatedHistory, FleetStats, FleetTimes, ReceivedCallBack, ServerPhase, Totals};
 use super::server::EmulatedServer;
 
 /// Maximum number of queued commands per connection.
@@ -189,10 +189,27 @@ impl Fleet {
         self.groups.iter().find_map(|group| group.one(identity, ServerReport::of))
     }
 
+    /// The calls back to provisioning mode that a server has received, oldest first.
+    pub fn call_backs(&self, identity: &str) -> Vec<ReceivedCallBack> {
+        let read = |server: &EmulatedServer| server.call_backs.clone();
+        self.groups.iter().find_map(|group| group.one(identity, read)).unwrap_or_default()
+    }
+
+    /// The action policy that a server has in this file, such as `rpcutil.policy`.
+    pub fn policy(&self, identity: &str, file: &str) -> Option<String> {
+        let read = |server: &EmulatedServer| server.disk.policies.get(file).cloned();
+        self.groups.iter().find_map(|group| group.one(identity, read))?
+    }
+
     /// Cuts a server's power and restores it after `down`, or never if `None`. Returns false if there is no such server or the
     /// queue is full.
     pub fn cut_power(&self, identity: &str, down: Option<Duration>) -> bool {
         self.groups.iter().any(|group| group.command(identity, PowerCommand::CutPower(down)))
+    }
+
+    /// Ends a server's power cut early. Returns false in the same cases as [`Self::cut_power`].
+    pub fn restore_power(&self, identity: &str) -> bool {
+        self.groups.iter().any(|group| group.command(identity, PowerCommand::RestorePower))
     }
 
     /// Starts a server that has not been started yet. Returns false in the same cases as [`Self::cut_power`].

@@ -33,6 +33,7 @@ pub(super) struct Group {
 pub(super) enum PowerCommand {
     /// Cuts the power and restores it after this time, or never if `None`.
     CutPower(Option<Duration>),
+    RestorePower,
     Start,
     Reset,
 }
@@ -115,22 +116,23 @@ impl GroupTask {
         loop {
             let due = session.timers.first_key_value().map(|((at, _), _)| *at);
             tokio::select! {
-                            Some(message) = session.inbox.next(), if !session.inbox.is_empty() => {
-                                self.arrived(&mut session, message).await?;
-                            }
-                            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                                self.fire(&mut session).await?;
-                            }
-                            Some((position, command)) = self.commands.recv() => {
-                                let run = |server: &mut EmulatedServer| match command {
-                                    PowerCommand::CutPower(down) => server.cut_power(down, clock::now()),
-            PowerCommand::Reset => server.reset(clock::now()),
-                                    PowerCommand::Start => server.start(clock::now()),
-                                };
-                                self.run_server(&mut session, position, run).await?;
-                            }
-                            else => std::future::pending().await,
-                        }
+                Some(message) = session.inbox.next(), if !session.inbox.is_empty() => {
+                    self.arrived(&mut session, message).await?;
+                }
+                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                    self.fire(&mut session).await?;
+                }
+                Some((position, command)) = self.commands.recv() => {
+                    let run = |server: &mut EmulatedServer| match command {
+                        PowerCommand::CutPower(down) => server.cut_power(down, clock::now()),
+                        PowerCommand::RestorePower => server.restore_power(clock::now()),
+                        PowerCommand::Reset => server.reset(clock::now()),
+                        PowerCommand::Start => server.start(clock::now()),
+                    };
+                    self.run_server(&mut session, position, run).await?;
+                }
+                else => std::future::pending().await,
+            }
         }
     }
 

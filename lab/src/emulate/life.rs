@@ -59,6 +59,14 @@ impl EmulatedServer {
         std::mem::take(&mut self.actions)
     }
 
+    /// Ends a power cut early. Has no effect on a machine that has power, or is gone.
+    pub fn restore_power(&mut self, now: WallClock) -> Vec<ServerAction> {
+        if self.record.phase == ServerPhase::Off {
+            self.boot(false, self.own_time(now));
+        }
+        std::mem::take(&mut self.actions)
+    }
+
     /// Deletes the configuration and starts the server in provisioning mode, as configuration management would. Has no effect on
     /// a server without a configuration.
     pub fn reset(&mut self, now: WallClock) -> Vec<ServerAction> {

@@ -28,7 +28,7 @@ pub(crate) use network::{Certified, NetworkError, sign_request};
 pub use prepare::{NetworkFiles, PrepareSettings, prepare};
 pub(crate) use prepare::{PrepareError, PreparedNetworks};
 pub(crate) use record::FleetTimes;
-pub use record::{EmulatedHistory, FleetStats, ServerPhase};
+pub use record::{EmulatedHistory, FleetStats, ReceivedCallBack, ServerPhase};
 pub use reply::Malformation;
 
 use std::fmt::Write as _;
@@ -224,8 +224,7 @@ fn settings(args: &EmulateArgs) -> Result<EmulatorSettings, EmulateError> {
     }
     let mut brokers = args.broker.clone();
     if brokers.is_empty() {
-        let of_token = network.claims.chu.split(',').map(str::trim).filter(|url| !url.is_empty());
-        brokers = of_token.map(str::to_owned).collect();
+        brokers = network.brokers();
     }
     let mut settings = EmulatorSettings {
         brokers,

@@ -34,6 +34,8 @@ pub struct Network {
     pub server_key: Option<VerifyKey>,
     /// If it is known, servers don't start with a configuration that can't work in it.
     pub(super) trust: NetworkTrust,
+    /// Servers in provisioning mode dial the brokers of the token, whatever the fleet's settings say.
+    pub(super) is_dialled: bool,
 }
 
 impl std::fmt::Debug for Network {
@@ -60,7 +62,14 @@ impl Network {
     pub fn from_jwt(jwt: &str) -> Result<Self, NetworkError> {
         let jwt = jwt.trim().to_owned();
         let claims = parse_provisioning(&jwt).map_err(NetworkError::Token)?;
-        Ok(Self { jwt, claims, signer: None, server_key: None, trust: NetworkTrust::Unknown })
+        Ok(Self {
+            jwt,
+            claims,
+            signer: None,
+            server_key: None,
+            trust: NetworkTrust::Unknown,
+            is_dialled: false,
+        })
     }
 
     fn with_signer(jwt: &str, signer: SigningKey) -> Result<Self, NetworkError> {
@@ -113,11 +122,27 @@ impl Network {
             claims.insert("update".to_owned(), json!(upgradable || self.claims.update));
         });
         match jwt.and_then(|jwt| Self::from_jwt(&jwt).ok()) {
-            Some(changed) => {
-                Self { signer: self.signer, server_key: self.server_key, trust: self.trust, ..changed }
-            }
+            Some(Self { jwt, claims, .. }) => Self { jwt, claims, ..self },
             None => self,
         }
+    }
+
+    /// The same network with these brokers in its token; `None` if the signing key is unknown.
+    ///
+    /// Like real servers, those with a connection of their own then dial these brokers whenever they start in
+    /// provisioning mode, and the fleet's brokers when they serve. A shared connection stays with the former.
+    pub fn provisioned_at(&self, urls: &[String]) -> Option<Self> {
+        let jwt = self.signed(|claims| {
+            claims.insert("chu".to_owned(), json!(urls.join(",")));
+        })?;
+        let claims = parse_provisioning(&jwt).ok()?;
+        Some(Self { jwt, claims, is_dialled: true, ..self.clone() })
+    }
+
+    /// The brokers that the provisioning token names.
+    pub(super) fn brokers(&self) -> Vec<String> {
+        let urls = self.claims.chu.split(',').map(str::trim);
+        urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()
     }
 
     pub(super) fn signer(&self) -> Option<&SigningKey> {

@@ -48,6 +48,22 @@ pub struct Configured {
     pub relapses: u32,
 }
 
+/// A `reprovision` request that reached a server while it was serving.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReceivedCallBack {
+    /// The identity of the provisioner that sent it.
+    pub by: String,
+    /// The sender's timestamp in Unix milliseconds. Protocol 1 has whole seconds.
+    pub sent_ms: i64,
+    /// When it arrived, in Unix milliseconds of the real clock.
+    pub at_ms: i64,
+    /// When the credentials that the server had then expire, in Unix seconds.
+    pub expires: Option<i64>,
+    /// False if the server refused it and kept serving.
+    pub is_obeyed: bool,
+}
+
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct EmulatedHistory {
     pub phase: ServerPhase,

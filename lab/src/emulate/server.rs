@@ -21,7 +21,7 @@ use super::agents::{self, Refusal};
 use super::fault::{DrawnFault, ServerFault};
 use super::fleet::EmulatorSettings;
 use super::network::seeded;
-use super::record::{Configured, EmulatedHistory, FleetEvent, ServerPhase};
+use super::record::{Configured, EmulatedHistory, FleetEvent, ReceivedCallBack, ServerPhase};
 use super::reply;
 use super::reply::Malformation;
 
@@ -74,6 +74,7 @@ pub struct EmulatedServer {
     pub(super) settings: Arc<EmulatorSettings>,
     pub(super) random: Xoshiro256PlusPlus,
     pub(super) record: EmulatedHistory,
+    pub(super) call_backs: Vec<ReceivedCallBack>,
     pub(super) memory: ServerMemory,
     pub(super) disk: ServerDisk,
     pub(super) faults: Box<[DrawnFault]>,
@@ -98,6 +99,8 @@ pub(super) struct ServerDisk {
     pub(super) seed: Option<[u8; 32]>,
     pub(super) server_jwt: Option<String>,
     pub(super) config: Option<BTreeMap<String, String>>,
+    /// Action policies, by the names of their files.
+    pub(super) policies: BTreeMap<String, String>,
     pub(super) version: Option<String>,
     /// Its last certificate request.
     pub(super) csr: Option<Box<CsrReply>>,
@@ -127,6 +130,7 @@ impl EmulatedServer {
             identity,
             settings,
             record: EmulatedHistory::default(),
+            call_backs: Vec::new(),
             memory: ServerMemory::default(),
             disk: ServerDisk::default(),
             powered_at: None,
@@ -213,7 +217,17 @@ impl EmulatedServer {
             return;
         }
         let complaints = self.record.complaints;
+        let is_call_back = call.action == "reprovision" && self.record.phase == ServerPhase::Provisioned;
         let result = agents::call(self, request, &call, now);
+        if is_call_back {
+            self.call_backs.push(ReceivedCallBack {
+                by: request.sender.clone(),
+                sent_ms: request.time.nanos() / 1_000_000,
+                at_ms: true_time.nanos() / 1_000_000,
+                expires: self.record.expires,
+                is_obeyed: result.is_ok(),
+            });
+        }
         if let Err(Refusal::Error(_, text)) = &result {
             self.record.last_error = Some(text.clone());
         }
