@@ -1,6 +1,6 @@
 //! What one instance says: its status, hosts, metrics and verdict.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -73,6 +73,32 @@ impl Account {
             assert_eq!(twice, None, "a server is listed twice");
         }
         Some(Self { status, hosts, verdict, metrics })
+    }
+
+    /// The names that `hosts --outdated` gets from this instance.
+    pub fn outdated(process: &Process) -> BTreeSet<String> {
+        let (_, body) = process.get("/api/v1/hosts?most=1000&outdated=true").unwrap_or_default();
+        let list: Value = serde_json::from_str(&body).unwrap_or_default();
+        items(&list["hosts"]).map(|host| host["identity"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Whether status and metrics count at least so many outdated servers.
+    pub fn counts_outdated(&self, least: usize) -> bool {
+        let least = f64::from(u32::try_from(least).unwrap());
+        self.status["outlook"]["outdated"].as_f64() >= Some(least)
+            && self.metric("quartermaster_hosts_outdated", "") >= least
+    }
+
+    /// Whether status and metrics say that calls would fail for this reason, and the status says what to do.
+    pub fn foresees(&self, reason: &str) -> bool {
+        let has_remedy = |group: &Value| group["remedy"].as_str().is_some_and(|text| !text.is_empty());
+        items(&self.status["outlook"]["reasons"]).any(|group| group["reason"] == reason && has_remedy(group))
+            && self.metric("quartermaster_hosts_would_fail", reason) > 0.0
+    }
+
+    pub fn is_retired(&self, name: &str) -> bool {
+        self.host(name)
+            .is_some_and(|host| host["state"] == "absent" && host["credential"]["stranded"] != true)
     }
 
     fn metric(&self, name: &str, label: &str) -> f64 {
@@ -164,6 +190,8 @@ impl Account {
 
     pub fn summary(&self) -> String {
         let counts = STATES.map(|state| format!("{} {state}", self.status["fleet"][state])).join(", ");
-        format!("{}; {counts}; limit {}; {}", self.verdict, self.status["rollout"]["limit"], self.reasons())
+        let limit = &self.status["rollout"]["limit"];
+        let foreseen = joined(items(&self.status["outlook"]["reasons"]).map(|group| &group["detail"]));
+        format!("{}; {counts}; limit {limit}; {}; {foreseen}", self.verdict, self.reasons())
     }
 }

@@ -13,6 +13,9 @@ pub struct Layout {
     pub brokers: usize,
     /// Servers get certificates from Quartermaster, which logs in with one. Otherwise they get tokens.
     pub has_certificates: bool,
+    /// Rules and a table decide what servers get. Otherwise a helper does.
+    pub has_rules: bool,
+    pub has_admission: bool,
 }
 
 impl Layout {
@@ -20,18 +23,24 @@ impl Layout {
         let (mode, brokers) =
             [("off", 1), ("election", 3), ("shared", 3), ("off", 3), ("election", 1), ("shared", 1)]
                 [usize::try_from(seed % 6).unwrap()];
-        Self { mode, brokers, has_certificates: (seed / 6 + 1) % 3 == seed % 3 }
+        let has_certificates = (seed / 6 + 1) % 3 == seed % 3;
+        let has_rules = seed / 3 % 3 != seed % 3;
+        Self { mode, brokers, has_certificates, has_rules, has_admission: has_rules || seed % 2 == 1 }
     }
 
     pub fn is_cluster(self) -> bool {
         self.mode != "off"
     }
 
-    const fn permits(self, kind: Kind) -> bool {
+    fn permits(self, kind: Kind) -> bool {
         match kind {
             Kind::BrokerCutOff => self.brokers > 1,
             Kind::LoginExpires => self.has_certificates,
             Kind::OldCa | Kind::CaEndsSoon => !self.has_certificates,
+            Kind::HelperFails | Kind::HelperDefers => !self.has_rules,
+            Kind::TableEmptied | Kind::RowsLost | Kind::RuleShutsDown | Kind::PolicyChange => self.has_rules,
+            Kind::PolicyFailover => self.has_rules && self.is_cluster(),
+            Kind::OtherHostKey => self.has_admission,
             _ => true,
         }
     }
@@ -41,7 +50,9 @@ impl Layout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject {
     Machines,
+    /// The helper, or the rules and their table.
     Helper,
+    Address,
     Keys,
     Ca,
     Operator,
@@ -64,6 +75,7 @@ kinds! {
     /// New machines, among them a broken one, a slow one, and some that the helper renames.
     Burst: Machines, 3;
     ScaleOut: Machines, 3;
+    /// Those machines are switched off at once, while others are due.
     ScaleIn: Machines, 3;
     /// Six new machines are switched off as soon as they are configured.
     ShortVisit: Machines, 2;
@@ -71,13 +83,29 @@ kinds! {
     Clone: Machines, 3;
     /// Three servers are switched off, and the operator forgets them.
     Retire: Machines, 3;
-    Reprovision: Machines, 3;
-    HelperFails: Helper, 2;
+    Reprovision: Machines, 1;
+    HelperFails: Helper, 1;
     HelperDefers: Helper, 1;
-    /// The helper's file names a dead broker.
+    /// The helper's file or the rules name a dead broker.
     BadHelper: Helper, 3;
-    /// The helper's data does, so there is no new revision.
+    /// The helper's data or the table does, so there is no new revision.
     BadData: Helper, 1;
+    /// Only the header is left.
+    TableEmptied: Helper, 1;
+    RowsLost: Helper, 1;
+    RuleShutsDown: Helper, 1;
+    /// A policy changes while a server is off, and the operator runs `reprovision --outdated`.
+    PolicyChange: Helper, 1;
+    /// The same, and the instance that calls servers back is lost before that server returns.
+    PolicyFailover: Instance, 1;
+    /// The instances move to new addresses of the brokers, and those in the older provisioning.jwt are closed.
+    AddressRetired: Instance, 1;
+    /// The addresses in that file lead to the broker of another network.
+    AddressReused: Address, 1;
+    /// The instances are restarted with another `token`, and later with the right one.
+    OtherToken: Instance, 1;
+    /// The operator accepts another machine's key for the name of a running server.
+    OtherHostKey: Keys, 1;
     WrongVerifyKey: Keys, 1;
     /// The signer is `jwt_signing_token`, or the CA of the section `certificates`.
     SignerEndsSoon: Keys, 2;
@@ -126,11 +154,15 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(first);
     let mut deck = DECK.to_vec();
     deck.shuffle(&mut random);
+    // The cards that any month can take come last, and even the hands out.
+    deck.sort_by_key(|(kind, ..)| (first..first + 3).all(|seed| Layout::of(seed).permits(*kind)));
 
     let mut hands = [first, first + 1, first + 2].map(|seed| (seed, Vec::<Card>::new()));
     for (kind, subject, months) in deck {
         hands.shuffle(&mut random);
-        hands.sort_by_key(|(_, hand)| hand.len());
+        // Each month gets a latent fault.
+        let count_latent = |hand: &[Card]| hand.iter().filter(|card| card.kind.is_latent()).count();
+        hands.sort_by_key(|(_, hand)| (if kind.is_latent() { count_latent(hand) } else { 0 }, hand.len()));
         let takers = hands.iter_mut().filter(|(seed, hand)| {
             let is_second_ca =
                 subject == Subject::Ca && hand.iter().any(|card| card.kind.subject() == subject);
@@ -143,6 +175,9 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
 
     let (_, mut hand) = hands.into_iter().find(|(owner, _)| *owner == seed).unwrap();
     hand.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
+    // One latent fault comes while the verdict is good, so that nothing else can make it bad.
+    let opening = hand.iter().position(|card| card.kind.is_latent()).unwrap();
+    hand.swap(0, opening);
     hand.sort_by_key(|card| card.kind != Kind::OldCa);
     let place = |kind| hand.iter().position(|card| card.kind == kind).unwrap();
     let [scale_out, scale_in] = [Kind::ScaleOut, Kind::ScaleIn].map(place);
@@ -184,6 +219,7 @@ fn missing_kinds(seeds: [u64; 3]) -> Vec<Kind> {
 fn ci_has_each_kind() {
     assert_eq!(missing_kinds(super::CI_SEEDS), []);
     assert_eq!(super::CI_SEEDS.map(|seed| Layout::of(seed).mode), ["off", "election", "shared"]);
+    assert_eq!(super::CI_SEEDS.map(|seed| Layout::of(seed).has_rules), [false, true, true]);
 }
 
 #[test]

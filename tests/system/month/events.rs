@@ -7,17 +7,26 @@ use rustix::process::Signal;
 
 use super::deck::{Card, Kind, Subject};
 use super::files::{CANARY, DEAD_BROKER, LIFE, SHORT_LIFE, YEAR};
+use super::hazards::threatened;
 use super::machines::{Group, SPOT};
 use super::network::Node;
 use super::operator::Operator;
 use super::reasons;
+use super::rules::MissingRows;
 use super::tally::Tally;
 use super::world::{Outage, World};
 
 /// The life of the login that expires, in seconds.
 const LAST_SECONDS: u8 = 4;
+const TOKEN: &str = "s3cret";
+const OTHER_TOKEN: &str = "n3w-token";
 
 impl Kind {
+    /// Whether it is one of those in `stories.rs`, which need instances that can renew.
+    pub const fn is_story(self) -> bool {
+        self.is_latent() || matches!(self, Self::PolicyChange | Self::PolicyFailover | Self::RuleShutsDown)
+    }
+
     /// Whether it only shows while instances work. It waits for that, and the next card waits until it has shown.
     pub const fn needs_work(self) -> bool {
         matches!(
@@ -48,6 +57,8 @@ pub struct Event {
     pub card: Card,
     /// The instances that still have to show its reason. It lasts until they have.
     pub witnesses: BTreeSet<String>,
+    /// `None` while a story still needs it.
+    pub earliest_end: Option<Instant>,
     began: Instant,
     instance: usize,
     broker: usize,
@@ -62,6 +73,7 @@ impl Event {
         let instance = leader.unwrap_or(card.pick % world.members.len());
         let identity = world.members[instance].identity.clone();
 
+        let hits_one_instance = card.kind.subject() == Subject::Instance && !card.kind.is_latent();
         let mut broker = card.pick % world.layout.brokers;
         let mut victims = BTreeSet::new();
         if card.kind.subject() == Subject::Broker {
@@ -70,7 +82,7 @@ impl Event {
             victims =
                 if world.layout.brokers == 1 { world.instances() } else { world.network.clients_of(broker) };
             world.tell(&format!("{:?} of broker{broker}", card.kind));
-        } else if card.kind.subject() == Subject::Instance {
+        } else if hits_one_instance {
             victims.insert(identity.clone());
             world.tell(&format!("{:?} of {identity}", card.kind));
         } else {
@@ -81,6 +93,7 @@ impl Event {
             Kind::Pause | Kind::Maintenance => operator.set_pause(world, tally, true).await,
             Kind::Reprovision => operator.reprovision(world, tally).await,
             Kind::LoseDisk if !world.layout.is_cluster() => operator.state_was_lost(),
+            Kind::OtherHostKey => operator.accept_other_key(world, tally).await,
             Kind::Drain => {
                 world.draining = Some(instance);
                 world.held_down = Some(instance);
@@ -90,12 +103,15 @@ impl Event {
         }
 
         let witnesses = reasons::witnesses(card.kind, world, &victims);
-        if matches!(card.kind.subject(), Subject::Instance | Subject::Broker) && card.kind != Kind::FillDisk {
+        if (hits_one_instance || card.kind.subject() == Subject::Broker) && card.kind != Kind::FillDisk {
             let ended = (card.kind == Kind::Maintenance).then(Instant::now);
             world.outages.push(Outage { kind: card.kind, victims, ended });
         }
-        let event = Self { card, witnesses, began: Instant::now(), instance, broker };
-        event.change_site(world);
+        let began = Instant::now();
+        let earliest_end = (!card.kind.is_latent()).then_some(began + card.lasts);
+        let event = Self { card, witnesses, earliest_end, began, instance, broker };
+        event.change_site(world).await;
+        world.hazards.begin(card.kind);
         event.change_machines(world);
 
         // This request meets the failover.
@@ -105,13 +121,21 @@ impl Event {
         event
     }
 
-    fn change_site(&self, world: &mut World) {
-        let files = &world.files;
+    async fn change_site(&self, world: &mut World) {
+        let files = &mut world.files;
         match self.card.kind {
             Kind::HelperFails => files.write("mood", "echo 'the database is down' >&2; exit 1"),
             Kind::HelperDefers => files.write("mood", r#"echo '{"defer": true, "msg": "not yet"}'; exit"#),
-            Kind::BadHelper => files.write_helper(DEAD_BROKER),
-            Kind::BadData => files.write("mood", DEAD_BROKER),
+            Kind::BadHelper => files.set_broker_in_code(Some(DEAD_BROKER)),
+            Kind::BadData => files.set_broker_in_data(Some(DEAD_BROKER)),
+            Kind::TableEmptied => files.change_rules(|rules| rules.missing = MissingRows::All),
+            Kind::RowsLost => files.change_rules(|rules| rules.missing = MissingRows::Odd),
+            Kind::AddressRetired => world.rename_brokers().await,
+            Kind::AddressReused => {
+                files.site.broker.restart();
+                world.network.open_old_addresses(Some(files.site.broker.port())).await;
+            }
+            Kind::OtherToken => world.replace_token(TOKEN, OTHER_TOKEN),
             Kind::WrongVerifyKey => files.copy("issuer/fleet.public", "verify.public"),
             Kind::SignerEndsSoon => files.write_signer(SHORT_LIFE),
             Kind::SignerExpired => files.write_signer(-1),
@@ -186,18 +210,35 @@ impl Event {
             && self.card.kind != Kind::SignerEndsSoon
     }
 
+    /// Whether it may keep servers from being renewed.
+    pub fn hinders_renewal(&self) -> bool {
+        self.card.kind.subject() != Subject::Machines
+    }
+
     pub fn is_over(&self, world: &World) -> bool {
         let is_draining = self.card.kind == Kind::Drain && world.draining.is_some();
-        self.began.elapsed() >= self.card.lasts && self.witnesses.is_empty() && !is_draining
+        let has_lasted = self.earliest_end.is_some_and(|end| end <= Instant::now());
+        let holds_renewal = || threatened(self.card.kind, world).any(|(_, machine)| machine.is_due());
+        let is_untried = self.card.kind == Kind::TableEmptied && !holds_renewal();
+        has_lasted && self.witnesses.is_empty() && !is_draining && !is_untried
     }
 
     pub async fn end(self, world: &mut World, operator: &mut Operator, tally: &mut Tally) {
-        let files = &world.files;
         let kind = self.card.kind;
+        world.hazards.end(kind);
+
+        let files = &mut world.files;
         match kind {
             Kind::Retire => operator.forget(world, tally, Group::Retiring.prefix()).await,
-            Kind::HelperFails | Kind::HelperDefers | Kind::BadData => files.write("mood", ""),
-            Kind::BadHelper => files.write_helper(""),
+            Kind::HelperFails | Kind::HelperDefers => files.write("mood", ""),
+            Kind::BadData => files.set_broker_in_data(None),
+            Kind::BadHelper => files.set_broker_in_code(None),
+            Kind::TableEmptied | Kind::RowsLost => {
+                files.change_rules(|rules| rules.missing = MissingRows::None)
+            }
+            Kind::AddressRetired | Kind::AddressReused => world.network.open_old_addresses(None).await,
+            Kind::OtherToken => world.replace_token(OTHER_TOKEN, TOKEN),
+            Kind::OtherHostKey => operator.accept_real_key(world, tally).await,
             Kind::WrongVerifyKey => files.copy("plain/signer.public", "verify.public"),
             Kind::SignerEndsSoon | Kind::SignerExpired => files.copy("good-signer", "signer"),
             Kind::LoginExpires => files.write_login(YEAR),
@@ -215,9 +256,6 @@ impl Event {
             _ => return,
         }
 
-        for outage in world.outages.iter_mut().filter(|outage| outage.kind == kind) {
-            outage.ended = Some(Instant::now());
-        }
-        world.tell(&format!("{kind:?} ends"));
+        world.end_outage(kind);
     }
 }

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::deck::Layout;
+use super::rules::SiteRules;
 use crate::support::proxy::now_ms;
 use crate::support::site::Site;
 
@@ -17,9 +18,10 @@ use crate::support::site::Site;
 pub const LIFE: i64 = 270;
 pub const SHORT_LIFE: i64 = 220;
 pub const YEAR: i64 = 365 * 86_400;
+pub const DUE_FROM: i64 = 20;
 pub const OVERDUE_AT: i64 = 30;
 pub const CANARY: usize = 5;
-pub const DEAD_BROKER: &str = "broker=nats://dead.invalid:4222";
+pub const DEAD_BROKER: &str = "nats://dead.invalid:4222";
 
 const HELPER: &str = r#"IFS= read -r request
 identity=${request#*\"identity\":\"}
@@ -40,6 +42,7 @@ echo '"plugin.choria.server.provision": "false"}}'
 
 pub struct Files {
     pub site: Site,
+    pub rules: SiteRules,
     layout: Layout,
 }
 
@@ -50,15 +53,26 @@ fn ending_after(life: i64, names: &[&str]) -> CertificateParams {
     params
 }
 
+/// The line of the helper that selects this broker.
+fn assignment(broker: Option<&str>) -> String {
+    broker.map(|url| format!("broker={url}")).unwrap_or_default()
+}
+
 impl Files {
     pub fn new(layout: Layout) -> Self {
         // The month's own brokers need the certificates of the site, so they start later.
         let mut site = Site::new();
         site.broker.stop();
 
-        let files = Self { site, layout };
-        files.write("mood", "");
-        files.write_helper("");
+        let mut files = Self { site, rules: SiteRules::default(), layout };
+        files.set_broker_in_data(None);
+        files.set_broker_in_code(None);
+        files.write("shared.key", "only the instances know this");
+        if layout.has_rules {
+            let yaml = files.read("plain/provisioner.yaml").replace("\nhelper:", "\n# helper:");
+            files.write("plain/provisioner.yaml", &yaml);
+        }
+
         files.copy("plain/signer.public", "verify.public");
         if layout.has_certificates {
             files.use_certificates();
@@ -104,10 +118,23 @@ impl Files {
                  server_jwt_validity: {LIFE}s"
             )
         };
+        let decider = if self.layout.has_rules {
+            format!("rules: {dir}rules.yaml")
+        } else {
+            format!("helper: /bin/sh {dir}helper")
+        };
+        let admission = if self.layout.has_admission {
+            format!("admission: {{new: anyone, machine_keys: required, key_file: {dir}shared.key}}")
+        } else if self.layout.is_cluster() {
+            format!("facts_key_file: {dir}shared.key")
+        } else {
+            String::new()
+        };
+
         format!(
-            "helper: /bin/sh {dir}helper\nstate_dir: OWN.state\nfleet: {{collectives: [mcollective]}}\n\
+            "{decider}\n{admission}\nstate_dir: OWN.state\nfleet: {{collectives: [mcollective]}}\n\
              duplicates: wait\njwt_verify_cert: {dir}verify.public\n{credentials}\n\
-             renewal: {{enabled: true, between: [20%, {OVERDUE_AT}%], rate: 1200}}\n\
+             renewal: {{enabled: true, between: [{DUE_FROM}%, {OVERDUE_AT}%], rate: 1200}}\n\
              staging: {{confirm_within: 6s}}\nretry: {{first: 3s, cap: 12s}}\ncluster: {{mode: '{}', ttl: 6s}}",
             self.layout.mode
         )
@@ -139,8 +166,26 @@ impl Files {
         self.write(to, &self.read(from));
     }
 
-    pub fn write_helper(&self, change: &str) {
-        self.write("helper", &HELPER.replace("CHANGE", change));
+    /// Writes the rules or the table, whichever changes.
+    pub fn change_rules(&mut self, change: impl FnOnce(&mut SiteRules)) {
+        change(&mut self.rules);
+        for (name, text) in [("hosts.csv", self.rules.table()), ("rules.yaml", self.rules.rules())] {
+            if !self.site.path(name).exists() || self.read(name) != text {
+                self.write(name, &text);
+            }
+        }
+    }
+
+    /// Gives servers another broker through the helper's file or the rules, which begins a revision.
+    pub fn set_broker_in_code(&mut self, broker: Option<&'static str>) {
+        self.write("helper", &HELPER.replace("CHANGE", &assignment(broker)));
+        self.change_rules(|rules| rules.broker_in_rules = broker);
+    }
+
+    /// The same through the helper's data or the table, which doesn't.
+    pub fn set_broker_in_data(&mut self, broker: Option<&'static str>) {
+        self.write("mood", &assignment(broker));
+        self.change_rules(|rules| rules.broker_in_table = broker);
     }
 
     /// A certificate of the site's root CA for the key in this file.
@@ -176,11 +221,18 @@ impl Files {
         self.write("signer", &format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature.to_bytes())));
     }
 
-    /// Gives the helper a CA that ends after this many seconds.
-    pub fn write_ca(&self, life: i64) {
-        let [certificate, ca] = [YEAR, life].map(|life| {
-            json!(ending_after(life, &[]).self_signed(&KeyPair::generate().unwrap()).unwrap().pem())
+    /// Gives the helper or the table a CA that ends after this many seconds.
+    pub fn write_ca(&mut self, life: i64) {
+        let [certificate, ca] = [YEAR, life]
+            .map(|life| ending_after(life, &[]).self_signed(&KeyPair::generate().unwrap()).unwrap().pem());
+        self.change_rules(|rules| {
+            rules.ca.clone_from(&ca);
+            if rules.certificate.is_empty() {
+                rules.certificate.clone_from(&certificate);
+            }
         });
+
+        let [certificate, ca] = [certificate, ca].map(Value::from);
         let members = format!(r#""ssldir": "/etc/choria/ssl", "certificate": {certificate}, "ca": {ca},"#);
         self.write("certificates", &(members + "\n"));
     }

@@ -4,14 +4,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quartermaster_lab::emulate::{EmulatedHistory, EmulatorSettings, FaultPlan, Fleet, ServerPhase};
+use quartermaster_lab::emulate::{
+    EmulatedHistory, EmulatorSettings, FaultPlan, Fleet, ReceivedCallBack, ServerPhase,
+};
 
-use super::files::OVERDUE_AT;
+use super::deck::Layout;
+use super::files::{DUE_FROM, OVERDUE_AT};
+use super::network::Network;
+use super::rules::ADMIN_POLICY;
 use crate::support::proxy::now_ms;
 use crate::support::site::Site;
 
 /// More than an instance provisions at once.
 pub const SPOT: usize = 70;
+pub const BRANCH: usize = 3;
+pub const LEAVING: usize = 3;
+/// So many database servers arrive before each change of their policy.
+pub const DB_BATCH: usize = 3;
 /// How long an ordinary restart and its confirmation may take.
 pub const ROUND_TRIP: Duration = Duration::from_secs(10);
 
@@ -24,6 +33,12 @@ pub enum Group {
     /// They take longer than `confirm_within` to restart.
     Slow,
     Renamed,
+    /// Their provisioning.jwt has older addresses of the brokers. Each has its own connection, and dials them after a call.
+    Branch,
+    /// They have a policy of their own.
+    Db,
+    /// A rule shuts them down.
+    Leaving,
     /// These three never come back from their restart.
     BadBatch,
     Broken,
@@ -32,12 +47,15 @@ pub enum Group {
 }
 
 /// Prefix of the names, number of machines, number of connections, and faults.
-const GROUPS: [(Group, &str, usize, usize, &str); 9] = [
+const GROUPS: [(Group, &str, usize, usize, &str); 12] = [
     (Group::Web, "web", 90, 4, "clock:30s=0.2,clock:-30s=0.2"),
     (Group::Spot, "spot", SPOT, 2, ""),
     (Group::Retiring, "legacy", 3, 2, ""),
     (Group::Slow, "slow", 3, 2, ""),
     (Group::Renamed, "old", 4, 2, ""),
+    (Group::Branch, "branch", BRANCH, BRANCH, ""),
+    (Group::Db, "db", 2 * DB_BATCH, 2, ""),
+    (Group::Leaving, "leaving", LEAVING, 2, ""),
     (Group::BadBatch, "batch", 5, 2, "no_return=all"),
     (Group::Broken, "broken", 3, 2, "no_return=all"),
     (Group::Visitor, "visitor", 6, 2, "no_return=all"),
@@ -50,9 +68,15 @@ impl Group {
         GROUPS.iter().find(|(group, ..)| *group == self).unwrap().1
     }
 
-    fn name(self, number: usize) -> String {
+    pub fn name(self, number: usize) -> String {
         format!("{}{number}.example.net", self.prefix())
     }
+}
+
+/// All machines that a month may start, except the clone.
+pub fn all_names() -> impl Iterator<Item = (Group, String)> {
+    let groups = GROUPS.into_iter().filter(|(group, ..)| *group != Group::Clone);
+    groups.flat_map(|(group, _, count, ..)| (1..=count).map(move |number| (group, group.name(number))))
 }
 
 #[derive(Debug)]
@@ -88,7 +112,8 @@ impl Machine {
 
     /// Whether it is gone for good.
     pub fn is_dead(&self) -> bool {
-        self.record.phase == ServerPhase::Vanished && (self.is_broken() || self.retired.is_some())
+        let is_off = matches!(self.record.phase, ServerPhase::Vanished | ServerPhase::Stopped);
+        is_off && (self.is_broken() || self.retired.is_some())
     }
 
     /// Whether it has got the address of a dead broker.
@@ -100,6 +125,11 @@ impl Machine {
     pub fn age(&self) -> i64 {
         let Some((last, expires)) = self.record.configured.last().zip(self.record.expires) else { return 0 };
         100 * (now_ms() - last.at_ms) / (expires * 1000 - last.at_ms).max(1)
+    }
+
+    /// Whether its moment of renewal has come, wherever in the window that lies.
+    pub fn is_due(&self) -> bool {
+        self.age() > OVERDUE_AT
     }
 
     pub fn is_overdue(&self) -> bool {
@@ -122,12 +152,15 @@ pub struct Machines {
 }
 
 impl Machines {
-    pub async fn start(site: &Site, brokers: &[String], seed: u64) -> Self {
+    pub async fn start(site: &Site, network: &Network, layout: Layout, seed: u64) -> Self {
         let mut fleets = BTreeMap::new();
         let keys = Arc::default();
         for (group, prefix, count, connections, faults) in GROUPS {
             let change = |settings: &mut EmulatorSettings| {
-                settings.brokers = brokers.to_vec();
+                let in_image = if group == Group::Branch { network.old_urls() } else { network.urls() };
+                settings.network = settings.network.provisioned_at(&in_image).unwrap();
+                settings.brokers = network.urls();
+                settings.evidence = layout.has_admission.then_some(Duration::ZERO);
                 settings.connections = connections;
                 settings.restart_delay =
                     Some(Duration::from_millis(if group == Group::Slow { 8000 } else { 300 }));
@@ -157,6 +190,29 @@ impl Machines {
         }
     }
 
+    /// The names of the machines of this group that were started last.
+    pub fn latest(&self, group: Group, count: usize) -> Vec<String> {
+        let (_, started) = self.fleets[&group];
+        (started - count + 1..=started).map(|number| group.name(number)).collect()
+    }
+
+    pub fn set_power(&self, name: &str, is_on: bool) {
+        let fleet = self.fleet(self.all[name].group);
+        assert!(if is_on {
+            fleet.restore_power(name)
+        } else {
+            fleet.cut_power(name, Some(Duration::from_hours(1)))
+        });
+    }
+
+    pub fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack> {
+        self.fleet(self.all[name].group).call_backs(name)
+    }
+
+    pub fn admin_policy(&self, name: &str) -> String {
+        self.fleet(Group::Db).policy(name, ADMIN_POLICY).expect("it has got no policy")
+    }
+
     pub fn switch_off(&mut self, group: Group) {
         self.observe();
         for (name, machine) in self.all.iter_mut().filter(|(_, machine)| machine.group == group) {
@@ -175,13 +231,22 @@ impl Machines {
         }
     }
 
-    /// The settled web server whose renewal is furthest away.
-    pub fn youngest(&self) -> Option<(&String, &Machine)> {
-        let settled = self.healthy().filter(|(name, machine)| {
+    /// The web servers that have served for some seconds.
+    pub fn settled(&self) -> impl Iterator<Item = (&String, &Machine)> {
+        self.healthy().filter(|(name, machine)| {
             let is_settled = machine.serves() && machine.since.elapsed() > ROUND_TRIP / 2;
             machine.group == Group::Web && is_settled && !self.has_waiting_clone(name)
-        });
-        settled.min_by_key(|(_, machine)| machine.age())
+        })
+    }
+
+    /// Those of them that are in their window of renewal, or past it.
+    pub fn coming_due(&self) -> impl Iterator<Item = (&String, &Machine)> {
+        self.settled().filter(|(_, machine)| machine.age() >= DUE_FROM)
+    }
+
+    /// The one whose renewal is furthest away.
+    pub fn youngest(&self) -> Option<(&String, &Machine)> {
+        self.settled().min_by_key(|(_, machine)| machine.age())
     }
 
     pub fn start_clone(&self) {
@@ -239,6 +304,9 @@ impl Machines {
                 if (machine.record.phase, machine.record.configures) != (record.phase, record.configures) {
                     machine.since = Instant::now();
                     machine.has_changed = true;
+                }
+                if *group == Group::Leaving && record.phase == ServerPhase::Stopped {
+                    machine.retired = Some(true);
                 }
                 machine.record = record;
                 machine.has_served |= machine.serves();

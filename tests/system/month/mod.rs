@@ -6,13 +6,18 @@ mod account;
 mod deck;
 mod events;
 mod files;
+mod hazards;
 mod judge;
 mod machines;
 mod network;
 mod operator;
 mod reasons;
+mod renewals;
+mod rules;
 mod signer;
+mod stories;
 mod tally;
+mod turns;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -21,12 +26,13 @@ use futures::FutureExt as _;
 use tokio::time::sleep;
 
 use self::account::{Account, Accounts, BRAKED, ask_all};
-use self::deck::{Card, Kind, Layout, Subject, hand};
+use self::deck::{Card, Kind, Layout, hand};
 use self::events::Event;
 use self::files::{CANARY, OVERDUE_AT};
 use self::judge::Judge;
-use self::machines::{Group, ROUND_TRIP};
+use self::machines::{BRANCH, Group, Machine, ROUND_TRIP};
 use self::operator::Operator;
+use self::renewals::OwedRenewals;
 use self::tally::{Check, Tally};
 use self::world::World;
 use crate::faults::stage::asked;
@@ -35,8 +41,6 @@ const CI_SEEDS: [u64; 3] = [0, 1, 2];
 const TICK: Duration = Duration::from_millis(500);
 /// Time between two visits to the instances.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// No further fault begins while a server has used more of its life, so events alone make none expire.
-const CATCH_UP_AT: i64 = 55;
 /// The least share of statements that must be judged during events, in percent.
 const MIN_JUDGED: usize = 40;
 
@@ -44,6 +48,7 @@ struct Month {
     world: World,
     operator: Operator,
     judge: Judge,
+    owed: OwedRenewals,
     tally: Tally,
     under_way: Vec<Event>,
     accounts: Accounts,
@@ -62,12 +67,13 @@ impl Month {
         self.wait("the first machines", Self::unfinished).await;
         self.expect_good_verdict().await;
         self.survive_bad_batch().await;
+        self.expect_good_verdict().await;
 
         for card in cards {
             let earliest = Instant::now() + card.gap;
             let what = format!("the turn of {:?}", card.kind);
             self.wait(&what, |month| month.obstacle(card, earliest).map(str::to_owned)).await;
-            self.begin(card).await;
+            self.play(card).await;
         }
         self.wait("the end of the events", |month| (!month.is_clear()).then(|| "no work".to_owned())).await;
         self.wait("the fleet", Self::unfinished).await;
@@ -76,8 +82,23 @@ impl Month {
         self.tidy_up().await;
         self.expect_good_verdict().await;
         assert!(self.world.machines.renewals() >= 20, "hardly any server was renewed");
-        assert_eq!(self.tally.idle_checks(), [], "these checks never judged");
+        let mut idle = self.tally.idle_checks();
+        idle.retain(|check| has_occasion(*check, seed));
+        assert_eq!(idle, [], "these checks never judged");
         assert!(self.judge.during_events.percent() >= MIN_JUDGED, "too much was excused");
+    }
+
+    async fn play(&mut self, card: Card) {
+        match card.kind {
+            kind if kind.is_latent() => self.meet_latent_fault(card).await,
+            Kind::PolicyChange | Kind::PolicyFailover => self.change_policy(card.kind).await,
+            Kind::RuleShutsDown => self.retire_by_rule().await,
+            Kind::ScaleIn => {
+                self.owed.add(Check::NotDelayed, self.world.machines.coming_due());
+                self.begin(card).await;
+            }
+            _ => self.begin(card).await,
+        }
     }
 
     async fn begin(&mut self, card: Card) {
@@ -97,7 +118,8 @@ impl Month {
         })
         .await;
 
-        self.world.machines.power_on(Group::Web, 2 * CANARY);
+        self.world.machines.power_on(Group::Web, 2 * CANARY - BRANCH);
+        self.world.machines.power_on(Group::Branch, BRANCH);
         self.wait("the automatic pause", |month| {
             (count_paused(month) > 0).then(|| "it has not ended".to_owned())
         })
@@ -107,11 +129,17 @@ impl Month {
 
     /// Whether `reprovision` would have no reason to leave its server out.
     fn has_fresh_server(&self) -> bool {
-        self.world.machines.youngest().is_some_and(|(name, machine)| {
-            let is_confirmed =
-                |account: &Account| account.host(name).is_some_and(|host| host["state"] == "serving");
-            machine.age() < OVERDUE_AT / 2 && self.accounts.values().all(is_confirmed)
-        })
+        self.world
+            .machines
+            .youngest()
+            .is_some_and(|(name, machine)| machine.age() < OVERDUE_AT / 2 && self.is_confirmed(name))
+    }
+
+    /// Whether this machine serves, and all instances say so.
+    fn is_confirmed(&self, name: &str) -> bool {
+        let is_listed = |account: &Account| account.host(name).is_some_and(|host| host["state"] == "serving");
+        self.world.machines.all.get(name).is_some_and(Machine::serves)
+            && self.accounts.values().all(is_listed)
     }
 
     /// Removes the machines that will never serve. After that, nothing is wrong with the fleet.
@@ -157,13 +185,18 @@ impl Month {
 
     /// Goes on until nothing is `open` after a visit to the instances.
     async fn wait(&mut self, what: &str, open: impl Fn(&Self) -> Option<String>) {
+        self.insist(Check::Recovery, what, open).await;
+    }
+
+    /// The same, for as long as this check allows.
+    async fn insist(&mut self, check: Check, what: &str, open: impl Fn(&Self) -> Option<String>) {
         loop {
             if !self.tick().await {
                 continue;
             }
             let open = open(self);
             let is_over = open.is_none();
-            self.tally.judge(Check::Recovery, what, open);
+            self.tally.judge(check, what, open);
             if is_over {
                 return;
             }
@@ -173,8 +206,9 @@ impl Month {
     /// Returns whether the instances were asked.
     async fn tick(&mut self) -> bool {
         sleep(TICK).await;
-        let Self { world, operator, judge, tally, under_way, .. } = self;
+        let Self { world, operator, judge, owed, tally, under_way, .. } = self;
         world.machines.observe();
+        hazards::judge_calls(world, &operator.requested, tally);
         judge.no_harm(world, under_way, operator.has_requests() || operator.is_adopting(), tally);
 
         for event in &mut *under_way {
@@ -182,6 +216,8 @@ impl Month {
         }
         let ended: Vec<_> = under_way.extract_if(.., |event| event.is_over(world)).collect();
         for event in ended {
+            let held = hazards::threatened(event.card.kind, world).filter(|(_, machine)| machine.is_due());
+            owed.add(Check::Released, held);
             event.end(world, operator, tally).await;
         }
         world.look_after();
@@ -202,14 +238,16 @@ impl Month {
         self.asked = Instant::now();
         self.accounts = ask_all(&self.world);
         self.operator.is_steady = self.is_steady();
-        let is_clear = self.is_clear();
+        let can_renew = self.can_renew();
 
         // The truth is read last, so that it is never older than a statement.
-        let Self { world, operator, judge, tally, under_way, accounts, .. } = self;
+        let Self { world, operator, judge, owed, tally, under_way, accounts, .. } = self;
         world.machines.observe();
         tally.next_round();
         judge.no_lie(world, accounts, &operator.forgotten, !under_way.is_empty(), tally);
-        operator.judge(world, tally, accounts, is_clear);
+        operator.judge(world, tally, accounts, can_renew);
+        owed.judge(world, can_renew, tally);
+        hazards::judge_verdicts(world, accounts, tally);
         for event in under_way {
             reasons::judge(event, world, operator, accounts, tally);
         }
@@ -241,10 +279,16 @@ impl Month {
         }
     }
 
+    fn is_led(&self) -> bool {
+        self.accounts.values().any(|account| account.status["run_state"]["leading"] == true)
+    }
+
     fn is_steady(&self) -> bool {
         let all_answer = self.accounts.len() == self.world.members.len();
-        let is_led = self.accounts.values().any(|account| account.status["run_state"]["leading"] == true);
-        self.world.outages.is_empty() && all_answer && is_led && self.accounts.values().all(Account::is_ready)
+        self.world.outages.is_empty()
+            && all_answer
+            && self.is_led()
+            && self.accounts.values().all(Account::is_ready)
     }
 
     /// Whether nothing keeps the instances from working.
@@ -252,34 +296,8 @@ impl Month {
         self.is_steady() && self.operator.has_resumed() && !self.under_way.iter().any(Event::hinders_work)
     }
 
-    /// Why this card can't be played yet.
-    fn obstacle(&self, card: Card, earliest: Instant) -> Option<&'static str> {
-        let machines = &self.world.machines;
-        let is_fault = card.kind.subject() != Subject::Machines;
-        let is_busy = self.under_way.iter().any(|event| event.card.kind.subject() == card.kind.subject());
-        let is_unseen = |event: &Event| event.card.kind.needs_work() && !event.witnesses.is_empty();
-        let is_behind =
-            machines.healthy().any(|(_, machine)| machine.serves() && machine.age() > CATCH_UP_AT);
-        // JetStream itself doesn't survive a second failure before it has recovered from the first.
-        let is_recovering = self.world.outages.iter().any(|outage| outage.kind.subject() == Subject::Broker);
-        let has_queue =
-            self.accounts.values().any(|account| account.status["fleet"]["waiting"].as_u64() > Some(5));
-        let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
-
-        let obstacles = [
-            (Instant::now() < earliest, "it is too early"),
-            (is_fault && is_busy, "an event with its subject has not ended"),
-            (self.under_way.iter().any(is_unseen), "an event has not shown"),
-            (is_fault && is_behind, "renewal has not caught up"),
-            (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
-            (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
-            (card.kind.needs_work() && has_queue, "servers are still in the queue"),
-            (card.kind == Kind::Drain && !self.is_steady(), "the instances are not ready"),
-            (needs_server && machines.youngest().is_none(), "no server has settled"),
-            // A clone that starts during the call of its original can't be told from it.
-            (card.kind == Kind::Clone && self.operator.has_requests(), "a server is about to be called back"),
-        ];
-        obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
+    fn can_renew(&self) -> bool {
+        self.is_clear() && !self.under_way.iter().any(Event::hinders_renewal)
     }
 
     /// What keeps the fleet from being in order.
@@ -297,6 +315,7 @@ impl Month {
         if self.operator.has_requests() {
             open.push("a server is still to be called back".to_owned());
         }
+        open.extend(self.owed.example().map(|name| format!("{name} is still to be renewed")));
 
         open.truncate(10);
         (!open.is_empty()).then(|| open.join("\n"))
@@ -316,6 +335,17 @@ impl Month {
     }
 }
 
+/// Whether the month of this seed has an event for this check to judge.
+fn has_occasion(check: Check, seed: u64) -> bool {
+    let occasions: &[Kind] = match check {
+        Check::Outdated | Check::CatchUp => &[Kind::PolicyChange, Kind::PolicyFailover],
+        Check::Retired => &[Kind::RuleShutsDown],
+        Check::Released => &[Kind::TableEmptied],
+        _ => return true,
+    };
+    hand(seed).iter().any(|card| occasions.contains(&card.kind))
+}
+
 async fn month(seed: u64) {
     let layout = Layout::of(seed);
     eprintln!("QM_MONTH_SEED={seed}: {layout:?}");
@@ -323,6 +353,7 @@ async fn month(seed: u64) {
         world: World::start(seed, layout).await,
         operator: Operator::default(),
         judge: Judge::default(),
+        owed: OwedRenewals::default(),
         tally: Tally::default(),
         under_way: Vec::new(),
         accounts: Accounts::new(),

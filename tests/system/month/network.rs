@@ -27,6 +27,8 @@ static RELAYS: LazyLock<Runtime> =
 pub enum Node {
     Instance(usize),
     Broker(usize),
+    /// The machines with an older provisioning.jwt.
+    OldImage,
 }
 
 /// Forwards connections from a node to a broker.
@@ -35,12 +37,16 @@ struct Relay {
     port: u16,
     is_open: watch::Sender<bool>,
     hang_up: watch::Sender<()>,
-    _task: JoinSet<()>,
+    task: JoinSet<()>,
 }
 
 impl Relay {
     async fn start(ends: [Node; 2], target: u16) -> Self {
-        let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.unwrap().unwrap();
+        Self::start_at(0, ends, target).await
+    }
+
+    async fn start_at(port: u16, ends: [Node; 2], target: u16) -> Self {
+        let listener = RELAYS.spawn(TcpListener::bind((Ipv4Addr::LOCALHOST, port))).await.unwrap().unwrap();
         let port = listener.local_addr().unwrap().port();
         let (is_open, gate) = watch::channel(true);
         let (hang_up, mut orders) = watch::channel(());
@@ -59,7 +65,7 @@ impl Relay {
         };
         let mut task = JoinSet::new();
         task.spawn_on(serve, RELAYS.handle());
-        Self { ends, port, is_open, hang_up, _task: task }
+        Self { ends, port, is_open, hang_up, task }
     }
 
     fn url(&self) -> String {
@@ -116,6 +122,8 @@ impl Network {
                 let ends = [Node::Instance(instance), Node::Broker(number)];
                 network.relays.push(Relay::start(ends, broker.port()).await);
             }
+            let ends = [Node::OldImage, Node::Broker(number)];
+            network.relays.push(Relay::start_at(free_port(), ends, broker.port()).await);
             network.brokers.push(broker);
         }
 
@@ -148,6 +156,36 @@ impl Network {
     /// The addresses for machines and operators.
     pub fn urls(&self) -> Vec<String> {
         self.brokers.iter().map(Broker::url).collect()
+    }
+
+    /// The addresses in the older provisioning.jwt.
+    pub fn old_urls(&self) -> Vec<String> {
+        self.urls_for(Node::OldImage)
+    }
+
+    /// Replaces the addresses of the instances, and closes those in the older provisioning.jwt.
+    pub async fn rename_brokers(&mut self) {
+        self.close_old_addresses().await;
+        for relay in &mut self.relays {
+            let [Node::Instance(_), Node::Broker(number)] = relay.ends else { continue };
+            *relay = Relay::start(relay.ends, self.brokers[number].port()).await;
+        }
+    }
+
+    async fn close_old_addresses(&mut self) {
+        for relay in self.relays.iter_mut().filter(|relay| relay.ends[0] == Node::OldImage) {
+            relay.task.shutdown().await;
+        }
+    }
+
+    /// Lets the old addresses lead to the broker at this port, or else to the site's own brokers.
+    pub async fn open_old_addresses(&mut self, stranger: Option<u16>) {
+        self.close_old_addresses().await;
+        for relay in &mut self.relays {
+            let [Node::OldImage, Node::Broker(number)] = relay.ends else { continue };
+            let target = stranger.unwrap_or_else(|| self.brokers[number].port());
+            *relay = Relay::start_at(relay.port, relay.ends, target).await;
+        }
     }
 
     /// Separates an instance from all brokers, or a broker from its peers, or ends that.

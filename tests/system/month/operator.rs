@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::account::{Accounts, PAUSED};
 use super::deck::Kind;
+use super::hazards::replaced_machine;
 use super::machines::{Group, Machine};
 use super::tally::{Check, Tally};
 use super::world::World;
@@ -41,7 +42,9 @@ pub struct Operator {
     run_state: RunState,
     pub forgotten: BTreeSet<String>,
     /// Servers that are to be called back, and how often that had happened before.
-    requested: BTreeMap<String, u32>,
+    pub requested: BTreeMap<String, u32>,
+    /// The host key of the server for whose name it has accepted another one.
+    real_key: String,
     /// When it has run `reprovision --expiry-unknown`.
     adoptions: Vec<Instant>,
 }
@@ -49,6 +52,11 @@ pub struct Operator {
 impl Operator {
     /// Runs a command once. Returns the answers of the instances if it exits with 0.
     pub async fn order(&self, world: &World, tally: &mut Tally, command: &[&str]) -> Option<Vec<Value>> {
+        self.run(world, tally, command, 0).await
+    }
+
+    /// The same for a command that should exit with `code`.
+    async fn run(&self, world: &World, tally: &mut Tally, command: &[&str], code: i32) -> Option<Vec<Value>> {
         let must_succeed = self.is_steady && world.outages.is_empty();
         let timeout = if must_succeed { "20s" } else { "5s" };
         let brokers = world.network.urls().join(",");
@@ -60,9 +68,9 @@ impl Operator {
         let remarks: Vec<_> = answers.iter().map(|one| [&one["instance"], &one["warning"]]).collect();
         world.tell(&format!("`{command}` exits with {:?}: {}", ran.code, serde_json::json!(remarks)));
         if must_succeed {
-            tally.demand(Check::Command, &command, ran.code == Some(0), || ran.out.clone());
+            tally.demand(Check::Command, &command, ran.code == Some(code), || ran.out.clone());
         }
-        (ran.code == Some(0)).then_some(answers)
+        (ran.code == Some(code)).then_some(answers)
     }
 
     pub const fn has_paused(&self) -> bool {
@@ -144,7 +152,12 @@ impl Operator {
 
     /// Asks for the server that renewal would call last, so that renewal doesn't hide a lost request.
     pub async fn reprovision(&mut self, world: &World, tally: &mut Tally) {
-        let Some((name, machine)) = world.machines.youngest() else { return };
+        if let Some((name, _)) = world.machines.youngest() {
+            self.reprovision_server(world, tally, name).await;
+        }
+    }
+
+    pub async fn reprovision_server(&mut self, world: &World, tally: &mut Tally, name: &str) {
         let Some(answers) = self.order(world, tally, &["reprovision", name]).await else { return };
 
         let is_accepted = answers.iter().any(|answer| answer["reprovision"]["hosts"] == 1);
@@ -153,8 +166,30 @@ impl Operator {
             "it exits with 0, but no instance has accepted it".to_owned()
         });
         if is_accepted {
-            self.requested.insert(name.clone(), machine.record.resets);
+            self.requested.insert(name.to_owned(), world.machines.all[name].record.resets);
         }
+    }
+
+    /// Asks for a server whose call would fail. The command has to say so, and the request has to wait.
+    pub async fn reprovision_held(&mut self, world: &World, tally: &mut Tally, name: &str) {
+        self.run(world, tally, &["reprovision", name], 1).await;
+        self.requested.insert(name.to_owned(), world.machines.all[name].record.resets);
+    }
+
+    /// Gives the name of a running server to its replacement, which never arrives.
+    pub async fn accept_other_key(&mut self, world: &World, tally: &mut Tally) {
+        let name = replaced_machine();
+        let process = world.members[0].process.as_ref().unwrap();
+        let (_, page) = process.get(&format!("/api/v1/hosts/{name}")).unwrap();
+        let host: Value = serde_json::from_str(&page).unwrap();
+        host["now"]["machine"]["key"].as_str().expect("the name is not bound").clone_into(&mut self.real_key);
+
+        let other = format!("SHA256:{}", "A".repeat(43));
+        self.order(world, tally, &["accept", &name, "--key", &other]).await;
+    }
+
+    pub async fn accept_real_key(&self, world: &World, tally: &mut Tally) {
+        self.order(world, tally, &["accept", &replaced_machine(), "--key", &self.real_key]).await;
     }
 
     pub fn has_requests(&self) -> bool {
@@ -181,8 +216,8 @@ impl Operator {
         }
     }
 
-    /// Compares the model with what the instances say and do. `is_clear`: no event keeps them from working.
-    pub fn judge(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts, is_clear: bool) {
+    /// Compares the model with what the instances say and do. `can_renew`: no event is in the way.
+    pub fn judge(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts, can_renew: bool) {
         // An order may have reached only the other side of a partition.
         let is_split = world.outages.iter().any(|outage| outage.kind == Kind::BrokerCutOff);
         for (instance, account) in
@@ -206,7 +241,7 @@ impl Operator {
             }
         }
         self.judge_pause(world, tally);
-        self.judge_requests(world, tally, is_clear);
+        self.judge_requests(world, tally, can_renew);
     }
 
     fn judge_pause(&self, world: &World, tally: &mut Tally) {
@@ -227,7 +262,7 @@ impl Operator {
         }
     }
 
-    fn judge_requests(&mut self, world: &World, tally: &mut Tally, is_clear: bool) {
+    fn judge_requests(&mut self, world: &World, tally: &mut Tally, can_renew: bool) {
         // Servers that expire sooner go first.
         let has_backlog = world.machines.healthy().any(|(_, machine)| machine.is_overdue());
         self.requested.retain(|name, resets| {
@@ -237,13 +272,11 @@ impl Operator {
                 return false;
             }
 
-            // The manual says that a silent server is skipped, and that a failover drops the request.
-            let may_fail_over = world.layout.is_cluster() && !world.outages.is_empty();
-            if !machine.serves() || world.is_cut_off(name) || may_fail_over {
+            if machine.is_dead() {
                 tally.dismiss(Check::Reprovision, name);
                 return false;
             }
-            if is_clear && !has_backlog {
+            if can_renew && machine.serves() && !has_backlog {
                 tally.judge(Check::Reprovision, name, Some("it was not called back".to_owned()));
             }
             true

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::account::{Account, Accounts, BLOCKED, BRAKED, NOT_CONNECTED, NOT_DURABLE, PAUSED};
 use super::deck::Kind;
 use super::events::Event;
+use super::hazards::threatened;
 use super::operator::{Operator, WHY};
 use super::tally::{Check, Tally};
 use super::world::World;
@@ -30,8 +31,17 @@ pub fn witnesses(kind: Kind, world: &World, victims: &BTreeSet<String>) -> BTree
         Kind::BrokerDown | Kind::BrokerLosesDisk if world.layout.brokers == 1 => all,
         // A single instance doesn't use JetStream, so it can't tell.
         Kind::BrokerCutOff if world.layout.is_cluster() => &all & victims,
+        _ if kind.is_latent() => all,
         _ => BTreeSet::new(),
     }
+}
+
+/// Whether the status has the reason with a remedy, and each server whose call would fail has a problem.
+fn lists_threatened(kind: Kind, world: &World, account: &Account) -> bool {
+    let has_problem =
+        |name: &str| account.host(name).is_some_and(|host| host["credential"]["problem"].is_string());
+    account.foresees(kind.knowable_reason().unwrap())
+        && threatened(kind, world).all(|(name, _)| has_problem(name))
 }
 
 fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
@@ -39,6 +49,8 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
     let advises = |text| account.advice().contains(text);
     let has_certificates = world.layout.has_certificates;
     match kind {
+        _ if kind.is_latent() => lists_threatened(kind, world, account),
+        Kind::Clone if world.layout.has_admission => says("another host key") || says("duplicate"),
         Kind::Clone => says("duplicate"),
         Kind::HelperFails => says("the database is down"),
         Kind::HelperDefers => account.status["fleet"]["deferred"].as_u64() > Some(0),
@@ -114,7 +126,7 @@ pub fn judge(event: &mut Event, world: &World, operator: &Operator, accounts: &A
         }
 
         let subject = format!("{instance} during {kind:?}");
-        tally.demand(Check::Reason, &subject, has_reason, || account.reasons());
+        tally.demand(Check::Reason, &subject, has_reason, || account.summary());
         if !has_reason {
             return true;
         }

@@ -8,7 +8,8 @@ use crate::support::eventually;
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn expired_signer_raises_alert() {
     for has_certificates in [false, true] {
-        let mut world = World::start(0, Layout { mode: "off", brokers: 1, has_certificates }).await;
+        let mut world =
+            World::start(0, Layout { mode: "off", brokers: 1, has_certificates, ..Layout::of(0) }).await;
         let process = world.members[0].process();
 
         for (life, blocked) in [(YEAR, 0), (-1, 1), (YEAR, 0)] {

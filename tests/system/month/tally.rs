@@ -25,6 +25,7 @@ macro_rules! checks {
 
 checks! {
     Expiry: 0,
+    Knowable: 0,
     Canary: 0,
     Clone: 0,
     Answers: 45,
@@ -38,6 +39,7 @@ checks! {
     Reason: 75,
     Standstill: 45,
     BadVerdict: 30,
+    Foresight: 30,
     // A clone rightly keeps the verdict bad until its original is renewed.
     GoodVerdict: 150,
     Command: 0,
@@ -45,6 +47,11 @@ checks! {
     PauseObeyed: 0,
     Forget: 30,
     Reprovision: 40,
+    CatchUp: 40,
+    Outdated: 30,
+    Retired: 60,
+    Released: 60,
+    NotDelayed: 60,
     Recovery: 200,
 }
 

@@ -11,14 +11,20 @@ use time::OffsetDateTime;
 
 use super::deck::{Kind, Layout, Subject};
 use super::files::Files;
-use super::machines::Machines;
+use super::hazards::Hazards;
+use super::machines::{Machine, Machines};
 use super::network::{Network, Node};
 use crate::cluster::site::{Member, members};
 use crate::support::eventually;
+use crate::support::proxy::now_ms;
 use crate::support::site::Process;
 
 /// How long clients may need to connect again after an outage.
 const AFTERMATH: Duration = Duration::from_secs(8);
+/// A limit on the size of its files must not kill an instance. Reading the system's CAs is slow. All instances call
+/// under one name, because the policy that rules write permits only one.
+const PRELUDE: &str =
+    "trap '' XFSZ; unset SSL_CERT_DIR; export SSL_CERT_FILE=/dev/null MCOLLECTIVE_CERTNAME=p1.example.net";
 
 /// A time in which some instances or machines can't be reached.
 pub struct Outage {
@@ -36,6 +42,7 @@ pub struct World {
     pub files: Files,
     /// Those that are under way or in their aftermath.
     pub outages: Vec<Outage>,
+    pub hazards: Hazards,
     /// The instance that the service manager doesn't start.
     pub held_down: Option<usize>,
     /// The instance that may exit.
@@ -61,10 +68,11 @@ impl World {
             layout,
             began: Instant::now(),
             members,
-            machines: Machines::start(&files.site, &network.urls(), seed).await,
+            machines: Machines::start(&files.site, &network, layout, seed).await,
             network,
             files,
             outages: Vec::new(),
+            hazards: Hazards::default(),
             held_down: None,
             draining: None,
             lost_state: None,
@@ -119,6 +127,53 @@ impl World {
         })
     }
 
+    /// Whether the instances had the facts of this machine at this time. A single one loses them with its disk.
+    pub fn remembers(&self, machine: &Machine, at_ms: i64) -> bool {
+        let Some(lost) = self.lost_state else { return true };
+        let lost_ms = now_ms() - i64::try_from(lost.elapsed().as_millis()).unwrap();
+        let mut configured = machine.record.configured.iter();
+        at_ms < lost_ms || configured.any(|request| (lost_ms..at_ms).contains(&request.sent_ms))
+    }
+
+    /// Whether this database server has another policy than the rules give.
+    pub fn is_outdated(&self, name: &str) -> bool {
+        self.machines.admin_policy(name) != self.files.rules.admin_policy()
+    }
+
+    pub fn end_outage(&mut self, kind: Kind) {
+        for outage in self.outages.iter_mut().filter(|outage| outage.kind == kind) {
+            outage.ended = Some(Instant::now());
+        }
+        self.tell(&format!("{kind:?} ends"));
+    }
+
+    /// Restarts all instances with another `token`.
+    pub fn replace_token(&mut self, old: &str, new: &str) {
+        for number in 1..=self.members.len() {
+            let file = self.dir.path().join(format!("p{number}.yaml"));
+            let yaml = fs::read_to_string(&file).unwrap();
+            assert!(yaml.contains(old));
+            fs::write(file, yaml.replace(old, new)).unwrap();
+        }
+        self.restart_all(Kind::OtherToken);
+    }
+
+    /// Restarts all instances with new addresses of the brokers.
+    pub async fn rename_brokers(&mut self) {
+        self.restart_all(Kind::AddressRetired);
+        self.network.rename_brokers().await;
+        for (number, member) in self.members.iter().enumerate() {
+            member.connect_to(&self.network.urls_for(Node::Instance(number)));
+        }
+    }
+
+    /// They start at the next [`Self::look_after`].
+    fn restart_all(&mut self, kind: Kind) {
+        self.members.iter_mut().for_each(Member::kill);
+        let victims = self.instances();
+        self.outages.push(Outage { kind, victims, ended: Some(Instant::now()) });
+    }
+
     /// Starts the instances that should run, and ends the aftermath of outages.
     pub fn look_after(&mut self) {
         self.outages.retain(|outage| outage.ended.is_none_or(|at| at.elapsed() < AFTERMATH));
@@ -130,8 +185,7 @@ impl World {
                 member.kill();
             }
             if member.process.is_none() && self.held_down != Some(number) {
-                // A limit on the size of its files must not kill it. Reading the system's CAs is slow.
-                member.start_after("trap '' XFSZ; unset SSL_CERT_DIR; export SSL_CERT_FILE=/dev/null");
+                member.start_after(PRELUDE);
             }
         }
     }

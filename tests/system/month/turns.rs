@@ -1,0 +1,60 @@
+//! When the next card may be played.
+
+use std::time::Instant;
+
+use super::deck::{Card, Kind, Subject};
+use super::events::Event;
+use super::files::DUE_FROM;
+use super::machines::Machine;
+use super::{Month, hazards};
+use crate::support::proxy::now_ms;
+
+/// No further fault begins while a server has used more of its life, so events alone make none expire.
+const CATCH_UP_AT: i64 = 55;
+
+impl Month {
+    /// Why this card can't be played yet.
+    pub(super) fn obstacle(&self, card: Card, earliest: Instant) -> Option<&'static str> {
+        let machines = &self.world.machines;
+        let is_fault = card.kind.subject() != Subject::Machines;
+        let is_busy = self.under_way.iter().any(|event| event.card.kind.subject() == card.kind.subject());
+        let is_unseen = |event: &Event| event.card.kind.needs_work() && !event.witnesses.is_empty();
+        let is_behind =
+            machines.healthy().any(|(_, machine)| machine.serves() && machine.age() > CATCH_UP_AT);
+        // JetStream itself doesn't survive a second failure before it has recovered from the first.
+        let is_recovering = self.world.outages.iter().any(|outage| outage.kind.subject() == Subject::Broker);
+        let has_queue =
+            self.accounts.values().any(|account| account.status["fleet"]["waiting"].as_u64() > Some(5));
+        let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
+        let is_under_way = |kind| self.under_way.iter().any(|event| event.card.kind == kind);
+        let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
+        let is_in_order =
+            |(_, machine): (_, &Machine)| machine.is_done() && self.world.remembers(machine, now_ms());
+        let is_calm =
+            self.can_renew() && !self.operator.has_requests() && machines.healthy().all(is_in_order);
+        // A server that is called just before its fault begins can't be protected.
+        let has_victim =
+            hazards::threatened(card.kind, &self.world).any(|(_, machine)| machine.age() < DUE_FROM - 2);
+
+        let obstacles = [
+            (Instant::now() < earliest, "it is too early"),
+            (is_fault && is_busy, "an event with its subject has not ended"),
+            (self.under_way.iter().any(is_unseen), "an event has not shown"),
+            (is_fault && is_behind, "renewal has not caught up"),
+            (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
+            (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
+            (card.kind.needs_work() && has_queue, "servers are still in the queue"),
+            (card.kind.is_story() && !is_calm, "renewal has other work"),
+            (card.kind.is_latent() && !has_victim, "its servers are about to be called back"),
+            (is_fault && is_under_way(Kind::OtherHostKey), "the operator still has to accept a key"),
+            (card.kind == Kind::LoseDisk && has_hazard, "the instances need their records"),
+            (card.kind == Kind::Reprovision && has_hazard, "the call would fail"),
+            (card.kind == Kind::ScaleIn && machines.coming_due().next().is_none(), "no server is due"),
+            (card.kind == Kind::Drain && !self.is_steady(), "the instances are not ready"),
+            (needs_server && machines.youngest().is_none(), "no server has settled"),
+            // A clone that starts during the call of its original can't be told from it.
+            (card.kind == Kind::Clone && self.operator.has_requests(), "a server is about to be called back"),
+        ];
+        obstacles.into_iter().find_map(|(applies, why)| applies.then_some(why))
+    }
+}
