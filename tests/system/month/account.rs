@@ -43,7 +43,7 @@ pub fn ask_all(world: &World) -> Accounts {
 pub struct Account {
     pub status: Value,
     pub hosts: BTreeMap<String, Value>,
-    /// The headline of its page in lower case, which begins with ✓, with ✗, or with ? if it is outdated.
+    /// The headline of its page in lower case, which begins with ✓, with ✗, or with ? if it lacks evidence.
     pub verdict: String,
     metrics: String,
 }
@@ -116,12 +116,17 @@ impl Account {
         }
     }
 
+    /// Whether the verdict is good on the page, and in JSON.
+    pub fn praise(&self) -> [bool; 2] {
+        [self.verdict.starts_with('✓'), self.status["verdict"]["is_good"] == true]
+    }
+
     pub fn is_good(&self) -> bool {
-        self.verdict.starts_with('✓')
+        self.praise() == [true; 2]
     }
 
     pub fn is_bad(&self) -> bool {
-        self.verdict.starts_with('✗')
+        self.verdict.starts_with('✗') && self.status["verdict"]["is_bad"] == true
     }
 
     pub fn is_ready(&self) -> bool {

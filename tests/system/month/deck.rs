@@ -175,10 +175,11 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
 
     let (_, mut hand) = hands.into_iter().find(|(owner, _)| *owner == seed).unwrap();
     hand.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
-    // One latent fault comes while the verdict is good, so that nothing else can make it bad.
-    let opening = hand.iter().position(|card| card.kind.is_latent()).unwrap();
+    // Unless the CA is old from the start, a latent fault comes first, while nothing else makes the verdict bad.
+    let latent = hand.iter().position(|card| card.kind.is_latent()).unwrap();
+    let opening = hand.iter().position(|card| card.kind == Kind::OldCa).unwrap_or(latent);
     hand.swap(0, opening);
-    hand.sort_by_key(|card| card.kind != Kind::OldCa);
+
     let place = |kind| hand.iter().position(|card| card.kind == kind).unwrap();
     let [scale_out, scale_in] = [Kind::ScaleOut, Kind::ScaleIn].map(place);
     if scale_in < scale_out {

@@ -43,6 +43,8 @@ echo '"plugin.choria.server.provision": "false"}}'
 pub struct Files {
     pub site: Site,
     pub rules: SiteRules,
+    /// When the CA of the helper or the table was last replaced, in Unix milliseconds.
+    pub ca_replaced: i64,
     layout: Layout,
 }
 
@@ -64,7 +66,7 @@ impl Files {
         let mut site = Site::new();
         site.broker.stop();
 
-        let mut files = Self { site, rules: SiteRules::default(), layout };
+        let mut files = Self { site, rules: SiteRules::default(), ca_replaced: 0, layout };
         files.set_broker_in_data(None);
         files.set_broker_in_code(None);
         files.write("shared.key", "only the instances know this");
@@ -235,5 +237,6 @@ impl Files {
         let [certificate, ca] = [certificate, ca].map(Value::from);
         let members = format!(r#""ssldir": "/etc/choria/ssl", "certificate": {certificate}, "ca": {ca},"#);
         self.write("certificates", &(members + "\n"));
+        self.ca_replaced = now_ms();
     }
 }

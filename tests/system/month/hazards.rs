@@ -131,7 +131,7 @@ pub fn judge_verdicts(world: &World, accounts: &Accounts, tally: &mut Tally) {
             tally.dismiss(Check::Foresight, instance);
             continue;
         };
-        tally.demand(Check::Foresight, instance, !account.is_good(), || {
+        tally.demand(Check::Foresight, instance, account.praise() == [false; 2], || {
             format!("a call of {name} would fail after {kind:?}, but it says: {}", account.verdict)
         });
     }

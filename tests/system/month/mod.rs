@@ -67,7 +67,9 @@ impl Month {
         self.wait("the first machines", Self::unfinished).await;
         self.expect_good_verdict().await;
         self.survive_bad_batch().await;
-        self.expect_good_verdict().await;
+        if self.under_way.is_empty() {
+            self.expect_good_verdict().await;
+        }
 
         for card in cards {
             let earliest = Instant::now() + card.gap;

@@ -93,6 +93,7 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
         Kind::BrokerCutOff => &["not connected", "not ready"],
         Kind::Pause | Kind::Maintenance | Kind::BadHelper => &["not connected", "not ready", "paused"],
         Kind::Clone | Kind::HelperFails | Kind::WrongVerifyKey => &["servers need"],
+        _ if kind.is_latent() => &["paused", "cannot be renewed"],
         _ => return Some(account.is_bad()),
     };
     Some(account.is_bad() && causes.iter().any(|cause| account.verdict.contains(cause)))

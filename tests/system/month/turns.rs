@@ -5,7 +5,6 @@ use std::time::Instant;
 use super::deck::{Card, Kind, Subject};
 use super::events::Event;
 use super::files::DUE_FROM;
-use super::machines::Machine;
 use super::{Month, hazards};
 use crate::support::proxy::now_ms;
 
@@ -13,6 +12,22 @@ use crate::support::proxy::now_ms;
 const CATCH_UP_AT: i64 = 55;
 
 impl Month {
+    /// Whether a request for any server would be carried out at once.
+    fn is_calm(&self) -> bool {
+        let world = &self.world;
+        let is_in_order = world
+            .machines
+            .healthy()
+            .all(|(_, machine)| machine.is_done() && world.remembers(machine, now_ms()));
+
+        // Instances learn of a new CA when they give it to a server.
+        let mut requests =
+            world.machines.healthy().filter_map(|(_, machine)| machine.record.configured.last());
+        let is_ca_known = requests.any(|request| request.sent_ms > world.files.ca_replaced);
+
+        self.can_renew() && !self.operator.has_requests() && is_in_order && is_ca_known
+    }
+
     /// Why this card can't be played yet.
     pub(super) fn obstacle(&self, card: Card, earliest: Instant) -> Option<&'static str> {
         let machines = &self.world.machines;
@@ -28,10 +43,6 @@ impl Month {
         let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
         let is_under_way = |kind| self.under_way.iter().any(|event| event.card.kind == kind);
         let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
-        let is_in_order =
-            |(_, machine): (_, &Machine)| machine.is_done() && self.world.remembers(machine, now_ms());
-        let is_calm =
-            self.can_renew() && !self.operator.has_requests() && machines.healthy().all(is_in_order);
         // A server that is called just before its fault begins can't be protected.
         let has_victim =
             hazards::threatened(card.kind, &self.world).any(|(_, machine)| machine.age() < DUE_FROM - 2);
@@ -44,7 +55,7 @@ impl Month {
             (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
             (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
             (card.kind.needs_work() && has_queue, "servers are still in the queue"),
-            (card.kind.is_story() && !is_calm, "renewal has other work"),
+            (card.kind.is_story() && !self.is_calm(), "renewal has other work"),
             (card.kind.is_latent() && !has_victim, "its servers are about to be called back"),
             (is_fault && is_under_way(Kind::OtherHostKey), "the operator still has to accept a key"),
             (card.kind == Kind::LoseDisk && has_hazard, "the instances need their records"),
