@@ -75,6 +75,10 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.routes.note(claims))
     }
 
+    fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.routes.have_changed())
+    }
+
     fn edition(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             let readings = match &self.site.rules {

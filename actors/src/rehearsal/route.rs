@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{BoxFuture, Shared, join_all};
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use tokio::time::Instant;
 
-use super::Finding;
+use super::{AT_ONCE, Finding};
 use crate::link::{Destination, ServerAddress, Servers, SrvResolver, destination};
 use crate::model::RehearsalReason;
 use crate::snapshot::{RouteNote, short_digest};
@@ -35,12 +35,14 @@ pub(super) struct Routes {
     digest: u64,
     resolver: Arc<dyn SrvResolver>,
     looks: Mutex<HashMap<String, Look>>,
+    /// The brokers that rehearsals have asked about, and where they led then.
+    watched: Mutex<HashMap<String, (Servers, Destination)>>,
 }
 
 impl Routes {
     pub fn new(ours: Servers, resolver: Arc<dyn SrvResolver>) -> Self {
         let digest = short_digest(describe(&ours).as_bytes());
-        Self { ours, digest, resolver, looks: Mutex::default() }
+        Self { ours, digest, resolver, looks: Mutex::default(), watched: Mutex::default() }
     }
 
     /// For a server that has just arrived with these claims.
@@ -56,7 +58,10 @@ impl Routes {
         }
 
         let names = describe(&theirs);
-        let (reason, what) = match self.look(theirs, KEPT_FOR_REHEARSALS).await {
+        let destination = self.look(theirs.clone(), KEPT_FOR_REHEARSALS).await;
+        self.watch(&names, theirs, destination);
+
+        let (reason, what) = match destination {
             Destination::Ours => return None,
             Destination::NoAddress if then.was_visible => {
                 (RehearsalReason::BrokerGone, "no longer has an address")
@@ -70,6 +75,30 @@ impl Routes {
             _ => (RehearsalReason::RouteUnknown, "cannot be seen to lead to our brokers"),
         };
         Some((reason, format!("its provisioning.jwt names {names}, which {what}")))
+    }
+
+    fn watch(&self, names: &str, theirs: Servers, destination: Destination) {
+        let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        if watched.len() < MAX_LOOKS && !watched.contains_key(names) {
+            watched.insert(names.to_owned(), (theirs, destination));
+        }
+    }
+
+    /// Whether any brokers lead elsewhere than when they were checked. The next checks then begin a new list.
+    pub async fn have_changed(&self) -> bool {
+        let watched = || self.watched.lock().unwrap_or_else(PoisonError::into_inner);
+        let known: Vec<_> = watched().values().cloned().collect();
+
+        for some in known.chunks(AT_ONCE) {
+            let looks: Vec<_> =
+                some.iter().map(|(theirs, _)| self.look(theirs.clone(), KEPT_FOR_REHEARSALS)).collect();
+            let found = join_all(looks).await;
+            if some.iter().zip(found).any(|((_, then), now)| *then != now) {
+                watched().clear();
+                return true;
+            }
+        }
+        false
     }
 
     async fn look(&self, theirs: Servers, kept_for: Duration) -> Destination {

@@ -92,9 +92,7 @@ pub struct Outlook {
 impl Outlook {
     /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
     pub(super) async fn run(&self) {
-        if self.rehearser.is_none() {
-            return;
-        }
+        let Some(rehearser) = &self.rehearser else { return };
         let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
         let mut sampled_at = Instant::now();
         let mut doubted_at = Instant::now();
@@ -115,6 +113,10 @@ impl Outlook {
                     [failing, rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail())].concat()
                 };
                 self.rehearse(&sample).await;
+                // A sample would take long to meet the few servers of an older image.
+                if rehearser.have_routes_changed().await {
+                    self.records.lock().records.rehearsals.doubt_all();
+                }
                 sampled_at = Instant::now();
             }
 

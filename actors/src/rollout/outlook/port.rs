@@ -28,6 +28,10 @@ pub trait RehearsalPort: Send + Sync {
     fn decider(&self) -> Decider;
     /// For the snapshot of a server that has just arrived with these claims.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;
+    /// Whether the provisioning.jwt of any server leads elsewhere than at its rehearsal.
+    fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
     /// A text that changes with the rules, their table and our login.
     fn edition(&self) -> BoxFuture<'_, String>;
     /// Returns one result for each case, in the same order.
