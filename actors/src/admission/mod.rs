@@ -84,6 +84,12 @@ impl Admissions {
         as_binding(self.store.get(&name_key(name)).as_ref())
     }
 
+    /// The names whose machine or labels have changed since the last call, in lower case.
+    pub(crate) fn take_rebound(&self) -> Vec<Identity> {
+        let keys = self.store.take_rebound();
+        keys.iter().filter_map(|key| Identity::parse(key.strip_prefix(NAME)?).ok()).collect()
+    }
+
     /// Returns the labels that the machine would have. Changes nothing.
     pub(crate) async fn examine(&self, applicant: &Applicant) -> Result<Labels, NotAdmitted> {
         self.store.refresh(&name_key(&applicant.name)).await?;

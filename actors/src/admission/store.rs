@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
+use super::as_binding;
 use super::verdict::{NameBinding, NameInvitation};
 use crate::journal::JournalHandle;
 use crate::link::{BucketSpec, CasFault, CasKey, KvSeen, LinkHandle, watch_rebuilding};
@@ -133,6 +134,8 @@ struct StoreState {
     entries: HashMap<String, AdmissionEntry>,
     /// The keys whose value in the bucket may be older than ours.
     unwritten: BTreeSet<String>,
+    /// The keys of the names whose machine or labels have changed since they were last taken.
+    rebound: BTreeSet<String>,
 }
 
 pub(super) struct AdmissionStore {
@@ -200,8 +203,18 @@ impl AdmissionStore {
         let is_news = state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
         if let (true, Ok(json)) = (is_news && !self.is_outdated(&entry.value), as_json(&entry)) {
             self.journal.put(key.to_owned(), &json);
-            state.entries.insert(key.to_owned(), entry);
+            let new = as_binding(Some(&entry.value));
+            let old = state.entries.insert(key.to_owned(), entry);
+
+            let old = as_binding(old.as_ref().map(|old| &old.value));
+            if old.key != new.key || old.labels != new.labels {
+                state.rebound.insert(key.to_owned());
+            }
         }
+    }
+
+    pub fn take_rebound(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.lock().rebound)
     }
 
     /// Handles a value of the bucket, and returns its version; 0 if it doesn't count.

@@ -101,6 +101,7 @@ impl Outlook {
 
         loop {
             self.follow_edition().await;
+            self.follow_bindings();
             let stale: Vec<_> =
                 self.records.lock().records.rehearsals.stale.iter().take(self.batch()).cloned().collect();
             self.rehearse(&stale).await;
@@ -154,6 +155,20 @@ impl Outlook {
         if records.rehearsals.edition != edition {
             records.rehearsals.edition = edition;
             records.rehearsals.doubt_all();
+        }
+    }
+
+    /// Doubts the results of the servers whose names have got another machine, here or on another instance.
+    fn follow_bindings(&self) {
+        let Some(admissions) = self.records.admissions() else { return };
+        let names = admissions.take_rebound();
+
+        let records = &mut self.records.lock().records;
+        for name in names {
+            let host = records.recorded_name(&name).clone();
+            if records.rehearsals.found.contains_key(&host) {
+                records.rehearsals.stale.insert(host);
+            }
         }
     }
 
