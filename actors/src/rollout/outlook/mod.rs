@@ -286,12 +286,25 @@ impl Outlook {
             return hosts.len();
         }
 
-        let stale = || &self.records.lock().records.rehearsals.stale & hosts;
-        let first = stale();
-        let ordered: Vec<_> = first.iter().chain(hosts.difference(&first)).cloned().collect();
-        let done = self.refresh(&ordered, time.saturating_sub(began.elapsed())).await;
+        // They have batches of their own, so that a few new records don't wait for the others.
+        let stale = &self.records.lock().records.rehearsals.stale & hosts;
+        let others: Vec<_> = hosts.difference(&stale).cloned().collect();
+        let first: Vec<_> = stale.into_iter().collect();
+        let done = self.refresh(&first, time.saturating_sub(began.elapsed())).await;
+        if done < first.len() {
+            return first.len() - done;
+        }
 
-        if done == ordered.len() { 0 } else { stale().len() }
+        if self.refresh(&others, time.saturating_sub(began.elapsed())).await == others.len() {
+            return 0;
+        }
+
+        // A server that was provisioned meanwhile has no result yet, and has missed no change.
+        let rehearsals = &self.records.lock().records.rehearsals;
+        others
+            .iter()
+            .filter(|host| rehearsals.stale.contains(*host) && rehearsals.get(host).is_some())
+            .count()
     }
 
     /// `None` if no rehearsal could make use of a snapshot.
