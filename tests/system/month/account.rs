@@ -30,10 +30,13 @@ const UNKNOWN: Alert = Alert::Positive("quartermaster_credentials_unknown", "");
 /// By the name of the instance.
 pub type Accounts = BTreeMap<String, Account>;
 
-pub fn ask_all(world: &World) -> Accounts {
+/// The page is expensive. Unless `needs_page`, it is left out while the verdict in JSON is bad.
+pub fn ask_all(world: &World, needs_page: bool) -> Accounts {
     std::thread::scope(|scope| {
         let visits = world.running().map(|(_, member)| {
-            scope.spawn(|| Some((member.identity.clone(), Account::of(member.process.as_ref()?)?)))
+            scope.spawn(move || {
+                Some((member.identity.clone(), Account::of(member.process.as_ref()?, needs_page)?))
+            })
         });
         let visits: Vec<_> = visits.collect();
         visits.into_iter().filter_map(|visit| visit.join().unwrap()).collect()
@@ -43,7 +46,7 @@ pub fn ask_all(world: &World) -> Accounts {
 pub struct Account {
     pub status: Value,
     pub hosts: BTreeMap<String, Value>,
-    /// The headline of its page in lower case, which begins with ✓, with ✗, or with ? if it lacks evidence.
+    /// Its headline in lower case, which begins with ✓, with ✗, or with ? if it lacks evidence.
     pub verdict: String,
     metrics: String,
 }
@@ -57,14 +60,18 @@ fn joined<'a>(texts: impl Iterator<Item = &'a Value>) -> String {
 }
 
 impl Account {
-    fn of(process: &Process) -> Option<Self> {
+    fn of(process: &Process, needs_page: bool) -> Option<Self> {
         let page = |path| process.get(path).filter(|(code, _)| *code == 200).map(|(_, body)| body);
         let json = |path| serde_json::from_str::<Value>(&page(path)?).ok();
 
-        let html = page("/")?;
-        let (_, headline) = html.split_once("class=\"headline\">")?;
-        let verdict = headline.split('<').next()?.to_lowercase();
         let status = json("/api/v1/status")?;
+        let verdict = if needs_page || status["verdict"]["is_bad"] != true {
+            let html = page("/")?;
+            let (_, headline) = html.split_once("class=\"headline\">")?;
+            headline.split('<').next()?.to_lowercase()
+        } else {
+            format!("✗ {}", status["verdict"]["headline"].as_str()?.to_lowercase())
+        };
         let metrics = page("/metrics")?;
 
         let mut hosts = BTreeMap::new();

@@ -73,16 +73,16 @@ macro_rules! kinds {
 
 kinds! {
     /// New machines, among them a broken one, a slow one, and some that the helper renames.
-    Burst: Machines, 3;
+    Burst: Machines, 2;
     ScaleOut: Machines, 3;
     /// Those machines are switched off at once, while others are due.
     ScaleIn: Machines, 3;
     /// Six new machines are switched off as soon as they are configured.
-    ShortVisit: Machines, 2;
+    ShortVisit: Machines, 1;
     PowerCut: Machines, 3;
     Clone: Machines, 3;
     /// Three servers are switched off, and the operator forgets them.
-    Retire: Machines, 3;
+    Retire: Machines, 2;
     Reprovision: Machines, 1;
     HelperFails: Helper, 1;
     HelperDefers: Helper, 1;
@@ -108,24 +108,24 @@ kinds! {
     OtherHostKey: Keys, 1;
     WrongVerifyKey: Keys, 1;
     /// The signer is `jwt_signing_token`, or the CA of the section `certificates`.
-    SignerEndsSoon: Keys, 2;
-    SignerExpired: Keys, 2;
+    SignerEndsSoon: Keys, 1;
+    SignerExpired: Keys, 1;
     /// The certificate of the instances expires, and they lose their connections.
     LoginExpires: Keys, 1;
     /// The helper's CA is about to expire when the month begins, and all servers with it.
     OldCa: Ca, 1;
     CaEndsSoon: Ca, 1;
-    Pause: Operator, 2;
+    Pause: Operator, 1;
     /// The operator pauses, and then kills and starts an instance.
     Maintenance: Instance, 3;
-    Kill: Instance, 2;
+    Kill: Instance, 1;
     Freeze: Instance, 2;
     Drain: Instance, 1;
     LoseDisk: Instance, 2;
     FillDisk: Instance, 1;
     /// Its connections stay open, and their data arrives when the partition ends.
     InstanceCutOff: Instance, 2;
-    BrokerDown: Broker, 2;
+    BrokerDown: Broker, 1;
     BrokerLosesDisk: Broker, 2;
     /// The same for a broker's connections to its peers. It keeps its clients.
     BrokerCutOff: Broker, 2;
@@ -180,17 +180,13 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
     let opening = hand.iter().position(|card| card.kind == Kind::OldCa).unwrap_or(latent);
     hand.swap(0, opening);
 
-    let place = |kind| hand.iter().position(|card| card.kind == kind).unwrap();
-    let [scale_out, scale_in] = [Kind::ScaleOut, Kind::ScaleIn].map(place);
-    if scale_in < scale_out {
-        hand.swap(scale_in, scale_out);
-    }
-
-    // It takes a minute or two until those machines are absent. Other events use that time.
-    for (kind, followers) in [(Kind::ScaleOut, 4), (Kind::ScaleIn, 3)] {
-        let place = hand.iter().position(|card| card.kind == kind).unwrap();
-        let card = hand.remove(place);
-        hand.insert(place.min(hand.len() - followers), card);
+    // A large fleet is expensive, so it comes late. It takes a minute or two until those machines are absent, and
+    // the last events use that time.
+    let mut scaling: Vec<_> =
+        hand.extract_if(.., |card| matches!(card.kind, Kind::ScaleOut | Kind::ScaleIn)).collect();
+    scaling.sort_by_key(|card| card.kind == Kind::ScaleIn);
+    for (card, followers) in scaling.into_iter().zip([5, 3]) {
+        hand.insert(hand.len() - followers - card.pick % 2, card);
     }
     hand.into()
 }

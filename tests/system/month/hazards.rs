@@ -108,7 +108,11 @@ pub fn judge_calls(world: &mut World, requested: &BTreeMap<String, u32>, tally: 
 
 fn reckless_call(hazard: &Hazard, world: &World, name: &str, machine: &Machine) -> Option<String> {
     world.machines.call_backs(name).into_iter().find_map(|call| {
-        let has_begun = call.sent_ms >= hazard.since + IN_FLIGHT_MS;
+        // The timestamp follows the server's clock, so it only counts if an outage may have delayed the call.
+        let may_be_late = world.is_affected(&call.by) || world.is_cut_off(name);
+        let sent_ms = if may_be_late { call.sent_ms.min(call.at_ms) } else { call.at_ms };
+
+        let has_begun = sent_ms >= hazard.since + IN_FLIGHT_MS;
         let has_ended = hazard.until.is_some_and(|until| call.at_ms >= until);
         let left = call.expires? - call.at_ms / 1000;
         if !has_begun || has_ended || left <= LAST_CALL || !world.remembers(machine, call.at_ms) {
@@ -116,7 +120,7 @@ fn reckless_call(hazard: &Hazard, world: &World, name: &str, machine: &Machine) 
         }
 
         let deed = if call.is_obeyed { "took it down" } else { "sent a call that it refused" };
-        let after = (call.sent_ms - hazard.since) / 1000;
+        let after = (sent_ms - hazard.since) / 1000;
         Some(format!("{} {deed}, {after} s after {:?} and with {left} s left", call.by, hazard.kind))
     })
 }

@@ -96,7 +96,7 @@ impl Month {
             Kind::PolicyChange | Kind::PolicyFailover => self.change_policy(card.kind).await,
             Kind::RuleShutsDown => self.retire_by_rule().await,
             Kind::ScaleIn => {
-                self.owed.add(Check::NotDelayed, self.world.machines.coming_due());
+                self.owed.add(Check::NotDelayed, self.world.machines.settled());
                 self.begin(card).await;
             }
             _ => self.begin(card).await,
@@ -238,7 +238,8 @@ impl Month {
 
     fn visit(&mut self) {
         self.asked = Instant::now();
-        self.accounts = ask_all(&self.world);
+        let awaits_verdict = self.under_way.iter().any(|event| !event.witnesses.is_empty());
+        self.accounts = ask_all(&self.world, awaits_verdict);
         self.operator.is_steady = self.is_steady();
         let can_renew = self.can_renew();
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 use super::deck::{Card, Kind, Subject};
 use super::events::Event;
 use super::files::DUE_FROM;
+use super::machines::{Group, SPOT};
 use super::{Month, hazards};
 use crate::support::proxy::now_ms;
 
@@ -23,7 +24,7 @@ impl Month {
         // Instances learn of a new CA when they give it to a server.
         let mut requests =
             world.machines.healthy().filter_map(|(_, machine)| machine.record.configured.last());
-        let is_ca_known = requests.any(|request| request.sent_ms > world.files.ca_replaced);
+        let is_ca_known = requests.any(|request| request.at_ms > world.files.ca_replaced);
 
         self.can_renew() && !self.operator.has_requests() && is_in_order && is_ca_known
     }
@@ -41,6 +42,8 @@ impl Month {
         let has_queue =
             self.accounts.values().any(|account| account.status["fleet"]["waiting"].as_u64() > Some(5));
         let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
+        let scaled_out =
+            machines.all.values().filter(|machine| machine.group == Group::Spot && machine.serves());
         let is_under_way = |kind| self.under_way.iter().any(|event| event.card.kind == kind);
         let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
         // A server that is called just before its fault begins can't be protected.
@@ -61,6 +64,7 @@ impl Month {
             (card.kind == Kind::LoseDisk && has_hazard, "the instances need their records"),
             (card.kind == Kind::Reprovision && has_hazard, "the call would fail"),
             (card.kind == Kind::ScaleIn && machines.coming_due().next().is_none(), "no server is due"),
+            (card.kind == Kind::ScaleIn && scaled_out.count() < SPOT / 3, "too few of its machines serve"),
             (card.kind == Kind::Drain && !self.is_steady(), "the instances are not ready"),
             (needs_server && machines.youngest().is_none(), "no server has settled"),
             // A clone that starts during the call of its original can't be told from it.

@@ -132,7 +132,7 @@ impl World {
         let Some(lost) = self.lost_state else { return true };
         let lost_ms = now_ms() - i64::try_from(lost.elapsed().as_millis()).unwrap();
         let mut configured = machine.record.configured.iter();
-        at_ms < lost_ms || configured.any(|request| (lost_ms..at_ms).contains(&request.sent_ms))
+        at_ms < lost_ms || configured.any(|request| (lost_ms..at_ms).contains(&request.at_ms))
     }
 
     /// Whether this database server has another policy than the rules give.
