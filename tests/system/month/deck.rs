@@ -179,6 +179,10 @@ pub fn hand(seed: u64) -> VecDeque<Card> {
     let latent = hand.iter().position(|card| card.kind.is_latent()).unwrap();
     let opening = hand.iter().position(|card| card.kind == Kind::OldCa).unwrap_or(latent);
     hand.swap(0, opening);
+    if hand[0].kind == Kind::OldCa {
+        // These would only wait for its end.
+        hand[..10].sort_by_key(|card| card.kind.is_story());
+    }
 
     // A large fleet is expensive, so it comes late. It takes a minute or two until those machines are absent, and
     // the last events use that time.

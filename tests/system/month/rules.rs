@@ -82,6 +82,10 @@ impl SiteRules {
         for (group, name) in all_names().filter(|(_, name)| !self.missing.contains(name)) {
             let retired = if self.has_retired && group == Group::Leaving { "yes" } else { "no" };
             writeln!(table, "{name},{retired},{broker},\"{}\"", self.ca).unwrap();
+            // An instance that has lost its records only knows the name under which a server runs.
+            if group == Group::Renamed {
+                writeln!(table, "ams-{name},{retired},{broker},\"{}\"", self.ca).unwrap();
+            }
         }
         table
     }
