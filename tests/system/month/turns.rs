@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use super::account::NOT_DURABLE;
 use super::deck::{Card, Kind, Subject};
 use super::events::Event;
 use super::files::DUE_FROM;
@@ -39,6 +40,8 @@ impl Month {
             machines.healthy().any(|(_, machine)| machine.serves() && machine.age() > CATCH_UP_AT);
         // JetStream itself doesn't survive a second failure before it has recovered from the first.
         let is_recovering = self.world.outages.iter().any(|outage| outage.kind.subject() == Subject::Broker);
+        // A journal is saved up to 30 s after its disk has room again. A kill before that is the loss of a disk.
+        let is_unsaved = self.accounts.values().any(|account| account.fires(NOT_DURABLE));
         let has_queue =
             self.accounts.values().any(|account| account.status["fleet"]["waiting"].as_u64() > Some(5));
         let needs_server = matches!(card.kind, Kind::Clone | Kind::Reprovision);
@@ -56,6 +59,7 @@ impl Month {
             (self.under_way.iter().any(is_unseen), "an event has not shown"),
             (is_fault && is_behind, "renewal has not caught up"),
             (card.kind.subject() == Subject::Broker && is_recovering, "a broker has just returned"),
+            (card.kind.subject() == Subject::Instance && is_unsaved, "a journal is only in memory"),
             (card.kind.needs_work() && !self.is_clear(), "the instances don't work"),
             (card.kind.needs_work() && has_queue, "servers are still in the queue"),
             (card.kind.is_story() && !self.is_calm(), "renewal has other work"),
