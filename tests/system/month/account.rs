@@ -1,6 +1,6 @@
 //! What one instance says: its status, hosts, metrics and verdict.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -30,10 +30,13 @@ const UNKNOWN: Alert = Alert::Positive("quartermaster_credentials_unknown", "");
 /// By the name of the instance.
 pub type Accounts = BTreeMap<String, Account>;
 
-pub fn ask_all(world: &World) -> Accounts {
+/// The page is expensive. Unless `needs_page`, it is left out while the verdict in JSON is bad.
+pub fn ask_all(world: &World, needs_page: bool) -> Accounts {
     std::thread::scope(|scope| {
         let visits = world.running().map(|(_, member)| {
-            scope.spawn(|| Some((member.identity.clone(), Account::of(member.process.as_ref()?)?)))
+            scope.spawn(move || {
+                Some((member.identity.clone(), Account::of(member.process.as_ref()?, needs_page)?))
+            })
         });
         let visits: Vec<_> = visits.collect();
         visits.into_iter().filter_map(|visit| visit.join().unwrap()).collect()
@@ -43,7 +46,7 @@ pub fn ask_all(world: &World) -> Accounts {
 pub struct Account {
     pub status: Value,
     pub hosts: BTreeMap<String, Value>,
-    /// The headline of its page in lower case, which begins with ✓, with ✗, or with ? if it is outdated.
+    /// Its headline in lower case, which begins with ✓, with ✗, or with ? if it lacks evidence.
     pub verdict: String,
     metrics: String,
 }
@@ -57,14 +60,18 @@ fn joined<'a>(texts: impl Iterator<Item = &'a Value>) -> String {
 }
 
 impl Account {
-    fn of(process: &Process) -> Option<Self> {
+    fn of(process: &Process, needs_page: bool) -> Option<Self> {
         let page = |path| process.get(path).filter(|(code, _)| *code == 200).map(|(_, body)| body);
         let json = |path| serde_json::from_str::<Value>(&page(path)?).ok();
 
-        let html = page("/")?;
-        let (_, headline) = html.split_once("class=\"headline\">")?;
-        let verdict = headline.split('<').next()?.to_lowercase();
         let status = json("/api/v1/status")?;
+        let verdict = if needs_page || status["verdict"]["is_bad"] != true {
+            let html = page("/")?;
+            let (_, headline) = html.split_once("class=\"headline\">")?;
+            headline.split('<').next()?.to_lowercase()
+        } else {
+            format!("✗ {}", status["verdict"]["headline"].as_str()?.to_lowercase())
+        };
         let metrics = page("/metrics")?;
 
         let mut hosts = BTreeMap::new();
@@ -73,6 +80,32 @@ impl Account {
             assert_eq!(twice, None, "a server is listed twice");
         }
         Some(Self { status, hosts, verdict, metrics })
+    }
+
+    /// The names that `hosts --outdated` gets from this instance.
+    pub fn outdated(process: &Process) -> BTreeSet<String> {
+        let (_, body) = process.get("/api/v1/hosts?most=1000&outdated=true").unwrap_or_default();
+        let list: Value = serde_json::from_str(&body).unwrap_or_default();
+        items(&list["hosts"]).map(|host| host["identity"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Whether status and metrics count at least so many outdated servers.
+    pub fn counts_outdated(&self, least: usize) -> bool {
+        let least = f64::from(u32::try_from(least).unwrap());
+        self.status["outlook"]["outdated"].as_f64() >= Some(least)
+            && self.metric("quartermaster_hosts_outdated", "") >= least
+    }
+
+    /// Whether status and metrics say that calls would fail for this reason, and the status says what to do.
+    pub fn foresees(&self, reason: &str) -> bool {
+        let has_remedy = |group: &Value| group["remedy"].as_str().is_some_and(|text| !text.is_empty());
+        items(&self.status["outlook"]["reasons"]).any(|group| group["reason"] == reason && has_remedy(group))
+            && self.metric("quartermaster_hosts_would_fail", reason) > 0.0
+    }
+
+    pub fn is_retired(&self, name: &str) -> bool {
+        self.host(name)
+            .is_some_and(|host| host["state"] == "absent" && host["credential"]["stranded"] != true)
     }
 
     fn metric(&self, name: &str, label: &str) -> f64 {
@@ -90,12 +123,17 @@ impl Account {
         }
     }
 
+    /// Whether the verdict is good on the page, and in JSON.
+    pub fn praise(&self) -> [bool; 2] {
+        [self.verdict.starts_with('✓'), self.status["verdict"]["is_good"] == true]
+    }
+
     pub fn is_good(&self) -> bool {
-        self.verdict.starts_with('✓')
+        self.praise() == [true; 2]
     }
 
     pub fn is_bad(&self) -> bool {
-        self.verdict.starts_with('✗')
+        self.verdict.starts_with('✗') && self.status["verdict"]["is_bad"] == true
     }
 
     pub fn is_ready(&self) -> bool {
@@ -164,6 +202,8 @@ impl Account {
 
     pub fn summary(&self) -> String {
         let counts = STATES.map(|state| format!("{} {state}", self.status["fleet"][state])).join(", ");
-        format!("{}; {counts}; limit {}; {}", self.verdict, self.status["rollout"]["limit"], self.reasons())
+        let limit = &self.status["rollout"]["limit"];
+        let foreseen = joined(items(&self.status["outlook"]["reasons"]).map(|group| &group["detail"]));
+        format!("{}; {counts}; limit {limit}; {}; {foreseen}", self.verdict, self.reasons())
     }
 }

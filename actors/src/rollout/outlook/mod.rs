@@ -92,9 +92,7 @@ pub struct Outlook {
 impl Outlook {
     /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
     pub(super) async fn run(&self) {
-        if self.rehearser.is_none() {
-            return;
-        }
+        let Some(rehearser) = &self.rehearser else { return };
         let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
         let mut sampled_at = Instant::now();
         let mut doubted_at = Instant::now();
@@ -103,6 +101,7 @@ impl Outlook {
 
         loop {
             self.follow_edition().await;
+            self.follow_bindings();
             let stale: Vec<_> =
                 self.records.lock().records.rehearsals.stale.iter().take(self.batch()).cloned().collect();
             self.rehearse(&stale).await;
@@ -115,6 +114,10 @@ impl Outlook {
                     [failing, rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail())].concat()
                 };
                 self.rehearse(&sample).await;
+                // A sample would take long to meet the few servers of an older image.
+                if rehearser.have_routes_changed().await {
+                    self.records.lock().records.rehearsals.doubt_all();
+                }
                 sampled_at = Instant::now();
             }
 
@@ -152,6 +155,20 @@ impl Outlook {
         if records.rehearsals.edition != edition {
             records.rehearsals.edition = edition;
             records.rehearsals.doubt_all();
+        }
+    }
+
+    /// Doubts the results of the servers whose names have got another machine, here or on another instance.
+    fn follow_bindings(&self) {
+        let Some(admissions) = self.records.admissions() else { return };
+        let names = admissions.take_rebound();
+
+        let records = &mut self.records.lock().records;
+        for name in names {
+            let host = records.recorded_name(&name).clone();
+            if records.rehearsals.found.contains_key(&host) {
+                records.rehearsals.stale.insert(host);
+            }
         }
     }
 
@@ -269,12 +286,25 @@ impl Outlook {
             return hosts.len();
         }
 
-        let stale = || &self.records.lock().records.rehearsals.stale & hosts;
-        let first = stale();
-        let ordered: Vec<_> = first.iter().chain(hosts.difference(&first)).cloned().collect();
-        let done = self.refresh(&ordered, time.saturating_sub(began.elapsed())).await;
+        // They have batches of their own, so that a few new records don't wait for the others.
+        let stale = &self.records.lock().records.rehearsals.stale & hosts;
+        let others: Vec<_> = hosts.difference(&stale).cloned().collect();
+        let first: Vec<_> = stale.into_iter().collect();
+        let done = self.refresh(&first, time.saturating_sub(began.elapsed())).await;
+        if done < first.len() {
+            return first.len() - done;
+        }
 
-        if done == ordered.len() { 0 } else { stale().len() }
+        if self.refresh(&others, time.saturating_sub(began.elapsed())).await == others.len() {
+            return 0;
+        }
+
+        // A server that was provisioned meanwhile has no result yet, and has missed no change.
+        let rehearsals = &self.records.lock().records.rehearsals;
+        others
+            .iter()
+            .filter(|host| rehearsals.stale.contains(*host) && rehearsals.get(host).is_some())
+            .count()
     }
 
     /// `None` if no rehearsal could make use of a snapshot.
