@@ -27,6 +27,13 @@ fn said(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
 }
 
+/// The answer to a command that must exit with 1.
+pub fn refused(network: &Network, arguments: &[&str]) -> Value {
+    let output = verb(network, arguments);
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    said(&output)["answers"][0].clone()
+}
+
 /// Repeats the command until the instance answers.
 pub fn answered(network: &Network, arguments: &[&str]) -> Value {
     eventually_blocking_within(PATIENCE, &format!("an answer to {arguments:?}"), || {

@@ -9,7 +9,7 @@ use quartermaster_proto::choria::token::parse_server;
 use quartermaster_runtime::clock;
 use serde_json::{Value, json};
 
-use super::control::answered;
+use super::control::{answered, refused};
 use super::networks::{issuer_settings, x509_settings};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
@@ -158,7 +158,7 @@ fn is_left_out(kind: Kind, file: &str, life: u64, lines: &str, reason: &str) {
     let _provisioner = provision(&mut network, lines);
     let problem = credential(&network, "problem");
     assert!(problem.as_str().unwrap().contains(reason), "{problem}");
-    let plan = reprovision(&network, &[WEB]);
+    let plan = &refused(&network, &["reprovision", "--why", "a test", WEB])["reprovision"];
     assert_eq!(plan["left_out"], json!([{"reason": problem, "hosts": 1, "examples": [WEB]}]));
     assert_eq!(plan["hosts"], 0);
     assert_not_called(&network, credential(&network, "renews").as_i64().unwrap());
@@ -199,7 +199,7 @@ fn no_call_is_sent_if_the_signer_or_the_ca_expires_first() {
     is_left_out(Kind::X509, "ca.pem", 300, EARLY, "the CA expires");
 }
 
-/// Calls the server with this provisioning token. It must refuse with `reason`, which the operator must see.
+/// With this provisioning token, the server is only called by force, and then refuses with `reason`.
 fn refuses(callers: &str, token: &str, reason: &str) {
     for kind in [Kind::Issuer, Kind::X509] {
         let mut network = network(kind, "10m", callers);
@@ -208,9 +208,15 @@ fn refuses(callers: &str, token: &str, reason: &str) {
         let mut provisioner = start(&network, |yaml| {
             yaml.replace("s3cret", token) + login(&network, "fleet.jwt").as_str() + EARLY
         });
-        provisioner.shows(&renewals("refused"), 1.0);
         let problem = credential(&network, "problem");
-        assert!(problem.as_str().unwrap().contains(reason), "{problem}");
+        assert!(problem.as_str().unwrap().contains("would refuse its call"), "{problem}");
+        assert_not_called(&network, credential(&network, "renews").as_i64().unwrap());
+
+        let forced = refused(&network, &["reprovision", "--why", "a test", WEB, "--force", "--wait"]);
+        assert_eq!(forced["reprovision"]["hosts"], 1);
+        provisioner.shows(&renewals("refused"), 1.0);
+        let reply = network.tap().answer(WEB, "reprovision", 1);
+        assert!(reply.payload.contains(reason), "{}", reply.payload);
         assert_eq!(network.server(WEB).text("server.cfg"), configuration);
         wait_until_slots_are_free(&network);
     }

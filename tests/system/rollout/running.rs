@@ -136,11 +136,12 @@ async fn server_is_confirmed_while_its_cycle_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn misspelled_names_get_a_warning() {
+async fn misspelled_names_fail() {
     let running = Running::start(1, "").await;
     for command in ["reject", "reprovision"] {
-        let said = running.order(&[command, "web1"]).await;
-        assert!(said.contains("warning: no server is known as `web1`."), "{said}");
+        let ran = running.member.command(&[command, "web1", "--why", "a test"]).await;
+        assert_eq!(ran.code, Some(1), "{ran:?}");
+        assert!((ran.out + ran.err.as_str()).contains("`web1`"));
         let said = running.order(&[command, WEB1]).await;
         assert!(!said.contains("warning"), "{said}");
     }

@@ -56,6 +56,15 @@ impl CensusTaker {
 
     pub async fn take_censuses(&self) {
         let Some(servers) = &self.settings.servers else { return };
+
+        // Not being connected yet is no reason for a warning.
+        let connected = async {
+            while servers.problem().is_some() {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let _ = timeout(RETRY_EVERY, connected).await;
+
         let mut is_new_connection = true;
         loop {
             let reconnected = servers.reconnected();

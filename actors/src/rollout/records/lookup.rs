@@ -10,6 +10,7 @@ use super::Records;
 use super::failure::{NOT_SEEN, RecordFailureKind};
 use super::record::{RecordPhase, ServerRecord};
 use crate::model::{CredentialView, HostState};
+use crate::rollout::renewal::schedule::RenewalObstacle;
 
 /// What the record of a server says. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
@@ -127,6 +128,9 @@ impl Records {
                 retired if record.is_retired() => retired.clone(),
                 _ if self.is_locked_out(record, now) => {
                     Some("its certificate expired while it was absent, so it cannot connect again".to_owned())
+                }
+                _ if obstacle == Some(RenewalObstacle::ProvisioningExpired) => {
+                    obstacle.map(|it| it.to_string())
                 }
                 failure => would_fail
                     .or_else(|| obstacle.map(|obstacle| obstacle.to_string()))
