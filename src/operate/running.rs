@@ -176,10 +176,10 @@ async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
 }
 
 fn not_known(names: &[String]) -> String {
-    let named: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
+    let quoted: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
     let more = if names.len() > MAX_NAMED { ", …" } else { "" };
     format!(
         "no server is known as {}{more}. Use the full names of running servers, as `quartermaster hosts` shows them",
-        named.join(", ")
+        quoted.join(", ")
     )
 }

@@ -279,7 +279,7 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
 
 /// The key in this state folder, if it has one that we may read.
 pub fn existing_key(folder: &Path) -> Option<Seal> {
-    Seal::new(&quartermaster_runtime::file::read_bytes(&folder.join(KEY), KEY_BYTES as u64).ok()?)
+    Seal::new(&quartermaster_runtime::file::read_bytes(folder.join(KEY), KEY_BYTES as u64).ok()?)
 }
 
 /// Formats a UTC time for a file name. The names sort by time.

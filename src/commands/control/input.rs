@@ -29,7 +29,7 @@ pub fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, Stri
         match snapshot_keys(config, page.state_dir.as_deref()).open(name, sealed) {
             Some(snapshot) => found.push((snapshot, &page.instance)),
             None => {
-                why = "its real input cannot be decrypted without the instance's `state_dir` or `facts_key_file`"
+                why = "its real input cannot be decrypted without the instance's `state_dir` or `facts_key_file`";
             }
         }
     }

@@ -234,7 +234,7 @@ impl Event {
             Kind::BadData => files.set_broker_in_data(None),
             Kind::BadHelper => files.set_broker_in_code(None),
             Kind::TableEmptied | Kind::RowsLost => {
-                files.change_rules(|rules| rules.missing = MissingRows::None)
+                files.change_rules(|rules| rules.missing = MissingRows::None);
             }
             Kind::AddressRetired | Kind::AddressReused => world.network.open_old_addresses(None).await,
             Kind::OtherToken => world.replace_token(OTHER_TOKEN, TOKEN),

@@ -374,17 +374,17 @@ async fn month(seed: u64) {
 /// Or any other layout, with `QM_MONTH_SEED`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn one_instance() {
-    month(asked("QM_MONTH_SEED").unwrap_or(CI_SEEDS[0])).await;
+    Box::pin(month(asked("QM_MONTH_SEED").unwrap_or(CI_SEEDS[0]))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn election() {
-    month(CI_SEEDS[1]).await;
+    Box::pin(month(CI_SEEDS[1])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn shared_work() {
-    month(CI_SEEDS[2]).await;
+    Box::pin(month(CI_SEEDS[2])).await;
 }
 
 /// Four whole decks, one at a time.

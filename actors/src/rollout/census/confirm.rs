@@ -334,10 +334,10 @@ impl CensusTaker {
             (_, RecordPhase::Absent) => drop(state.records.awaited.remove(&host)),
             _ if !is_late => {}
             (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
-                self.time_out(state, &host, RecordFailure::no_answer())
+                self.time_out(state, &host, RecordFailure::no_answer());
             }
             (_, RecordPhase::Called | RecordPhase::Returned) => {
-                self.time_out(state, &host, RecordFailure::no_return())
+                self.time_out(state, &host, RecordFailure::no_return());
             }
             (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
         }

@@ -94,7 +94,7 @@ impl CensusTaker {
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
                 PingResult::Silent if state.census.silent.contains_key(&host) => {
-                    self.found_absent(state, &host)
+                    self.found_absent(state, &host);
                 }
                 PingResult::Silent | PingResult::Unknown => {}
             }
@@ -159,7 +159,7 @@ impl CensusTaker {
         match (newer, known.map(ServerRecord::phase)) {
             (Some(credential), _) => self.records.apply(state, host, RecordEvent::Discovered(credential)),
             (None, None) => {
-                drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))))
+                drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))));
             }
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
             // Only a ping shows whether it has the token of its change.
