@@ -69,7 +69,7 @@ pub struct Staging {
 
 impl Staging {
     /// Waits until the server may be changed, and stores its record. Returns false if the cycle has to start over later.
-    /// [`Self::cycle_ended`] must be called in any case.
+    /// `CensusTaker::cycle_ended` must be called in any case.
     pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
         let (granted, grant) = oneshot::channel();
         let (is_called, began) = (self.records.expects(host), Instant::now());

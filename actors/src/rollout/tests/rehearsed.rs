@@ -215,3 +215,18 @@ fn cancel_ends_an_ignored_call() {
         assert_eq!(site.world().calls.len(), 1);
     });
 }
+
+#[test]
+fn request_of_an_earlier_release_is_met() {
+    simulate(async {
+        let key = "requested.web0.example.net";
+        let site = Site::start(|settings| {
+            settings.journal.change(|journal| journal.set_value(key.to_owned(), Some(START.to_string())));
+        });
+        site.world().serving.insert(host(0), String::new());
+
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.world().calls.len(), 1);
+        assert_eq!(site.rollout().settings.journal.texts(key), []);
+    });
+}
