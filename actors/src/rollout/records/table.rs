@@ -152,7 +152,13 @@ impl RecordTable {
         if let Some(result) = &result {
             self.brakes.note(&result.change);
         }
-        self.pace.set(host, result.filter(|result| result.change.is_renewal));
+        let renewal = result.filter(|result| result.change.is_renewal);
+        let renewed_with =
+            renewal.as_ref().filter(|it| it.is_confirmed()).map(|it| it.change.revision.clone());
+        self.pace.set(host, renewal);
+        if let Some(revision) = renewed_with {
+            self.brakes.note_renewals(&revision, self.pace.results());
+        }
         let Some(new) = new else { return old };
         if let Some(name) = &new.serves_as {
             // A census may have found it before this record arrived.

@@ -64,6 +64,10 @@ impl RenewalPace {
         }
     }
 
+    pub const fn results(&self) -> &ChangeResults {
+        &self.results
+    }
+
     /// About how many seconds this many renewals take, `canary` at a time.
     pub fn seconds_for(&self, servers: usize, settings: &StagingSettings) -> i64 {
         let confirmed = self.results.values().filter(|result| result.is_confirmed());

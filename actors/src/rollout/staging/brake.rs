@@ -216,6 +216,17 @@ impl Brakes {
         }
     }
 
+    /// A revision that has renewed enough servers has worked before, even if it has met few new machines.
+    pub fn note_renewals(&mut self, revision: &str, renewals: &ChangeResults) {
+        let unproven = self.all.iter_mut().rfind(|brake| brake.revision == revision && !brake.is_proven);
+        let Some(brake) = unproven else { return };
+
+        let own = renewals.values().filter(|result| result.change.revision == revision);
+        let confirmed = own.clone().filter(|result| result.is_confirmed()).count();
+        let lost = own.filter(|result| result.is_lost()).count();
+        brake.is_proven = confirmed >= PROOF && !self.settings.is_too_many(lost, confirmed + lost);
+    }
+
     /// Sets the result of a server's latest change as a new machine. Earlier confirmations still count; anything else ends.
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         for brake in &mut self.all {

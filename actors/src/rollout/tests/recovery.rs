@@ -78,6 +78,20 @@ fn proven_revision_probes_after_scale_in() {
 }
 
 #[test]
+fn renewals_prove_a_revision() {
+    simulate(async {
+        let site = Site::renewing(40);
+        site.rollout().reprovision((0..40).map(host).collect(), false).await.unwrap();
+        sleep(2 * MINUTE).await;
+
+        site.world().bad = (40..45).collect();
+        site.provision(40..45, 3 * MINUTE).await;
+        assert!(site.is_paused());
+        assert_eq!(site.provision(45..100, 5 * MINUTE).await, 55);
+    });
+}
+
+#[test]
 fn renewal_continues_during_pause_of_new_machines() {
     simulate(async {
         let site = Site::start(|settings| settings.renewal.enabled = true);
