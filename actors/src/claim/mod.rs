@@ -230,6 +230,11 @@ impl ClaimedHost for Claim {
     }
 
     fn end(&self, how: ClaimEnd) {
+        // After a freeze, the cycle may end before the keeper has tried to renew its claim.
+        if self.lease.has_expired() && self.lease.note_loss() {
+            self.shared.settings.recorder.claim_lost(self.lease.host.as_str());
+        }
+
         self.finish(match how {
             ClaimEnd::Done => RecordState::Done,
             ClaimEnd::Again => RecordState::Resting,

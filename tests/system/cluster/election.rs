@@ -179,14 +179,23 @@ async fn a_missing_bucket_is_said_on_readyz_and_taken_up_once_it_is_there() {
 
 #[tokio::test]
 async fn reprovision_fails_during_failover() {
-    let (site, dir) = site(Duration::from_mins(1)).await;
+    let (mut site, dir) = site(Duration::from_mins(1)).await;
+
+    // A request is stored in the shared records, which need JetStream.
+    let accounts = ACCOUNTS.replace("provisioning {", "provisioning {\n    jetstream: enabled");
+    site.broker.restart_with(BrokerOptions::new().jetstream().extra(&accounts));
+    make_bucket(&site.broker, Duration::from_mins(1), 1).await;
+
     let yaml = "leader_election: true\nfleet: {collectives: [mcollective]}";
     let mut members = members(&site, &dir, 2, yaml);
     for (member, role) in members.iter_mut().zip(["leading", "standby"]) {
         member.start();
         member.becomes(role).await;
     }
-    let request = ["reprovision", "web1.example.net", "--why", "a test"];
+    let has_records = || members[0].process().status()["outlook"]["has_census"] == true;
+    eventually_within(PATIENCE, "the first census", has_records).await;
+
+    let request = ["reprovision", "--all", "--why", "a test"];
     let cancel = ["reprovision", "--cancel", "--why", "a test"];
 
     let accepted = members[1].command(&request).await;
