@@ -4,10 +4,13 @@ pub(super) mod port;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZero;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::{RemoteHandle, join_all};
 use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -21,9 +24,13 @@ use crate::snapshot::{RecentSnapshots, SealedSnapshot, ServerSnapshot};
 /// The pause between two batches in the background, and the same for look-ups over HTTP or while servers are provisioned.
 const PAUSE: Duration = Duration::from_millis(250);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// Servers in one batch, and the same for look-ups over HTTP.
+/// Servers in one batch, and the same for look-ups over HTTP or during a rush.
 const BATCH: usize = 128;
-const BATCH_OVER_HTTP: usize = 8;
+const SMALL_BATCH: usize = 8;
+/// So many changes of records between two batches are a rush, in which provisioning needs the processors.
+const RUSH: u64 = 300;
+/// The most threads that share a batch for which an operator waits.
+const MAX_THREADS: usize = 4;
 const ALL_EVERY: Duration = Duration::from_hours(24);
 /// The longest time between two samples. They notice what no file shows, such as a change in DNS or an expiry.
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
@@ -98,12 +105,20 @@ impl Outlook {
         let mut doubted_at = Instant::now();
         let mut last_failing = None;
         let mut last_good = None;
+        let mut generation = self.records.lock().records.generation;
 
         loop {
             self.follow_edition().await;
             self.follow_bindings();
-            let stale: Vec<_> =
-                self.records.lock().records.rehearsals.stale.iter().take(self.batch()).cloned().collect();
+
+            let stale: Vec<_> = {
+                let records = &self.records.lock().records;
+                let is_rush = records.generation - generation > RUSH;
+                generation = records.generation;
+
+                let count = if is_rush { SMALL_BATCH } else { self.batch() };
+                records.rehearsals.stale.iter().take(count).cloned().collect()
+            };
             self.rehearse(&stale).await;
             self.rekey(&stale);
 
@@ -137,7 +152,7 @@ impl Outlook {
     }
 
     fn batch(&self) -> usize {
-        if self.is_over_http() { BATCH_OVER_HTTP } else { BATCH }
+        if self.is_over_http() { SMALL_BATCH } else { BATCH }
     }
 
     /// Doubts all results if the rules, their table, our keys or our role have changed.
@@ -262,10 +277,8 @@ impl Outlook {
         }
 
         let mut done = 0;
-        for batch in hosts.chunks(self.batch()) {
-            let outlook = Arc::clone(self);
-            let owned = batch.to_vec();
-            let running = tokio::spawn(async move { outlook.rehearse(&owned).await });
+        for batch in hosts.chunks(self.batch() * self.threads()) {
+            let running = tokio::spawn(Arc::clone(self).rehearse_on_threads(batch.to_vec()));
             if !matches!(timeout_at(end, running).await, Ok(Ok(()))) {
                 break;
             }
@@ -276,6 +289,32 @@ impl Outlook {
             }
         }
         done
+    }
+
+    fn threads(&self) -> usize {
+        if self.is_over_http() {
+            return 1;
+        }
+        std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_THREADS)
+    }
+
+    /// Rehearses the first batch on this thread, and each further one on another.
+    async fn rehearse_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
+        let mut batches = hosts.chunks(self.batch());
+        let first = batches.next().unwrap_or_default();
+        let others: Vec<_> = batches.map(|batch| self.start_thread(batch.to_vec())).collect();
+
+        self.rehearse(first).await;
+        join_all(others).await;
+    }
+
+    /// Dropping the handle ends the work, so the thread doesn't outlive this runtime.
+    fn start_thread(self: &Arc<Self>, hosts: Vec<Identity>) -> RemoteHandle<()> {
+        let outlook = Arc::clone(self);
+        let (work, handle) = async move { outlook.rehearse(&hosts).await }.remote_handle();
+
+        tokio::task::spawn_blocking(|| tokio::runtime::Handle::current().block_on(work));
+        handle
     }
 
     /// Like [`Self::refresh`], beginning with those that have not been rehearsed since the last change. Returns how
