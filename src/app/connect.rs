@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
-use quartermaster_actors::vault::{VaultEnvironment, VaultKeeper};
+use quartermaster_actors::vault::{VaultEnvironment, VaultError, VaultHandle, VaultKeeper};
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::supervise::{
     Overseer, OverseerHandle, OverseerSettings, RestartPolicy, Slot, SupervisedChild,
@@ -71,13 +71,32 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
 
         overseer.stop(STOP_WITHIN).await;
         let report = report?;
-        vault.probe_certificates().await.map_err(|error| ConnectError {
-            key: "certificates.vault",
-            what: quartermaster_runtime::text::chain(&error),
-            help: "see docs/certificates.md#vault".to_owned(),
-        })?;
+        try_signing(config, &vault).await?;
         Ok((report, findings))
     })
+}
+
+async fn try_signing(config: &Config, vault: &VaultHandle) -> Result<(), ConnectError> {
+    let failed = |key, page: &str, error: VaultError| ConnectError {
+        key,
+        what: quartermaster_runtime::text::chain(&error),
+        help: format!("see docs/{page}"),
+    };
+
+    vault
+        .probe_certificates()
+        .await
+        .map_err(|error| failed("certificates.vault", "certificates.md#vault", error))?;
+    if settings::vault(config).certificates.is_some_and(|certificates| certificates.ca.is_some()) {
+        vault
+            .check_certificate_signer()
+            .await
+            .map_err(|error| failed("certificates.ca", "certificates.md", error))?;
+    }
+    if config.cycle.features.ed25519 {
+        vault.check_token_signer().await.map_err(|error| failed("jwt_signing_token", "renewal.md", error))?;
+    }
+    Ok(())
 }
 
 async fn log_in(

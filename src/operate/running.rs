@@ -12,7 +12,7 @@ use super::change::{ChangeEffect, Reason};
 use super::diff::{REHEARSE_FOR, Selection, outdated};
 use super::verb::bad;
 use super::verbs::{HostName, expiring, identity};
-use super::{OperateError, Operator};
+use super::{OperateError, Operator, servers};
 
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
@@ -23,7 +23,7 @@ const MAX_NAMED: usize = 5;
 pub(super) struct ReprovisionRequest {
     /// Names of the servers. `*` stands for any text.
     names: Vec<String>,
-    /// All servers that would get something else now, as `diff` shows, and those for which the rules fail.
+    /// All servers that would get something else now, as `diff` shows, and those for which the rules give no configuration.
     outdated: bool,
     /// All servers, including those that are switched off.
     all: bool,
@@ -72,6 +72,8 @@ pub(super) async fn reprovision(
     let Selection { hosts, missing } = select(&operator, request).await?;
     let unrehearsed = if outdated { 0 } else { rollout.outlook.catch_up(&hosts, REHEARSE_FOR).await };
 
+    let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
+
     let mut options = CallOptions::default();
     options.dry_run = dry_run;
     options.is_forced = force;
@@ -81,6 +83,9 @@ pub(super) async fn reprovision(
     let warnings = [
         (!calls.missing.is_empty()).then(|| not_known(&calls.missing)),
         calls.unshared.as_deref().map(may_be_lost),
+        (unknown > 0).then(|| {
+            format!("left out {} for which the result is unknown; see `quartermaster diff`", servers(unknown))
+        }),
         (unrehearsed > 0).then(|| {
             format!("{unrehearsed} of the servers are only rehearsed before their call; `quartermaster diff` does it now")
         }),
@@ -88,6 +93,17 @@ pub(super) async fn reprovision(
     let warning = warnings.into_iter().flatten().reduce(|all, next| format!("{all}; {next}"));
     let changed = calls.plan.hosts + calls.held > 0 && !dry_run;
     Ok(ChangeEffect { warning, reprovision: Some(calls), ..changed.into() })
+}
+
+/// The servers that `outdated` can't judge. It is an error if that leaves none, since nobody would be called.
+fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateError> {
+    let summary = operator.rollout.outlook.summary();
+    if summary.unknown > 0 && summary.same + selected == 0 {
+        let state = "unable to tell who is out of date, because no server could be compared: see \
+                     `quartermaster diff`, or use --all";
+        return Err(OperateError::NotNow { state: state.to_owned() });
+    }
+    Ok(summary.unknown)
 }
 
 fn may_be_lost(why: &str) -> String {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use actix::{ActorFutureExt as _, AsyncContext as _, Context, WrapFuture as _};
 use quartermaster_proto::choria::Identity;
 
-use super::{FleetKeeper, Roster, RosterEntry, ServerState};
-use crate::journal::Clocks;
+use super::{Departure, FleetKeeper, Roster, RosterEntry, ServerState};
+use crate::journal::{Clocks, LastCommand};
 use crate::model::{Counts, HostState};
 
 const RECOUNT_EVERY: Duration = Duration::from_millis(100);
@@ -30,7 +30,9 @@ impl Recount {
     pub fn with(&self, own: Counts) -> Counts {
         let Counts { restarting, serving, unconfirmed, absent, .. } = self.all;
         let restarting = restarting + own.restarting.saturating_sub(self.own.restarting);
-        Counts { restarting, serving, unconfirmed, absent, ..own }
+        let retired = self.own.deferred.saturating_sub(self.all.deferred);
+        let deferred = own.deferred.saturating_sub(retired);
+        Counts { restarting, serving, unconfirmed, absent, deferred, ..own }
     }
 }
 
@@ -41,6 +43,10 @@ pub(super) fn shown_state(entry: &RosterEntry, record: impl FnOnce() -> Option<H
         // The cycle only waits for a reply that was lost.
         ServerState::Provisioning { serves: true, .. } => {
             record().filter(|state| *state == HostState::Serving).unwrap_or(HostState::Provisioning)
+        }
+        // A server that was shut down after its call is retired, and waits for nothing.
+        ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
+            record().filter(|state| *state == HostState::Absent).unwrap_or(HostState::Deferred)
         }
         state => state.name().or_else(record).unwrap_or(HostState::Unconfirmed),
     }

@@ -363,6 +363,11 @@ impl Cycle {
         }
         let token = token.map(SecretString::expose_secret);
         let credential = ServerCredential::new(decision, token, self.server.claims.as_deref());
+        if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
+            let message = "its new certificate would expire as soon as the old one: renew the CA".to_owned();
+            return Err(CycleOutcome::Deferred { message }.into());
+        }
+
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| decision.signs_replies()));
         change.serves_as = decision.serves_as();
         change.snapshot = self.snapshot(decision, token).await;

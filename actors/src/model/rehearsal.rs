@@ -258,6 +258,10 @@ pub struct FleetOutlook {
     pub unrehearsed: usize,
     /// One group for each reason why a call would fail or its result is unknown, with the details of its first host.
     pub reasons: Vec<RehearsalGroup>,
+    /// Number of serving hosts whose renewal is due within 30 days, and would not extend their credentials.
+    pub blocked: usize,
+    /// The cause for the first of them, and what to do. Null if there is none.
+    pub blocked_by: Option<String>,
     /// Number of absent hosts whose certificate has expired. They cannot connect when they are switched on.
     pub locked_out: usize,
     /// Number of hosts that were called back and shut down by the rules or the helper.

@@ -107,7 +107,7 @@ pub struct Rollout {
     pub(crate) staging: Arc<Staging>,
     pub(crate) census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
-    renewal: Arc<Renewal>,
+    pub(crate) renewal: Arc<Renewal>,
 }
 
 impl Rollout {

@@ -236,6 +236,16 @@ impl VaultHandle {
         self.ask(|store| store.certifier()?.try_signing()).await
     }
 
+    /// Signs a token and drops it.
+    pub async fn check_token_signer(&self) -> Result<(), VaultError> {
+        self.trial_token().await.map(drop)
+    }
+
+    /// The same for a certificate.
+    pub async fn check_certificate_signer(&self) -> Result<(), VaultError> {
+        self.trial_certificate().await.map(drop)
+    }
+
     /// Encrypts a private key (PEM) for the host with this public key (64 hexadecimal digits).
     pub async fn seal_private_key(
         &self,

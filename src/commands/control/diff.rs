@@ -38,7 +38,7 @@ pub struct DiffArgs {
     /// Try this table instead of the one in `lookup.file`
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     table: Option<PathBuf>,
-    /// Exit with 1 if a server differs or would fail
+    /// Exit with 1 if a server differs or would fail, or if none can be compared
     #[arg(long)]
     exit_code: bool,
 }
@@ -70,6 +70,12 @@ pub(super) async fn run(
 
     let groups = RehearsalGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
     let has_findings = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
+    let is_all_unknown =
+        !diff.found.is_empty() && diff.found.values().all(|found| found.result == RehearsalResult::Unknown);
+    if is_all_unknown {
+        diff.warnings.push("no server could be compared".to_owned());
+    }
+    let fails_check = has_findings || is_all_unknown;
     let is_ok = diff.missing.is_empty();
 
     if instances.access.json {
@@ -80,7 +86,7 @@ pub(super) async fn run(
         out.text(&text(&groups));
         diff.print_remarks();
     }
-    Ok(if is_ok && !(args.exit_code && has_findings) { Exit::Success } else { Exit::Failure })
+    Ok(if is_ok && !(args.exit_code && fails_check) { Exit::Success } else { Exit::Failure })
 }
 
 type CandidateRules = (Arc<Config>, Arc<Rules>);

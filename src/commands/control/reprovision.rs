@@ -53,10 +53,12 @@ pub(super) async fn follow(
     let is_good = replies.is_success() && calls.missing.is_empty() && is_complete;
     let exit = if is_good { Exit::Success } else { Exit::Failure };
     if access.json {
-        let mut output: RequestFields = serde_json::from_str(&show::json(replies)).unwrap_or_default();
-        output.insert("ok".to_owned(), is_good.into());
-        output.insert("progress".to_owned(), json!(progress));
-        out.escaped(&format!("{}\n", with_exit(Value::Object(output), exit)));
+        let mut output = show::json_members(replies);
+        if let Value::Object(members) = &mut output {
+            members.insert("ok".to_owned(), is_good.into());
+            members.insert("progress".to_owned(), json!(progress));
+        }
+        out.escaped(&format!("{}\n", with_exit(output, exit)));
     } else if let Some(end) = progress.filter(|end| total > 0 || end.is_stopped) {
         out.text(&ending(&end, total));
     }

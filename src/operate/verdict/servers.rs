@@ -90,6 +90,8 @@ impl<'a> ServerFigures<'a> {
         findings.extend(failures.map(|group| self.would_fail(group)));
 
         let others = [
+            self.blocked(),
+            self.not_adopted(),
             self.failing(),
             self.deferred(),
             self.absent(),
@@ -142,6 +144,34 @@ impl<'a> ServerFigures<'a> {
             Finding::note(FindingKind::WouldFail, summary)
         };
         finding.text(text).remedy(&group.remedy)
+    }
+
+    fn blocked(&self) -> Option<Finding> {
+        let cause = self.outlooks().find_map(|outlook| outlook.blocked_by.as_ref())?;
+        let summary = format!("{} cannot be renewed", servers(self.count(|outlook| outlook.blocked)));
+        let text = format!("{summary}: {cause}");
+
+        let finding = if self.total(|status| status.rollout.credentials.overdue) > 0 {
+            Finding::bad(FindingKind::WouldFail, summary).because(cause)
+        } else {
+            Finding::note(FindingKind::WouldFail, summary).text(text)
+        };
+        Some(finding.remedy("quartermaster hosts --expires-within 90d"))
+    }
+
+    /// The servers of another provisioner, or from before a lost disk.
+    fn not_adopted(&self) -> Option<Finding> {
+        let count = self.total(|status| {
+            let credentials = &status.rollout.credentials;
+            credentials.expiry_unknown + credentials.token_unknown
+        });
+        (count > 0 && self.any(|outlook| outlook.renews)).then(|| {
+            Finding::note(
+                FindingKind::Renewal,
+                format!("{} must be provisioned once to be renewed", servers(count)),
+            )
+            .remedy("quartermaster reprovision --expiry-unknown --why REASON")
+        })
     }
 
     fn deferred(&self) -> Option<Finding> {

@@ -82,6 +82,16 @@ async fn unknown_is_named_and_not_bad() {
 }
 
 #[actix::test]
+async fn blocked_renewal_is_named_early() {
+    let outlook = json!({"blocked": 2, "blocked_by": "the CA expires"});
+    check(&json!({"outlook": outlook}), "✓ 9 servers serve; 2 servers cannot be renewed");
+    check(
+        &json!({"outlook": outlook, "rollout": {"credentials": {"overdue": 1}}}),
+        "✗ 2 servers cannot be renewed: the CA expires",
+    );
+}
+
+#[actix::test]
 async fn good_names_its_limits() {
     check(
         &json!({"fleet": {"deferred": 2}, "outlook": {"same": 6, "outdated": 3, "unbound": 4}, "missing": ["p2"]}),

@@ -30,6 +30,10 @@ pub async fn would_defer(scene: &mut Scene) {
 
     scene.write("hosts.csv", "identity,site\n");
     let remedy = is_spared(scene, &machine, "would_defer").await;
+    scene
+        .exits_with(1, "quartermaster reprovision --outdated --wait --why drill")
+        .await
+        .says("not in the inventory");
     let runbook = scene.alerts("RenewalWouldFail").await;
     let listed = scene.run(&runbook.command("diff")).await;
     scene.run(&listed.command("helper test")).await.says("not in the inventory");
@@ -125,7 +129,7 @@ pub async fn cannot_sign(scene: &mut Scene) {
     let runbook = scene.alerts("Blocked").await;
     scene.run(&runbook.command("status")).await.says("jwt_signing_token");
     let finding = "signing.jwt`: the token expired";
-    scene.run(&remedy.command("check")).await.says(finding);
+    scene.exits_with(1, &remedy.command("check")).await.says(finding);
 
     scene.replace_signer(700 * DAY);
     assert!(!scene.run(&runbook.command("check")).await.has(finding));
@@ -154,4 +158,19 @@ pub async fn facts_unknown(scene: &mut Scene) {
     let remedy = scene.reports("facts_unknown").await;
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn retired_server_is_absent() {
+    let mut scene = Scene::tokens();
+    scene.set("staging: {confirm_within: 10m}");
+    let machine = scene.serving().await;
+
+    scene.write("rules.yaml", "rules: [{shutdown: true}]");
+    scene.until("the rules are read", || scene.process().status()["outlook"]["outdated"] == 1).await;
+    scene.run("quartermaster reprovision --outdated --wait --why drill").await.says("1 server shut down");
+
+    scene.until("it is absent", || scene.process().status()["fleet"]["absent"] == 1).await;
+    assert_eq!(scene.host(&machine)["state"], "absent");
+    assert_eq!(scene.process().status()["fleet"]["deferred"], 0);
 }

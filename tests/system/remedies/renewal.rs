@@ -7,6 +7,7 @@ pub async fn signer_expires(scene: &mut Scene) {
     let machine = scene.serving().await;
     let runbook = scene.alerts("IssuerExpires").await;
     assert!(machine.expires() <= after(10 * DAY));
+    scene.exits_with(1, "quartermaster status --fail-on renewal").await.says("1 server cannot be renewed");
 
     runbook.says("replace the file in `jwt_signing_token`; no restart is needed");
     scene.replace_signer(700 * DAY);
@@ -24,6 +25,9 @@ pub async fn expiry_unknown(scene: &mut Scene) {
     scene.lose_state().await;
 
     let runbook = scene.alerts("ExpiryUnknown").await;
+    scene.exits_with(1, "quartermaster status --fail-on renewal").await;
+    scene.exits_with(1, "quartermaster diff --exit-code").await.says("no server could be compared");
+    scene.exits_with(1, "quartermaster reprovision --outdated --why drill").await.says("could be compared");
     scene.run(&runbook.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 }

@@ -44,6 +44,17 @@ impl RolloutState {
         };
         Some(Cow::Owned(Rehearsal::new(Some(finding), found.changes.clone())))
     }
+
+    /// Why a renewal that is due soon would give the server no more time.
+    fn blocks_renewal(&self, host: &Identity, record: &ServerRecord, now: i64) -> Option<RenewalObstacle> {
+        use RenewalObstacle::{CaEndsFirst, NotExtended, SignerEndsFirst};
+        let schedule = &self.records.schedule;
+
+        // An obstacle that is gone by the server's last moment only delays its renewal.
+        let obstacle = schedule.obstacle(&record.credential, false, record.credential.expires?.max(now))?;
+        let is_due_soon = schedule.renews(host, &record.credential)? <= now + FORESIGHT;
+        (is_due_soon && matches!(obstacle, SignerEndsFirst | CaEndsFirst | NotExtended)).then_some(obstacle)
+    }
 }
 
 impl Outlook {
@@ -62,14 +73,14 @@ impl Outlook {
         hosts
     }
 
-    /// Those that are not absent and may be out of date, because the rules fail for them.
+    /// Those that are not absent and may be out of date, because their rehearsal fails before it has a reply.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
+        use RehearsalReason::{NotAdmitted, RulesFail, WouldDefer};
+        let has_no_reply =
+            |found: &Rehearsal| matches!(found.reason, Some(NotAdmitted | RulesFail | WouldDefer));
+
         let records = &self.records.lock().records;
-        let failing = records
-            .rehearsals
-            .found
-            .iter()
-            .filter(|(_, found)| found.reason == Some(RehearsalReason::RulesFail));
+        let failing = records.rehearsals.found.iter().filter(|(_, found)| has_no_reply(found));
         let hosts = failing.map(|(host, _)| host);
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
@@ -124,6 +135,10 @@ impl Outlook {
                 summary.silent += usize::from(state.census.silent.contains_key(host));
                 summary.unbound +=
                     usize::from(self.records.admissions().is_some() && !self.records.is_bound(host));
+                if let Some(obstacle) = state.blocks_renewal(host, record, now) {
+                    summary.blocked += 1;
+                    summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
+                }
             }
             if !record.is_configured() {
                 continue;

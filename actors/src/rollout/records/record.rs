@@ -358,9 +358,12 @@ impl ServerRecord {
         let before = self.fallback();
 
         let old = before.credential.expires;
-        let ends_no_later = before.called_back && old.is_some() && credential.expires <= old;
+        // An earlier end only means a shorter validity, and an operator may call a server for other reasons.
+        let has_same_end = before.called_back && old.is_some() && credential.expires == old;
+        let was_to_extend = before.request.is_none() || before.credential.not_extended;
         credential.issued = now / 1000;
-        credential.not_extended = ends_no_later && credential.expires != credential.ca_expires;
+        credential.not_extended =
+            has_same_end && was_to_extend && credential.expires != credential.ca_expires;
 
         Self {
             version: next.version.max(now),

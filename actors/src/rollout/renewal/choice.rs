@@ -10,7 +10,7 @@ use super::pace::Urgency;
 use super::schedule::RenewalObstacle;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::records::RolloutState;
-use crate::rollout::records::record::RecordPhase;
+use crate::rollout::records::record::{RecordPhase, ServerCredential};
 
 /// So many servers are checked together at least.
 const MIN_CANDIDATES: usize = 64;
@@ -35,6 +35,7 @@ impl RolloutState {
                 let is_last_chance = is_due && schedule.is_about_to_expire(&record.credential, now);
                 (is_last_chance && !reason.loses_server()).then_some(Urgency::LastCall)
             }
+            _ if schedule.is_called_to_wait(&record.credential, now) => Some(Urgency::LastCall),
             _ => Some(schedule.urgency(&record.credential, is_requested, now)),
         }
     }
@@ -128,6 +129,19 @@ impl RolloutState {
 }
 
 impl Renewal {
+    /// Whether a server that has had its last call would be locked out just as soon with this certificate.
+    pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
+        let now = self.records.now();
+        let records = &self.records.lock().records;
+        let Some(record) = records.get(host) else { return false };
+
+        let had_last_call =
+            record.called_back && records.schedule.has_ending_certificate(&record.credential, now);
+        let is_forced = record.request.is_some_and(|request| request.forces(now));
+        let ends_no_later = new.expires.is_some() && new.expires <= record.credential.expires;
+        had_last_call && ends_no_later && !is_forced
+    }
+
     /// Adds servers that are due or requested, and sorts them by expiry.
     pub(super) fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
         let size = (self.settings.renewal.rate.div_ceil(6) as usize).max(MIN_CANDIDATES);

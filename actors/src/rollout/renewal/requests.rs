@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 use super::Renewal;
 use super::pace::RenewalHold;
 use super::schedule::RenewalObstacle;
-use crate::model::{Rehearsal, RehearsalGroup};
+use crate::model::{Rehearsal, RehearsalGroup, RehearsalResult};
 use crate::rollout::records::record::{CallRequest, RecordPhase};
 use crate::rollout::servers::PingResult;
 
@@ -72,7 +72,7 @@ pub struct CallPlan {
     /// Number of hosts in `left_out` whose call would fail. The request holds for them too.
     #[serde(default)]
     pub held: usize,
-    /// Number of hosts in `left_out` that are neither being provisioned nor called later.
+    /// Number of hosts in `left_out` that get no new decision, now or later.
     #[serde(default)]
     pub refused: usize,
     /// The latest rehearsals of the hosts, in at most 50 groups.
@@ -177,14 +177,18 @@ impl Renewal {
             let found = state.records.rehearsals.get(host);
             let would_fail = found.is_some_and(Rehearsal::would_fail);
             let expects_shutdown = found.is_some_and(Rehearsal::shuts_down);
-            let restarts_outdated = found.is_some_and(Rehearsal::is_outdated)
-                && state.records.phase(host) == Some(RecordPhase::Restarting);
+            // What it is getting was decided before this request.
+            let phase = state.records.phase(host);
+            let is_up_to_date = found.is_some_and(|found| found.result == RehearsalResult::Same);
+            let needs_another_call = phase == Some(RecordPhase::Restarting) && !is_up_to_date;
 
             // What a rehearsal has found may pass, so it comes before the obstacles that drop the request.
-            if !restarts_outdated
+            if !needs_another_call
                 && let Some(obstacle) = state.obstacle(host, true, is_forced || would_fail, now)
             {
-                calls.refused += usize::from(obstacle != RenewalObstacle::InProgress);
+                let is_met =
+                    obstacle == RenewalObstacle::InProgress && phase != Some(RecordPhase::Configuring);
+                calls.refused += usize::from(!is_met);
                 left_out.add(host, &obstacle.to_string());
                 continue;
             }

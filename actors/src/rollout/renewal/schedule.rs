@@ -105,6 +105,18 @@ impl RenewalSchedule {
         expires.saturating_sub(now) <= last_stretch
     }
 
+    /// Whether it is about to be locked out. A server whose token has expired only needs a restart.
+    pub fn has_ending_certificate(&self, credential: &ServerCredential, now: i64) -> bool {
+        self.settings.enabled && self.token_validity.is_none() && self.is_about_to_expire(credential, now)
+    }
+
+    /// Whether it gets its last call although no longer certificate is expected.
+    pub fn is_called_to_wait(&self, credential: &ServerCredential, now: i64) -> bool {
+        let obstacle = self.obstacle(credential, false, now);
+        matches!(obstacle, Some(RenewalObstacle::CaEndsFirst | RenewalObstacle::NotExtended))
+            && self.has_ending_certificate(credential, now)
+    }
+
     /// `requested`: an operator has asked for this server.
     pub fn obstacle(
         &self,
@@ -119,11 +131,13 @@ impl RenewalSchedule {
         let new_token = self.token_validity.map(|validity| {
             if requested { signer_ends } else { now.saturating_add(validity).min(signer_ends) }
         });
+        let is_too_short = |new: i64| if requested && new > soon { new < old } else { new <= old };
+
         if credential.provisioning_expires.is_some_and(|expires| expires <= soon) {
             Some(RenewalObstacle::ProvisioningExpired)
-        } else if new_token.is_some_and(|new| new <= old) {
+        } else if new_token.is_some_and(is_too_short) {
             Some(RenewalObstacle::SignerEndsFirst)
-        } else if credential.ca_expires.and(self.ca).is_some_and(|(_, ca)| ca <= old) {
+        } else if credential.ca_expires.and(self.ca).is_some_and(|(_, ca)| is_too_short(ca)) {
             Some(RenewalObstacle::CaEndsFirst)
         } else if credential.provisioning_expires.is_none() && !requested {
             Some(RenewalObstacle::ProvisioningUnknown)
@@ -133,13 +147,17 @@ impl RenewalSchedule {
     }
 
     /// Like [`Self::obstacle`], but lets one server through now and then to see whether the helper has a new CA: whenever a
-    /// quarter of the time is over that the old one had left.
+    /// quarter of the time is over that the old one had left. It also lets last calls through.
     pub fn blocks(
         &self,
         credential: &ServerCredential,
         requested: bool,
         now: i64,
     ) -> Option<RenewalObstacle> {
+        if self.is_called_to_wait(credential, now) {
+            return None;
+        }
+
         let is_worth_a_try = self.ca.is_some_and(|(seen, expires)| {
             let wait = (expires.saturating_sub(seen) / 4).max(self.margin);
             (seen.saturating_add(wait)..expires.saturating_sub(self.margin)).contains(&now)

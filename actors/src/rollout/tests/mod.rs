@@ -56,6 +56,8 @@ struct World {
     broken: Option<&'static str>,
     /// The expiry of the helper's CA.
     ca_expires: Option<i64>,
+    /// The latest end that the helper gives to a certificate.
+    latest_end: Option<i64>,
     /// Machines in a cycle.
     waiting: BTreeSet<Identity>,
     never_return: bool,
@@ -178,13 +180,20 @@ impl Site {
         }
         let token = format!("{host} {}", rollout.records.now());
         let (credential, ca_expires) = (credential(rollout.records.now()), self.world().ca_expires);
-        let expires = credential.expires.into_iter().chain(ca_expires).min();
+        let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
         let change = PlannedChange::new(
             revision,
             ServerCredential { expires, ca_expires, ..credential },
             Some(&token),
         );
         self.world().waiting.insert(host.clone());
+        if rollout.renewal.should_keep_waiting(&host, &change.credential) {
+            return rollout.census.cycle_ended(
+                &host,
+                &CycleOutcome::Deferred { message: String::new() },
+                false,
+            );
+        }
         let is_granted = rollout.staging.take_slot(&host, change).await;
         self.world().waiting.remove(&host);
         if !is_granted {

@@ -230,3 +230,55 @@ fn request_of_an_earlier_release_is_met() {
         assert_eq!(site.rollout().settings.journal.texts(key), []);
     });
 }
+
+#[test]
+fn ending_ca_gets_one_last_call() {
+    simulate(async {
+        let site = Site::rehearsing(20);
+        let ca_expires = Some(START + YEAR);
+        site.world().ca_expires = ca_expires;
+        for number in 0..20 {
+            site.knows(&host(number), ServerCredential { ca_expires, ..credential(START) });
+        }
+
+        site.world().clock_jump = 359 * DAY;
+        sleep(60 * MINUTE).await;
+        assert_eq!(site.world().calls.len(), 20);
+        assert_eq!(site.world().waiting.len(), 20);
+
+        site.world().ca_expires = Some(START + 10 * YEAR);
+        assert_eq!(site.provision(0..20, 10 * MINUTE).await, 20);
+    });
+}
+
+#[test]
+fn only_a_fixed_end_blocks_renewal() {
+    simulate(async {
+        let site = Site::rehearsing(1);
+
+        for (day, end, calls, blocked) in
+            [(290, 320, 1, 0), (315, 345, 2, 0), (340, 345, 3, 1), (344, 374, 3, 1)]
+        {
+            site.world().latest_end = Some(START + end * DAY);
+            site.world().clock_jump = day * DAY;
+            sleep(10 * MINUTE).await;
+
+            assert_eq!(site.world().calls.len(), calls, "day {day}");
+            assert_eq!(site.rollout().outlook.summary().blocked, blocked, "day {day}");
+        }
+    });
+}
+
+#[test]
+fn request_outlasts_a_restart() {
+    simulate(async {
+        let site = Site::rehearsing(0);
+        site.finds(RehearsalReason::HelperDecides, 0..1);
+        site.provision(0..1, Duration::from_millis(1500)).await;
+        assert_eq!(site.rollout().state(&host(0)), Some(HostState::Restarting));
+
+        site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+        sleep(10 * MINUTE).await;
+        assert_eq!(site.world().calls.len(), 1);
+    });
+}
