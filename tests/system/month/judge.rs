@@ -17,6 +17,9 @@ use super::world::World;
 /// How long a cycle may wait for its slot after it has looked for the original of a clone.
 const SLOT_WAIT: Duration = Duration::from_mins(1);
 
+/// The name under which brokers list the clone: the wildcard of its subscription.
+const CLONE: &str = ">";
+
 /// How many statements were judged. Each instance that answers makes one about each machine.
 #[derive(Default, Clone, Copy)]
 pub struct Share {
@@ -153,15 +156,16 @@ fn judge_clone(world: &mut World, last_cut_off: &mut BTreeMap<String, Instant>, 
         return;
     }
 
-    let parties = world.instances().into_iter().chain([name.clone()]);
+    let parties = world.instances().into_iter().chain([name.clone(), CLONE.to_owned()]);
     last_cut_off.extend(parties.filter(|party| world.is_cut_off(party)).map(|party| (party, Instant::now())));
     let was_cut_off = |party: &str| last_cut_off.get(party).is_some_and(|at| at.elapsed() < SLOT_WAIT);
 
     match clone.configured.first() {
         None if clone.phase == ServerPhase::Provisioning => tally.judge(Check::Clone, name, None),
         None => {}
-        // An original that can't be heard can't be told from one that is gone.
-        Some(first) if was_cut_off(name) || was_cut_off(&first.by) => {
+        // An original that can't be heard can't be told from one that is gone. A clone that can't be heard gets
+        // the messages for its original later.
+        Some(first) if was_cut_off(name) || was_cut_off(CLONE) || was_cut_off(&first.by) => {
             world.tell(&format!("the clone of {name} was provisioned, and both are switched off"));
             world.machines.give_up_cloned_name();
         }
