@@ -1,5 +1,6 @@
 //! Drills for an instance that doesn't start, reaches a limit, or loses its broker.
 
+use quartermaster_runtime::supervise::{Ending, ExitCause, Force};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use super::machine::fault;
@@ -16,6 +17,21 @@ pub async fn down(scene: &mut Scene) {
     scene.exits_with(1, &runbook.command("check")).await.says("workers");
 
     scene.restart("workers: 2").await;
+    let machine = scene.boot(|_| ()).await;
+    scene.recovers(&machine, 1).await;
+}
+
+/// Only an instance inside the test can be made to panic.
+pub async fn part_ended(scene: &mut Scene) {
+    let faulty = scene.site.inside(|config| config.state_dir = None).await;
+    scene.until("the part runs", || faulty.positions.helper.addr().is_some()).await;
+    faulty.positions.helper.addr().unwrap().do_send(Force(Ending::Panic));
+
+    let panics = || faulty.overseer.snapshot().child("helper").unwrap().endings[ExitCause::Panicked.index()];
+    scene.until("the ending is counted", || panics() > 0).await;
+
+    scene.consult("PartEnded").says("restart the instance");
+    drop(faulty);
     let machine = scene.boot(|_| ()).await;
     scene.recovers(&machine, 1).await;
 }

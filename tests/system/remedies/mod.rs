@@ -125,6 +125,9 @@ drills! {
         instance::too_few_workers => ["Stalled", "QueueIsOld", "SightingsDropped"],
         instance::full_disk => ["NotDurable"],
     }
+    bugs in plain {
+        instance::part_ended => ["PartEnded"],
+    }
     lost_broker in plain {
         instance::connection => ["connection", "NotConnected", "DiscoveryFails"],
     }
@@ -137,13 +140,8 @@ drills! {
     }
 }
 
-const WITHOUT_DRILL: [&str; 3] = [
-    // Only a bug causes it, and the remedy is to report that. `daemon::supervision` tests the recovery.
-    "PartEnded",
-    // These are no faults.
-    "helper_decides",
-    "not_rehearsed",
-];
+/// These are no faults.
+const WITHOUT_DRILL: [&str; 2] = ["helper_decides", "not_rehearsed"];
 
 #[test]
 fn every_topic_has_a_runbook_and_a_drill() {
