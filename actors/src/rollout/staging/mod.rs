@@ -48,6 +48,8 @@ pub struct SlotRequest {
     planned: PlannedChange,
     /// It has waited during a pause, so the helper's decision may be the cause of that pause. It is never granted.
     is_outdated: bool,
+    /// When the server had last got credentials at the time of the request.
+    issued: Option<i64>,
     /// Dropping it makes the cycle start over.
     granted: oneshot::Sender<()>,
 }
@@ -80,8 +82,9 @@ impl Staging {
             }
             state.records.pace.cycle_succeeded(host);
             state.records.brakes.using(&planned.revision);
-            let request = SlotRequest { host: host.clone(), planned, is_outdated: false, granted };
             let record = state.records.get(host);
+            let issued = record.map(|record| record.credential.issued);
+            let request = SlotRequest { host: host.clone(), planned, is_outdated: false, issued, granted };
             let slot = record.and_then(|record| record.slot);
             if !self.settings.staging.has_brake()
                 || slot.is_some()
@@ -129,9 +132,12 @@ impl Staging {
         slot: Option<StagingSlot>,
         is_probe: bool,
     ) {
-        let SlotRequest { host, mut planned, granted, .. } = request;
+        let SlotRequest { host, mut planned, issued, granted, .. } = request;
         let known = state.records.get(&host);
-        if granted.send(()).is_err() {
+
+        // Another instance has configured it meanwhile. If we ended now, our record would replace the true one.
+        let is_overtaken = known.is_some_and(|known| known.credential.issued > issued.unwrap_or(0));
+        if is_overtaken || granted.send(()).is_err() {
             return state
                 .bucket
                 .free_slots

@@ -271,3 +271,23 @@ fn silent_servers_are_not_serving() {
         assert!(site.rollout().warnings().iter().any(|warning| warning.contains("none of them answers")));
     });
 }
+
+#[test]
+fn overtaken_cycle_gets_no_slot() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        site.provision(0..5, Duration::from_secs(1)).await;
+
+        let name = host(9);
+        let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
+        let elsewhere = async { site.knows(&name, credential(START + 1)) };
+        let (is_granted, ()) =
+            tokio::join!(biased; site.rollout().staging.take_slot(&name, change), elsewhere);
+
+        assert!(!is_granted);
+        assert_eq!(
+            site.rollout().records.lock().records.get(&name).unwrap().credential,
+            credential(START + 1)
+        );
+    });
+}
