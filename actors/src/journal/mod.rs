@@ -255,7 +255,8 @@ impl JournalHandle {
     /// Saves a value for the next start of the process. It is written soon.
     pub fn put(&self, key: String, value: &impl serde::Serialize) {
         if self.folder.is_some() {
-            self.change(|journal| journal.set_value(key, serde_json::to_string(value).ok()));
+            let text = serde_json::to_string(value).ok();
+            self.change(|journal| journal.set_value(key, text));
         }
     }
 

@@ -229,6 +229,7 @@ impl LinkInstance {
         let hop = [connected.server.as_str(), identity, &connected.server];
         let bytes = envelope::seal_request(*generation, &body, &proof, &reply_to, identity, Some(hop))
             .map_err(|error| failed(&error))?;
+        envelope::wipe(body);
         check_size(&bytes, connected.session.as_ref())?;
         Ok((request.id, bytes))
     }

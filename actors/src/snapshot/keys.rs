@@ -12,6 +12,7 @@ use flate2::Compression;
 use flate2::bufread::{DeflateDecoder, DeflateEncoder};
 use quartermaster_kit::json;
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::envelope::wipe;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -159,6 +160,7 @@ fn compress(snapshot: &ServerSnapshot) -> Option<Zeroizing<Vec<u8>>> {
 
     let mut compressed = Zeroizing::new(Vec::with_capacity(text.len()));
     DeflateEncoder::new(text.as_slice(), Compression::fast()).read_to_end(&mut compressed).ok()?;
+    wipe(text);
     Some(compressed)
 }
 

@@ -175,7 +175,17 @@ pub fn seal_request(
         Generation::V1 => v1::secure_request(body, proof)?,
         Generation::V2 => v2::secure_request(body, proof)?,
     };
-    Ok(transport::seal(generation, &secure, reply_to, sender, hop))
+    let sealed = transport::seal(generation, &secure, reply_to, sender, hop);
+    wipe(secure);
+    Ok(sealed)
+}
+
+/// Drops a buffer faster than `Zeroizing` does, which overwrites it byte by byte.
+pub fn wipe(mut buffer: Zeroizing<Vec<u8>>) {
+    let mut bytes = std::mem::take(&mut *buffer);
+    bytes.clear();
+    bytes.resize(bytes.capacity(), 0);
+    zeroize::optimization_barrier(bytes.as_slice());
 }
 
 /// Opens a request like a host does. Checks the schema of every layer, but doesn't verify the proof. Refuses protocol 1 filters
@@ -234,6 +244,7 @@ pub fn open_reply(bytes: &[u8]) -> Result<OpenReply, WireError> {
         Generation::V1 => (v1::open_reply(&transport.secure)?, None),
         Generation::V2 => v2::open_reply(&transport.secure)?,
     };
+    wipe(transport.secure);
     Ok(OpenReply { generation: transport.generation, reply, transport_sender: transport.sender, token })
 }
 

@@ -301,7 +301,7 @@ impl Records {
             state.records.unwritten.remove(host);
             state.bucket.removed.remove(host);
             // It may have come from the journal of a single instance.
-            self.settings.journal.delete(&key);
+            self.delete_from_journal(host);
         }
         if let Some(newer) = newer {
             self.changed_elsewhere(state, &key, sequence, &newer);

@@ -1,5 +1,6 @@
 //! Where the records and the operators' orders are kept: in the journal, or for several instances in the bucket (`bucket.rs`).
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -14,6 +15,8 @@ use crate::rollout::millis;
 
 /// Keys in the journal and in the bucket. A server's name follows those that end with a dot.
 pub const RECORD: &str = "credential.";
+/// Only in the journal. A snapshot is large, and changes less often than its record.
+const SNAPSHOT: &str = "snapshot.";
 pub const REQUESTED: &str = "requested.";
 pub const ORDERS: &str = "orders";
 /// The state of staging in earlier releases.
@@ -56,7 +59,10 @@ impl Records {
         state.orders = journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
         state.staging.inherited_pause =
             journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused);
-        for (host, record) in self.by_host::<ServerRecord>(RECORD) {
+
+        let mut snapshots: HashMap<_, _> = self.by_host(SNAPSHOT).collect();
+        for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
+            record.snapshot = snapshots.remove(&host).or(record.snapshot.take());
             let record = record.upgraded(i64::MAX, self.settled_phase());
             state.census.has_seen_restart |=
                 record.phase() == RecordPhase::Serving && record.change.is_some();
@@ -111,7 +117,6 @@ impl Records {
         if !is_kept && !old.is_some_and(is_useful) {
             return;
         }
-        let key = format!("{RECORD}{host}");
         match (&self.settings.shared, state.records.get(host).filter(|_| is_kept)) {
             (Some(_), record) => {
                 if let Some(old) = old.filter(|_| record.is_none()) {
@@ -120,8 +125,24 @@ impl Records {
                 state.records.unwritten.insert(host.clone());
                 self.unwritten_changed.notify_one();
             }
-            (None, Some(record)) => self.settings.journal.put(key, record),
-            (None, None) => self.settings.journal.delete(&key),
+            (None, Some(record)) => self.put_in_journal(host, record.clone()),
+            (None, None) => self.delete_from_journal(host),
+        }
+    }
+
+    fn put_in_journal(&self, host: &Identity, mut record: ServerRecord) {
+        let journal = &self.settings.journal;
+        let key = format!("{SNAPSHOT}{host}");
+        match record.snapshot.take() {
+            Some(snapshot) => journal.put(key, &snapshot),
+            None => journal.delete(&key),
+        }
+        journal.put(format!("{RECORD}{host}"), &record);
+    }
+
+    pub(super) fn delete_from_journal(&self, host: &Identity) {
+        for prefix in [SNAPSHOT, RECORD] {
+            self.settings.journal.delete(&format!("{prefix}{host}"));
         }
     }
 

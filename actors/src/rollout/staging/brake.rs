@@ -143,6 +143,8 @@ impl Brake {
 
     /// What is wrong; `None` if nothing is.
     pub fn finding(&self, now: i64, settings: &StagingSettings) -> Option<String> {
+        self.lost().next()?;
+
         let Tally { confirmed, lost, .. } = self.tally(now, settings);
         let (all, revision) = (confirmed + lost, &self.revision);
         let (_, why) = self.lost().next().filter(|_| settings.is_too_many(lost, all))?;

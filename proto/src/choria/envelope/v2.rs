@@ -105,7 +105,9 @@ pub(super) fn secure_request(body: &[u8], proof: &Proof) -> Result<Zeroizing<Vec
         signature: STANDARD.encode(signature).into(),
         caller: caller_jwt.into(),
     });
-    Ok(filled(&frame, body))
+    let secure = filled(&frame, body);
+    super::wipe(frame);
+    Ok(secure)
 }
 
 pub(super) fn open_secure_request(bytes: &[u8]) -> Result<(Zeroizing<Vec<u8>>, Proof), WireError> {
@@ -179,7 +181,9 @@ pub(super) fn open_reply(bytes: &[u8]) -> Result<(Reply, Option<String>), WireEr
         agent: message.agent.into_owned(),
         time: WallClock::from_nanos(message.time),
     };
-    Ok((reply, signing_token(secure, &body)))
+    let token = signing_token(secure, &body);
+    super::wipe(body);
+    Ok((reply, token))
 }
 
 fn signing_token(secure: SecureReply<'_>, body: &[u8]) -> Option<String> {
