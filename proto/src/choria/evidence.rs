@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use sha2::{Digest as _, Sha256};
 use ssh_key::public::KeyData;
-use ssh_key::{Algorithm, Fingerprint, HashAlg, PublicKey, SshSig};
+use ssh_key::{Algorithm, Fingerprint, HashAlg, LineEnding, PublicKey, SshSig};
 
 use super::Identity;
+use super::filter::FactFilter;
 
 /// The names of the two facts.
 pub const EVIDENCE_FACT: &str = "quartermaster_evidence";
@@ -66,6 +67,22 @@ impl MachineKey {
 impl fmt::Display for MachineKey {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str(&self.0)
+    }
+}
+
+/// The first line of all signatures of one host key. It contains a part of that key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MachineMark(String);
+
+impl MachineMark {
+    /// Makes the other machines with the same name ignore a request. It proves nothing: anybody can copy a mark.
+    pub fn filter(&self) -> FactFilter {
+        FactFilter {
+            fact: format!("{EVIDENCE_FACT}.signature"),
+            operator: "=~".to_owned(),
+            value: format!("/{}/", regex::escape(&self.0)),
+        }
     }
 }
 
@@ -156,6 +173,16 @@ impl AdmissionFacts {
         let Some((found, rest)) = text.and_then(split) else { return Self::default() };
         *inventory = rest;
         found
+    }
+
+    /// The host key that the evidence names, without verifying anything.
+    pub fn claim(&self) -> Option<(MachineKey, MachineMark)> {
+        let evidence: SshEvidence = serde_json::from_str(self.evidence.as_ref()?.get()).ok()?;
+        let signature = SshSig::from_pem(evidence.signature).ok()?;
+        let key = MachineKey(signature.public_key().fingerprint(HashAlg::Sha256).to_string());
+
+        let text = signature.to_pem(LineEnding::LF).ok()?;
+        Some((key, MachineMark(text.lines().nth(1)?.to_owned())))
     }
 
     /// The key of the machine that says: I have this name, and I have made this key.

@@ -27,6 +27,13 @@ pub struct FactFilter {
     pub value: String,
 }
 
+impl FactFilter {
+    /// Whether this is a search with `=~` that finds something in the text of this fact.
+    pub fn finds(&self, fact: &str, text: &str) -> bool {
+        self.fact == fact && self.operator == "=~" && fits(&self.value, text)
+    }
+}
+
 /// An expression over agents, classes and facts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompoundFilter {
