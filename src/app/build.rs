@@ -112,6 +112,7 @@ pub(super) fn build(config: &Config, options: &RunOptions) -> Result<AppParts, A
     let mut fleet_login = Vec::new();
     let links =
         rollout::fleet_links(config, subscriptions(server_events(), &discovery_slot), &mut fleet_login);
+    service.serve_operators(config, links.first());
     LinkHandle::leave_together(&links.iter().chain([&link]).collect::<Vec<_>>());
     let claims_link = &match config.cluster.connection {
         ClaimsConnection::Provisioning => &link,

@@ -3,6 +3,7 @@
 mod build;
 mod cluster;
 mod connect;
+pub(crate) mod operators;
 pub(crate) mod providers;
 pub(crate) mod rehearsal;
 pub(crate) mod responder;
@@ -193,7 +194,7 @@ impl App {
         // Providers may have to clean up before they exit. Their own timeouts limit how long this takes.
         join_all(parts.providers.iter().map(|provider| provider.close(Duration::ZERO))).await;
         // Let pending replies reach whoever requested the stop.
-        if let Some(service) = &parts.service.handle {
+        for service in parts.service.handle.iter().chain(&parts.service.for_operators) {
             service.settled(STOP_WITHIN).await;
         }
         operator.audit.settled(STOP_WITHIN).await;

@@ -96,7 +96,7 @@ impl ControlResponder {
         })
     }
 
-    async fn respond(&self, request: EndpointRequest) -> EndpointReply {
+    pub(super) async fn respond(&self, request: EndpointRequest) -> EndpointReply {
         let body = match (self.operator.get(), find_verb(request.endpoint), read_fields(&request.payload)) {
             (Some(operator), Some(verb), Ok(fields)) => {
                 verb.run(operator, fields, if request.is_for_all { Via::Broadcast } else { Via::Message })
@@ -126,7 +126,7 @@ impl ControlResponder {
         self.failed((&OperateError::Busy).into())
     }
 
-    fn failed(&self, error: ErrorBody) -> EndpointReply {
+    pub(super) fn failed(&self, error: ErrorBody) -> EndpointReply {
         let (status, text) = (error.status, format!("{}: {}", error.code, error.message));
         let body = ErrorReply { instance: self.instance.to_string(), error };
         EndpointReply::Fault { status, text, body: serde_json::to_vec(&body).unwrap_or_default().into() }

@@ -17,6 +17,7 @@ use quartermaster_runtime::config::Choice as _;
 use quartermaster_runtime::supervise::{OverseerHandle, RestartPolicy, SupervisedChild};
 
 use super::build::AppParts;
+use super::operators::{OperatorGate, REQUESTS};
 use super::settings;
 use crate::app::responder::{self, ControlResponder};
 use crate::config::{ClusterMode, Config};
@@ -29,6 +30,8 @@ pub(super) struct ControlService {
     pub responder: ControlResponder,
     /// `None` if control is disabled.
     pub handle: Option<ServiceHandle>,
+    /// `None` without `operators` or `fleet`.
+    pub for_operators: Option<ServiceHandle>,
     pub children: Vec<Box<dyn SupervisedChild>>,
 }
 
@@ -38,12 +41,28 @@ impl ControlService {
         let responder = ControlResponder::new(&config.identity);
         let mut children: Vec<Box<dyn SupervisedChild>> = Vec::new();
         if !config.control.enabled {
-            return Self { link: daemon.clone(), responder, handle: None, children };
+            return Self { link: daemon.clone(), responder, handle: None, for_operators: None, children };
         }
         let link = link(config, daemon, &mut children);
         let handle = ServiceHandle::new(service(config, &link, &responder));
         children.push(Box::new(handle.child(RestartPolicy::standard())));
-        Self { link, responder, handle: Some(handle), children }
+        Self { link, responder, handle: Some(handle), for_operators: None, children }
+    }
+
+    /// Also answers admins and readers, who are in the account of the login `fleet`.
+    pub fn serve_operators(&mut self, config: &Config, fleet: Option<&LinkHandle>) {
+        let (Some(file), Some(link), true) = (&config.operators, fleet, config.control.enabled) else {
+            return;
+        };
+        let file = config.yaml_file.with_file_name("").join(file);
+
+        let handle = ServiceHandle::unlisted(ServiceSettings {
+            prefix: REQUESTS.to_owned(),
+            handler: OperatorGate::handler(file, config.identity.clone(), self.responder.clone()),
+            ..service(config, link, &self.responder)
+        });
+        self.children.push(Box::new(handle.child(RestartPolicy::standard())));
+        self.for_operators = Some(handle);
     }
 }
 

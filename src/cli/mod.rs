@@ -24,7 +24,7 @@ use crate::commands::helper::HelperTestArgs;
 use crate::commands::init::InitArgs;
 use crate::commands::provider::ProviderCommand;
 use crate::commands::steps::StepsCommand;
-use crate::commands::{check, control, helper, init, provider, steps};
+use crate::commands::{check, control, helper, init, provider, site, steps};
 use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::{app, machine};
 
@@ -47,6 +47,8 @@ pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
 pub enum Command {
     /// Create a network: keys, logins, configuration and rules
     Init(Box<InitArgs>),
+    /// Change a network: its brokers, instances, admins and readers
+    Site(Box<site::SiteArgs>),
     /// Provision servers: the fleet provisioner
     Run(RunArgs),
     /// Check the configuration and show all errors
@@ -119,6 +121,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
         }
         match self {
             Self::Init(args) => init::run(args, &mut out),
+            Self::Site(args) => site::run(args, &mut out),
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),
             Self::Helper { command: HelperSubcommand::Test(args) } => helper::run(args, &mut out),
@@ -164,6 +167,9 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
         ));
         return Exit::Usage;
     };
+    if args.config.is_none() {
+        check::copy::note_destination(&file);
+    }
     let (config, faults) = load_and_examine(&file, args.choria_config.as_deref(), &system);
     let Some(config) = config.filter(|_| faults.may_start()) else {
         let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);

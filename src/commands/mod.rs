@@ -5,4 +5,5 @@ pub mod control;
 pub mod helper;
 pub mod init;
 pub mod provider;
+pub mod site;
 pub mod steps;

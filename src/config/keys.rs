@@ -74,6 +74,9 @@ section! {
 
         /// (+) A few servers go first after each change, and provisioning pauses if servers don't come up, see docs/renewal.md.
         staging: StagingSettings = StagingSettings::default();
+        /// (+) File with the admins and readers who may send commands through the login `fleet`, relative to this file.
+        /// `quartermaster site` writes it, and a change applies at once.
+        operators: Option<PathBuf> = None, example "operators.json";
         /// (+) A second login that reaches running servers, to confirm and renew them. Any of its keys turns it on.
         fleet: Option<FleetConfig> = None;
         /// (+) New tokens and certificates for running servers.

@@ -74,6 +74,9 @@ section! {
         certificate: Option<PathBuf> = None, example "/etc/quartermaster/control.pem";
         /// File with the private key of the client certificate.
         key: Option<PathBuf> = None, example "/etc/quartermaster/control.key";
+        /// Only in the control.yaml of an admin or reader: the file with the key for their commands, relative to that
+        /// file.
+        operator_key: Option<PathBuf> = None, example "control.key";
     }
 }
 

@@ -27,6 +27,8 @@ pub use crate::service::{EndpointReply as Reply, EndpointRequest as Request};
 /// What survives a restart of the task.
 struct ServiceShared {
     settings: ServiceSettings,
+    /// It takes part in the NATS service protocol, and relies on the broker's permissions.
+    is_listed: bool,
     /// Identifies this process. Stays the same on new connections.
     id: String,
     /// In the order of the endpoints.
@@ -41,7 +43,17 @@ pub struct ServiceHandle(Arc<ServiceShared>);
 impl ServiceHandle {
     /// Creates a handle. Its owner has to supervise [`ServiceHandle::child`].
     pub fn new(settings: ServiceSettings) -> Self {
+        Self::create(settings, true)
+    }
+
+    /// A service that only uses the subjects of its endpoints, and whose handler checks who may use them.
+    pub fn unlisted(settings: ServiceSettings) -> Self {
+        Self::create(settings, false)
+    }
+
+    fn create(settings: ServiceSettings, is_listed: bool) -> Self {
         Self(Arc::new(ServiceShared {
+            is_listed,
             id: uuid::Uuid::new_v4().simple().to_string(),
             stats: Mutex::new(vec![EndpointStats::default(); settings.endpoints.len()]),
             state: watch::Sender::new(ServiceSnapshot::default()),
@@ -52,7 +64,8 @@ impl ServiceHandle {
     /// The task that answers the requests.
     pub fn child(&self, policy: RestartPolicy) -> ChildSpec<Task> {
         let shared = Arc::clone(&self.0);
-        task("service", policy, move || serve(Arc::clone(&shared)))
+        let name = if shared.is_listed { "service" } else { "operator_service" };
+        task(name, policy, move || serve(Arc::clone(&shared)))
     }
 
     /// The current state of the service.

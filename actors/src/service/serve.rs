@@ -94,7 +94,8 @@ impl Server {
             }
         }
 
-        for verb in ServiceVerb::ALL {
+        let verbs: &[ServiceVerb] = if self.service.is_listed { &ServiceVerb::ALL } else { &[] };
+        for &verb in verbs {
             for subject in verb.subjects(name, &self.service.id) {
                 let requests = session.subscribe(subject).await?;
                 queries.push(requests.map(move |request| (Target::Protocol(verb), request)).boxed());
@@ -117,6 +118,9 @@ impl Server {
 
     /// Warns if clients without a login may send commands.
     async fn check_permissions(&self, session: &dyn Session) {
+        if !self.service.is_listed {
+            return;
+        }
         let ServiceSettings { prefix, instance, endpoints, .. } = &self.service.settings;
         let Some(command) = endpoints.iter().find(|endpoint| endpoint.kind == EndpointKind::Command) else {
             return;
@@ -196,7 +200,13 @@ struct Listening<'a>(&'a ServiceShared);
 impl<'a> Listening<'a> {
     fn begin(service: &'a ServiceShared) -> Self {
         service.state.send_modify(|state| state.listening = true);
-        tracing::info!(component = "control", "The control service listens on {}.>", service.settings.prefix);
+        if service.is_listed {
+            tracing::info!(
+                component = "control",
+                "The control service listens on {}.>",
+                service.settings.prefix
+            );
+        }
         Self(service)
     }
 }

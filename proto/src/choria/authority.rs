@@ -142,12 +142,39 @@ impl Authority {
         key: &impl PublicKeyData,
         terms: CertificateTerms,
     ) -> Result<String, AuthorityError> {
+        self.issue_with_names(name, &[], usage, key, terms)
+    }
+
+    /// Issues the certificate of a broker that is also reached as `hosts`.
+    pub fn issue_to_broker(
+        &self,
+        name: &str,
+        hosts: &[String],
+        key: &impl PublicKeyData,
+        terms: CertificateTerms,
+    ) -> Result<String, AuthorityError> {
+        self.issue_with_names(name, hosts, CertificateUse::Broker, key, terms)
+    }
+
+    fn issue_with_names(
+        &self,
+        name: &str,
+        others: &[String],
+        usage: CertificateUse,
+        key: &impl PublicKeyData,
+        terms: CertificateTerms,
+    ) -> Result<String, AuthorityError> {
         let mut params = params(name, terms, self.expires)?;
         let mut names = vec![name.to_owned()];
+        names.extend(others.iter().filter(|other| *other != name).cloned());
+
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if usage == CertificateUse::Broker {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-            names.extend((name == "localhost").then(|| "127.0.0.1".to_owned()));
+            let has = |wanted: &str| names.iter().any(|name| name == wanted);
+            if has("localhost") && !has("127.0.0.1") {
+                names.push("127.0.0.1".to_owned());
+            }
         }
         params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
         params.is_ca = IsCa::ExplicitNoCa;

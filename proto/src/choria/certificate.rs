@@ -179,6 +179,24 @@ impl CertificateFacts {
     }
 }
 
+/// The host names and IP addresses among the alternative names of a DER certificate.
+pub fn hosts(der: &[u8]) -> Vec<String> {
+    let host = |name: &GeneralName<'_>| match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(std::net::IpAddr::from);
+            v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(Into::into))
+                .ok()
+                .map(|address| address.to_string())
+        }
+        _ => None,
+    };
+
+    let Some(certificate) = parse(der) else { return Vec::new() };
+    let extension = certificate.subject_alternative_name().ok().flatten();
+    extension.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect()
+}
+
 /// `notBefore` and `notAfter` of a DER certificate in Unix seconds. `None` if the certificate can't be parsed.
 pub fn validity(der: &[u8]) -> Option<(i64, i64)> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;

@@ -55,11 +55,15 @@ pub struct ImageToken<'a> {
 
 impl ImageToken<'_> {
     pub fn sign(self, key: &SigningKey, terms: TokenTerms) -> Result<String, IssueError> {
+        sign_claims(&self.claims(terms), key)
+    }
+
+    pub fn claims(self, terms: TokenTerms) -> ProvisioningClaims {
         let standard = StandardClaims {
             sub: Some(PURPOSE_PROVISIONING.to_owned()),
             ..terms.claims(PURPOSE_PROVISIONING, None)
         };
-        let claims = ProvisioningClaims {
+        ProvisioningClaims {
             cht: self.token.to_owned(),
             chs: false,
             chu: self.urls.to_owned(),
@@ -74,8 +78,7 @@ impl ImageToken<'_> {
             v2: self.is_protocol_2,
             update: self.is_upgradable,
             standard,
-        };
-        sign_claims(&claims, key)
+        }
     }
 }
 
@@ -190,7 +193,12 @@ pub struct BrokerFile<'a> {
 }
 
 impl BrokerFile<'_> {
+    /// With JetStream's data below its folder.
     pub fn text(&self) -> String {
+        self.text_with_store(&format!("{}/streams", self.folder))
+    }
+
+    pub fn text_with_store(&self, store: &str) -> String {
         let Self { name, port, folder, .. } = self;
         let mut text = String::new();
         let mut set = |key: &str, value: &dyn std::fmt::Display| {
@@ -205,9 +213,9 @@ impl BrokerFile<'_> {
         if let Some(address) = &self.listen {
             set("plugin.choria.network.listen_address", address);
         }
-        // The default of 2 s is too short when thousands of servers connect at once.
-        set("plugin.choria.network.tls_timeout", &"30s");
-        set("plugin.choria.network.auth_timeout", &"30s");
+        // The default of 2 s is too short when thousands of servers connect at once. Older brokers read no unit.
+        set("plugin.choria.network.tls_timeout", &30);
+        set("plugin.choria.network.auth_timeout", &30);
         set("plugin.choria.network.system.user", &"system");
         set("plugin.choria.network.system.password", &self.system_password);
         set("plugin.choria.network.provisioning.client_password", &self.provisioning_password);
@@ -218,7 +226,7 @@ impl BrokerFile<'_> {
             set("plugin.choria.network.peer_port", &port.saturating_add(PEER_PORT_OFFSET));
             set("plugin.choria.network.peers", &self.peers.iter().map(url).collect::<Vec<_>>().join(","));
         }
-        set("plugin.choria.network.stream.store", &format!("{folder}/streams"));
+        set("plugin.choria.network.stream.store", &store);
         // Without these numbers, the broker waits up to a minute before it creates its streams.
         for stream in ["event", "machine", "advisory", "executor", "leader_election"] {
             set(&format!("plugin.choria.network.stream.{stream}_replicas"), &self.peers.len().clamp(1, 3));

@@ -86,6 +86,16 @@ fn secrets(config: &Config, faults: &mut Faults) {
     };
 
     let mut found = vault::examine_with(&settings::vault(config), foreign_signer, clock::now());
+    if let Some(file) = &config.operators
+        && let Err(what) =
+            crate::app::operators::read_operators(&config.yaml_file.with_file_name("").join(file))
+    {
+        faults.warning(
+            "operators",
+            what,
+            "admins and readers are refused until you copy it from the site's folder",
+        );
+    }
     if config.control.has_login() {
         let own = settings::plain_vault(&config.control, &config.identity);
         found.extend(vault::examine(&own, clock::now()));

@@ -1,5 +1,6 @@
 //! `quartermaster check`: reports all errors in the configuration at once, as text or JSON, and optionally logs in to the broker.
 
+pub(crate) mod copy;
 mod examine;
 mod render;
 mod service;
@@ -125,7 +126,11 @@ const fn exit_for(ok: bool) -> Exit {
 fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     let system = machine::system_context();
     // What `init` wrote here is run by this user.
-    if let Some(file) = initialised_file(&system).filter(|_| args.config.is_none() && args.user.is_none()) {
+    if args.config.is_none()
+        && args.user.is_none()
+        && let Some(file) = initialised_file(&system)
+        && copy::is_checked_here(&file)
+    {
         return Ok(inspect(&CheckArgs { config: Some(file), ..args.clone() }, &system, None));
     }
     let service = match &args.user {

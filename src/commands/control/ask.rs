@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::{Message, StatusCode};
+use async_nats::{Client, Message, StatusCode, Subscriber};
 use futures::StreamExt as _;
 use quartermaster_runtime::exit::Exit;
 use serde::de::DeserializeOwned;
@@ -12,6 +12,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::args::AccessArgs;
+use crate::app::operators::{OperatorKey, REPLIES};
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
 use crate::config::Config;
@@ -113,20 +114,63 @@ impl AskFault {
 /// A connection to running instances.
 pub(super) struct Instances<'a> {
     pub access: &'a AccessArgs,
-    /// The configuration whose login is used.
+    /// The configuration whose login is used, if it is that of an instance.
     pub config: Option<Arc<Config>>,
     prefix: String,
+    /// Set for an admin or reader with a login of their own.
+    key: Option<OperatorKey>,
     pub client: ControlClient,
 }
 
 impl<'a> Instances<'a> {
     /// Connects. Requires a running actix system. The error is a message for users.
     pub async fn connect(access: &'a AccessArgs, route: &Route, prefix: String) -> Result<Self, String> {
-        let config = match route {
-            Route::Instance(config) => Some(Arc::clone(config)),
-            Route::Server(_) => None,
+        let (config, key) = match route {
+            Route::Instance(config) => match &config.control.operator_key {
+                Some(file) => (None, Some(OperatorKey::read(file)?)),
+                None => (Some(Arc::clone(config)), None),
+            },
+            Route::Server(_) => (None, None),
         };
-        Ok(Self { access, config, prefix, client: ControlClient::open(route, access.timeout).await? })
+        Ok(Self { access, config, prefix, key, client: ControlClient::open(route, access.timeout).await? })
+    }
+
+    /// Sends one message, and returns the subscription to its replies.
+    async fn send(
+        &self,
+        client: &Client,
+        instance: Option<&str>,
+        verb: &str,
+        fields: RequestFields,
+    ) -> Result<Subscriber, AskFault> {
+        let subject = match instance {
+            Some(instance) => format!("{}.{verb}.{instance}", self.prefix),
+            None => format!("{}.{verb}", self.prefix),
+        };
+        let (inbox, body) = match &self.key {
+            Some(key) => {
+                let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
+                let sealed = key.seal_request(&inbox, verb, instance, fields);
+                (inbox, sealed.ok_or_else(|| AskFault::Broker("it could not be encrypted".to_owned()))?)
+            }
+            None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
+        };
+
+        let replies = client.subscribe(inbox.clone()).await.map_err(AskFault::broker)?;
+        client.publish_with_reply(subject, inbox, body.into()).await.map_err(AskFault::broker)?;
+        Ok(replies)
+    }
+
+    /// `None` if an operator's key doesn't open it. Anybody could have sent such a reply.
+    fn open(&self, message: &Message) -> Option<Result<InstanceReply, String>> {
+        if let Some(key) = &self.key {
+            let (body, is_error) = key.open_reply(&message.subject, &message.payload)?;
+            return Some(read(&body, is_error));
+        }
+
+        let is_error =
+            message.headers.as_ref().is_some_and(|headers| headers.get("Nats-Service-Error").is_some());
+        Some(read(&message.payload, is_error))
     }
 
     /// Sends a request to the instances that the options select. If one of them knows a host, the others' `unknown_host` errors are
@@ -169,18 +213,10 @@ impl<'a> Instances<'a> {
     ) -> Result<InstanceReplies, AskFault> {
         let disconnected = || AskFault::Broker("the connection was lost".to_owned());
         let client = self.client.client().ok_or_else(disconnected)?;
-        let (prefix, body) = (&self.prefix, Value::from(fields));
-        let subject = match instance {
-            Some(instance) => format!("{prefix}.{verb}.{instance}"),
-            None => format!("{prefix}.{verb}"),
-        };
-        let (inbox, ping_inbox) = (client.new_inbox(), client.new_inbox());
-        let mut messages = client.subscribe(inbox.clone()).await.map_err(AskFault::broker)?;
-        let mut pings = client.subscribe(ping_inbox.clone()).await.map_err(AskFault::broker)?;
-        client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(AskFault::broker)?;
+        let mut messages = self.send(&client, instance, verb, fields).await?;
+        let mut pings = futures::stream::empty().boxed();
         if instance.is_none() && verb != "ping" {
-            let ping = format!("{prefix}.ping");
-            client.publish_with_reply(ping, ping_inbox, "{}".into()).await.map_err(AskFault::broker)?;
+            pings = self.send(&client, None, "ping", RequestFields::new()).await?.boxed();
         }
         client.flush().await.map_err(AskFault::broker)?;
 
@@ -188,6 +224,7 @@ impl<'a> Instances<'a> {
         let quiet = QUIET.max(self.access.timeout / 20);
         let mut replies: Vec<InstanceReply> = Vec::new();
         let mut present: BTreeSet<String> = BTreeSet::new();
+        let mut why_nobody = "no response in time";
         loop {
             let is_complete = !replies.is_empty() && present.iter().all(|name| has_replied(&replies, name));
             let until = if is_complete { end.min(last + quiet) } else { end };
@@ -197,11 +234,17 @@ impl<'a> Instances<'a> {
                     if message.status == Some(StatusCode::NO_RESPONDERS) {
                         return Err(AskFault::Nobody("no instance is running with this prefix or name"));
                     }
-                    replies.push(read(&message).unwrap_or_else(|why| {
+                    let Some(reply) = self.open(&message) else {
+                        why_nobody = "none accepts your control.key; you were removed, or their operators.json is outdated";
+                        continue;
+                    };
+                    replies.push(reply.unwrap_or_else(|why| {
                         InstanceReply::unreadable(instance.unwrap_or("unknown instance"), why)
                     }));
                 }
-                Some(message) = pings.next() => present.extend(read(&message).ok().map(|reply| reply.instance)),
+                Some(message) = pings.next() => {
+                    present.extend(self.open(&message).and_then(Result::ok).map(|reply| reply.instance));
+                }
                 else => return Err(disconnected()),
             }
             last = Instant::now();
@@ -213,7 +256,7 @@ impl<'a> Instances<'a> {
         replies.sort_by(|a, b| a.instance.cmp(&b.instance));
         let silent: Vec<_> = present.into_iter().filter(|name| !has_replied(&replies, name)).collect();
         if replies.is_empty() && silent.is_empty() {
-            return Err(AskFault::Nobody("no response in time"));
+            return Err(AskFault::Nobody(why_nobody));
         }
         Ok(InstanceReplies { replies, silent, asked_all: instance.is_none() })
     }
@@ -266,12 +309,11 @@ fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
 }
 
 /// Parses a reply. The error says why it is not a reply of an instance.
-fn read(message: &Message) -> Result<InstanceReply, String> {
-    let body: Value =
-        serde_json::from_slice(&message.payload).map_err(|error| format!("it is not JSON: {error}"))?;
+fn read(payload: &[u8], is_error: bool) -> Result<InstanceReply, String> {
+    let body: Value = serde_json::from_slice(payload).map_err(|error| format!("it is not JSON: {error}"))?;
     let instance =
         body.get("instance").and_then(Value::as_str).ok_or("it has no member `instance`")?.to_owned();
-    if message.headers.as_ref().is_none_or(|headers| headers.get("Nats-Service-Error").is_none()) {
+    if !is_error {
         return Ok(InstanceReply { instance, body: Ok(body) });
     }
     Ok(match serde_json::from_value::<ErrorReply>(body) {

@@ -1,18 +1,22 @@
 //! Finds the broker and the login of a command, in its options or in the configuration of an instance.
 
 use std::io::IsTerminal as _;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quartermaster_actors::vault::Security;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use secrecy::SecretString;
 
 use super::AccessArgs;
 use crate::app::Route;
+use crate::app::operators::REQUESTS;
 use crate::commands::check::{Style, render};
+use crate::commands::site::install::control_file;
 use crate::config::{
-    Brokers, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
+    Brokers, Config, ControlConfig, PACKAGED_CHORIA_FILE, PACKAGED_FILE, SystemContext, closed_default,
     initialised_file, load_login,
 };
 
@@ -30,7 +34,7 @@ pub(super) fn route(
         return Ok((Route::Server(Box::new(control)), named("quartermaster")));
     }
     let packaged = Path::new(PACKAGED_FILE);
-    let (file, choria) = match &access.config.clone().or_else(|| initialised_file(system)) {
+    let (file, choria) = match &access.config.clone().or_else(|| local_file(system)) {
         Some(file) => (file.clone(), access.choria_config.as_deref()),
         None if let Some(why) = closed_default(system) => {
             let exit = if packaged.exists() { Exit::Failure } else { Exit::Usage };
@@ -45,6 +49,10 @@ pub(super) fn route(
 
     let (loaded, other_errors) = load_login(&file, choria, system);
     match loaded.usable() {
+        Ok((mut config, _)) if config.control.operator_key.is_some() => {
+            use_own_folder(&mut config);
+            Ok((Route::Instance(Arc::new(config)), REQUESTS.to_owned()))
+        }
         Ok((config, _)) => {
             if other_errors > 0 {
                 let file = file.display();
@@ -58,6 +66,37 @@ pub(super) fn route(
         Err(faults) => {
             let style = Style::of_terminal(std::io::stderr().is_terminal(), system.env);
             Err((Exit::Failure, render(&faults, style)))
+        }
+    }
+}
+
+/// The configuration in the working directory, if that is the folder of a site, or the user's own as an operator.
+fn local_file(system: &SystemContext<'_>) -> Option<PathBuf> {
+    if let Some(file) = initialised_file(system) {
+        return Some(control_file(file));
+    }
+
+    let file = system.absolute(Path::new("control.yaml"));
+    let is_own = file.symlink_metadata().is_ok_and(|meta| meta.uid() == rustix::process::geteuid().as_raw());
+    (is_own && file.with_extension("key").exists()).then_some(file)
+}
+
+/// An operator's client.conf names the folder in which it was written. The files beside it count instead.
+fn use_own_folder(config: &mut Config) {
+    let folder = config.yaml_file.with_file_name("");
+    config.control.operator_key = config.control.operator_key.take().map(|file| folder.join(file));
+
+    let files = match &mut config.security {
+        Security::File { certificate, key, ca } => vec![certificate, key, ca],
+        Security::Choria { token_file, seed_file, tls } => {
+            [token_file, seed_file].into_iter().chain(&mut tls.ca).collect()
+        }
+        Security::Insecure => Vec::new(),
+    };
+    for file in files {
+        let beside = folder.join(file.file_name().unwrap_or_default());
+        if beside.is_file() {
+            *file = beside;
         }
     }
 }

@@ -119,6 +119,9 @@ fn configuration(args: &HelperTestArgs) -> Option<Config> {
         say(&format!("error: {why}, or use --config\n"));
         return None;
     }
+    if args.config.is_none() && yaml.as_os_str() != PACKAGED_FILE {
+        crate::commands::check::copy::note_destination(&yaml);
+    }
     // Helper authors often have no choria.cfg, and that of the user may be for another network.
     let mut loaded = load(&yaml, Some(args.choria_config.as_deref().unwrap_or(Path::new(NO_FILE))), &system);
     if let Some(config) = loaded.config.as_ref().filter(|_| args.choria_config.is_none()) {

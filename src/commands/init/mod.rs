@@ -1,28 +1,21 @@
 //! `quartermaster init`: creates everything that a Choria network with Quartermaster needs, or renews its logins.
 //!
-//! `site` checks the command line, `network` decides on the files, `keys` makes their keys and `texts` their configuration, and
-//! `files` writes them. `mesh` adds a mesh.
+//! It turns its command line into the description of a site, from which `commands::site` makes the files. `network`
+//! makes or loads the keys of the whole network, and `mesh` adds a mesh.
 
-mod files;
-mod keys;
 mod mesh;
 mod network;
-mod renew;
-mod site;
-mod texts;
+mod report;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quartermaster_proto::choria::authority::AuthorityError;
-use quartermaster_proto::choria::chain::IssueError;
-use quartermaster_runtime::cli::out::{Out, say};
-use quartermaster_runtime::duration::parse_duration;
+use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::text::causes;
 
-use self::site::NetworkPlan;
+use crate::commands::site::renew::renew;
+use crate::commands::site::{Description, DescriptionError, FolderArgs, Site, SiteError, finish};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -65,6 +58,12 @@ pub struct InitArgs {
     /// Prepare the provisioner's files for the packaged service, in /etc/quartermaster
     #[arg(long, conflicts_with = "renew")]
     service: bool,
+    /// Prepare the provisioner's files for the replicas of the Helm chart
+    #[arg(long, conflicts_with_all = ["renew", "service"])]
+    kubernetes: bool,
+    /// Let provisioning.jwt name this domain, whose SRV records name the brokers
+    #[arg(long, value_name = "DOMAIN", conflicts_with_all = ["renew", "jwt"])]
+    srv_domain: Option<String>,
     /// Where the broker's files will be [default: where they are written; with --service, --ca or several brokers /etc/choria/broker]
     #[arg(long, value_name = "DIR", conflicts_with = "renew")]
     broker_folder: Option<PathBuf>,
@@ -72,7 +71,7 @@ pub struct InitArgs {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8322", conflicts_with = "renew")]
     listen: SocketAddr,
     /// How long the logins of provisioner, brokers and client are valid
-    #[arg(long, value_name = "TIME", default_value = "2y", value_parser = validity)]
+    #[arg(long, value_name = "TIME", default_value = "2y", value_parser = Description::parse_validity)]
     validity: Duration,
     /// Replace these logins with new ones for the same keys; needs the keys in offline/, --issuer or --ca
     #[arg(long)]
@@ -112,59 +111,63 @@ pub struct InitArgs {
     jwt_cert: Option<PathBuf>,
 }
 
-#[derive(Debug, thiserror::Error)]
-enum InitError {
-    /// The command line is wrong.
-    #[error("{0}")]
-    Usage(String),
-    #[error("cannot read {}", path.display())]
-    Read { path: PathBuf, source: std::io::Error },
-    #[error("{} cannot be used: {why}", path.display())]
-    Unusable { path: PathBuf, why: String },
-    #[error("{} exists, so nothing was written: use another --dir, or --renew for new logins", .0.display())]
-    Exists(PathBuf),
-    #[error("cannot write {}", path.display())]
-    Write { path: PathBuf, source: std::io::Error },
-    #[error("quartermaster-mesh could not create the mesh: {0}")]
-    Mesh(String),
-    #[error("failed to create a key")]
-    Key(#[from] rcgen::Error),
-    #[error(transparent)]
-    Certificate(#[from] AuthorityError),
-    #[error(transparent)]
-    Token(#[from] IssueError),
-    #[error("the system did not provide random bytes")]
-    Randomness,
-}
-
-fn validity(text: &str) -> Result<Duration, String> {
-    let validity = parse_duration(text).map_err(|error| error.to_string())?;
-    if validity.as_secs() == 0 { Err("it must be at least a second".to_owned()) } else { Ok(validity) }
-}
-
 pub fn run(args: &InitArgs, out: &mut Out) -> Exit {
-    match if args.renew { renew::renew(args) } else { create(args) } {
-        Ok(report) => {
-            out.text(&report);
-            Exit::Success
-        }
-        Err(error) => {
-            say(&format!("error: {}\n", causes(&error)));
-            if matches!(error, InitError::Usage(_)) { Exit::Usage } else { Exit::Failure }
-        }
-    }
+    let folder = FolderArgs {
+        dir: args.dir.clone(),
+        issuer: args.issuer.clone(),
+        ca: args.ca.clone(),
+        ca_key: args.ca_key.clone(),
+        ..FolderArgs::default()
+    };
+    finish(if args.renew { renew(&folder, args.validity) } else { create(args, &folder) }, out)
 }
 
-fn create(args: &InitArgs) -> Result<String, InitError> {
-    let site = NetworkPlan::new(args)?;
-    let mesh = args.mesh.as_ref().map(|_| site.dir.join(mesh::FOLDER));
-    if let Some(folder) = mesh.as_ref().filter(|folder| folder.symlink_metadata().is_ok()) {
-        return Err(InitError::Exists(folder.clone()));
+fn create(args: &InitArgs, folder: &FolderArgs) -> Result<String, SiteError> {
+    let description = describe(args).map_err(|DescriptionError { key, why }| {
+        let option = if key == "brokers" { "broker".to_owned() } else { key.replace('_', "-") };
+        SiteError::Usage(format!("--{option}: {why}"))
+    })?;
+    let mut site = Site::new(folder, description)?;
+    network::prepare(args, &mut site)?;
+
+    match &args.mesh {
+        Some(brokers) => create_with_mesh(&mut site, brokers)?,
+        None => site.create()?,
     }
-    let files =
-        network::files(&site).and_then(|files| files.create(&site.dir, site.service_group()).map(|()| files));
-    if let Some(folder) = mesh.filter(|_| files.is_err()) {
-        drop(std::fs::remove_dir_all(folder));
+    Ok(report::report(args, &site))
+}
+
+fn create_with_mesh(site: &mut Site, brokers: &str) -> Result<(), SiteError> {
+    let folder = site.dir.join(mesh::FOLDER);
+    if folder.symlink_metadata().is_ok() {
+        return Err(SiteError::Exists(folder));
     }
-    Ok(texts::report(&site, &files?))
+
+    let created = mesh::create(site, brokers).and_then(|settings| {
+        site.shared.mesh = settings;
+        site.create()
+    });
+    created.inspect_err(|_| drop(std::fs::remove_dir_all(folder)))
+}
+
+fn describe(args: &InitArgs) -> Result<Description, DescriptionError> {
+    let mut description = Description {
+        certificates: args.certificates || args.vault.is_some() || args.ca.is_some(),
+        joined: args.issuer.is_some() || args.ca.is_some(),
+        admission: args.admission,
+        validity: args.validity,
+        service: args.service,
+        kubernetes: args.kubernetes,
+        listen: args.listen,
+        ..Description::default()
+    };
+
+    description.set("brokers", &args.broker.join(","))?;
+    description.set("names", &args.names.join(","))?;
+    description.set("vault", args.vault.as_deref().unwrap_or_default())?;
+    description.set("srv_domain", args.srv_domain.as_deref().unwrap_or_default())?;
+    description.set("broker_folder", &args.broker_folder.clone().unwrap_or_default().to_string_lossy())?;
+
+    description.check()?;
+    Ok(description)
 }

@@ -10,21 +10,30 @@ use quartermaster_runtime::clock;
 use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
-use super::InitError;
-use super::files::{NewFiles, read, unusable};
+use super::SiteError;
+use super::files::{Files, read, unusable};
 
-fn random<const N: usize>() -> Result<Zeroizing<[u8; N]>, InitError> {
+pub(crate) const ROOT_NAME: &str = "Quartermaster root CA";
+pub(crate) const ROOT_VALIDITY: Duration = Duration::from_hours(20 * 365 * 24);
+pub(crate) const SIGNER_NAME: &str = "Quartermaster server CA";
+
+fn random<const N: usize>() -> Result<Zeroizing<[u8; N]>, SiteError> {
     let mut bytes = Zeroizing::new([0; N]);
-    aws_lc_rs::rand::fill(bytes.as_mut_slice()).map_err(|_| InitError::Randomness)?;
+    aws_lc_rs::rand::fill(bytes.as_mut_slice()).map_err(|_| SiteError::Randomness)?;
     Ok(bytes)
 }
 
-pub(super) fn password() -> Result<Zeroizing<String>, InitError> {
+pub(crate) fn password() -> Result<Zeroizing<String>, SiteError> {
     Ok(Zeroizing::new(hex::encode(random::<24>()?.as_slice())))
 }
 
+/// The key for the commands of an operator.
+pub(super) fn control_key() -> Result<Zeroizing<String>, SiteError> {
+    Ok(Zeroizing::new(hex::encode(random::<32>()?.as_slice())))
+}
+
 /// Creates an Ed25519 key, and adds its file `NAME.seed`.
-pub(super) fn seed(name: &str, files: &mut NewFiles) -> Result<SigningKey, InitError> {
+pub(crate) fn seed(name: &str, files: &mut Files) -> Result<SigningKey, SiteError> {
     let seed = random()?;
     files.secret(format!("{name}.seed"), hex::encode(seed.as_slice()));
     Ok(SigningKey::from_seed(&seed))
@@ -34,16 +43,20 @@ fn seconds(validity: Duration) -> i64 {
     i64::try_from(validity.as_secs()).unwrap_or(i64::MAX)
 }
 
-pub(super) fn token_terms(validity: Option<Duration>) -> Result<TokenTerms, InitError> {
+pub(crate) fn token_terms(validity: Option<Duration>) -> Result<TokenTerms, SiteError> {
     Ok(TokenTerms { now: clock::now(), seconds: validity.map(seconds), random: *random()? })
 }
 
-pub(super) fn certificate_terms(validity: Duration) -> Result<CertificateTerms, InitError> {
+pub(crate) fn certificate_terms(validity: Duration) -> Result<CertificateTerms, SiteError> {
     Ok(CertificateTerms { now: clock::now(), seconds: seconds(validity), random: *random()? })
 }
 
-pub(super) fn load_issuer(file: &Path) -> Result<SigningKey, InitError> {
-    let key = SigningKey::from_text(&read(file)?).ok().filter(|key| key.ed25519_public().is_some());
+pub(crate) fn load_issuer(file: &Path) -> Result<SigningKey, SiteError> {
+    parse_seed(&read(file)?, file)
+}
+
+pub(super) fn parse_seed(text: &str, file: &Path) -> Result<SigningKey, SiteError> {
+    let key = SigningKey::from_text(text).ok().filter(|key| key.ed25519_public().is_some());
     let key = key.ok_or_else(|| unusable(file, "an issuer's seed has 64 hexadecimal digits"))?;
     // A public key has the same form.
     if file.extension().is_some_and(|ending| ending == "public") {
@@ -53,10 +66,10 @@ pub(super) fn load_issuer(file: &Path) -> Result<SigningKey, InitError> {
 }
 
 /// Returns the CA and the text of its key.
-pub(super) fn load_authority(
+pub(crate) fn load_authority(
     file: &Path,
     key: Option<&Path>,
-) -> Result<(Authority, Zeroizing<String>), InitError> {
+) -> Result<(Authority, Zeroizing<String>), SiteError> {
     let beside = file.with_extension("key");
     let key = read(key.unwrap_or(if beside.exists() { &beside } else { file }))?;
     let authority =

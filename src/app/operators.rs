@@ -1,0 +1,196 @@
+//! Commands of admins and readers, who log in to the broker as ordinary Choria clients.
+//!
+//! A Choria broker can't revoke a login, and with certificates it lets every client and server use every subject. So
+//! the instance decides: each operator shares a key with it, which encrypts and authenticates requests and replies.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use quartermaster_actors::journal::Seal;
+use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
+use quartermaster_runtime::clock;
+use quartermaster_runtime::file::{SMALL_FILE, read_text};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::responder::{ControlResponder, ErrorBody};
+use crate::operate::{RequestFields, find_verb};
+
+/// The first word of the subjects of requests.
+pub(crate) const REQUESTS: &str = "quartermaster_operators";
+/// The first word of the subjects of replies.
+pub(crate) const REPLIES: &str = "_INBOX_quartermaster";
+/// How far the clocks of an operator and an instance may differ, in milliseconds.
+const MAX_AGE: u64 = 5 * 60 * 1000;
+/// More than encryption adds to a reply, in bytes.
+const OVERHEAD: usize = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum OperatorRole {
+    Admin,
+    Reader,
+}
+
+#[derive(Serialize, Deserialize)]
+struct SealedRequest {
+    id: String,
+    /// Unix milliseconds.
+    time: i64,
+    fields: RequestFields,
+}
+
+fn now() -> i64 {
+    clock::now().nanos() / 1_000_000
+}
+
+/// Binds a request to its subject, so that it can't be sent again as another command or to other instances.
+fn request_context(verb: &str, instance: Option<&str>) -> String {
+    format!("request {verb} {}", instance.unwrap_or("*"))
+}
+
+fn reply_context(id: &str, is_error: bool) -> String {
+    format!("{} {id}", if is_error { "error" } else { "reply" })
+}
+
+#[derive(Deserialize)]
+#[serde(try_from = "&str")]
+pub(crate) struct OperatorKey(Seal);
+
+impl TryFrom<&str> for OperatorKey {
+    type Error = &'static str;
+
+    fn try_from(text: &str) -> Result<Self, Self::Error> {
+        let bytes = zeroize::Zeroizing::new(hex::decode(text.trim()).unwrap_or_default());
+        Seal::new(&bytes).map(Self).ok_or("a key has 64 hexadecimal digits")
+    }
+}
+
+impl OperatorKey {
+    pub(crate) fn read(file: &Path) -> Result<Self, String> {
+        let text = read_text(file, SMALL_FILE)
+            .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+        Self::try_from(text.as_str()).map_err(|why| format!("{} cannot be used: {why}", file.display()))
+    }
+
+    /// `id` must be new for each request.
+    pub(crate) fn seal_request(
+        &self,
+        id: &str,
+        verb: &str,
+        instance: Option<&str>,
+        fields: RequestFields,
+    ) -> Option<Vec<u8>> {
+        let request =
+            serde_json::to_string(&SealedRequest { id: id.to_owned(), time: now(), fields }).ok()?;
+        self.0.close(&request_context(verb, instance), &request)
+    }
+
+    /// Returns the body of a reply, and whether it is an error. `None` unless an instance sent it for this request.
+    pub(crate) fn open_reply(&self, id: &str, sealed: &[u8]) -> Option<(Vec<u8>, bool)> {
+        [false, true].into_iter().find_map(|is_error| {
+            let body = self.0.open(&reply_context(id, is_error), sealed)?;
+            Some((body.as_bytes().to_vec(), is_error))
+        })
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct KnownOperator {
+    pub role: OperatorRole,
+    key: OperatorKey,
+}
+
+/// Reads the file of the key `operators`.
+pub(crate) fn read_operators(file: &Path) -> Result<BTreeMap<String, KnownOperator>, String> {
+    let text =
+        read_text(file, SMALL_FILE).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+    // The parser's message could quote a key.
+    serde_json::from_str(&text)
+        .map_err(|error| format!("line {} of {} is not valid", error.line(), file.display()))
+}
+
+/// Passes on the requests that their operators may send.
+pub(super) struct OperatorGate {
+    file: PathBuf,
+    instance: String,
+    responder: ControlResponder,
+    /// Unix milliseconds.
+    started: i64,
+    /// The IDs and times of recent requests.
+    seen: Mutex<HashMap<String, i64>>,
+}
+
+impl OperatorGate {
+    pub(super) fn handler(file: PathBuf, instance: String, responder: ControlResponder) -> RequestHandler {
+        let gate = Arc::new(Self { file, instance, responder, started: now(), seen: Mutex::default() });
+        Arc::new(move |request| {
+            let gate = Arc::clone(&gate);
+            Box::pin(async move {
+                let reply = gate.respond(request).await;
+                reply.unwrap_or_else(|| {
+                    gate.refusal("the request is not from a known operator, or was sent before")
+                })
+            })
+        })
+    }
+
+    /// `None` if the sender has not shown that it is an operator.
+    async fn respond(&self, request: EndpointRequest) -> Option<EndpointReply> {
+        // The file is read each time, so that a removed operator is refused at once.
+        let file = self.file.clone();
+        let operators = tokio::task::spawn_blocking(move || read_operators(&file)).await.ok()?.ok()?;
+
+        let context = request_context(request.endpoint, (!request.is_for_all).then_some(&self.instance));
+        let (name, operator, text) = operators.into_iter().find_map(|(name, operator)| {
+            let text = operator.key.0.open(&context, &request.payload)?;
+            Some((name, operator, text))
+        })?;
+        let SealedRequest { id, time, mut fields } = serde_json::from_str(&text).ok()?;
+        if !self.is_first(&id, time) {
+            return None;
+        }
+
+        // The previous process may have carried out a command from before the start.
+        let is_command = find_verb(request.endpoint)?.kind == EndpointKind::Command;
+        let is_stale = now().abs_diff(time) > MAX_AGE || (is_command && time < self.started);
+
+        let reply = if is_stale {
+            self.refusal(
+                "the time of the request is wrong: correct the clock of this machine or of the instance",
+            )
+        } else if is_command && operator.role == OperatorRole::Reader {
+            let verb = request.endpoint;
+            tracing::warn!(component = "control", "Refused the command `{verb}` of the reader {name}");
+            self.refusal(&format!("{name} may only read: ask an admin to run `{verb}`"))
+        } else {
+            if is_command {
+                fields.insert("who".to_owned(), name.into());
+            }
+            let payload = Value::from(fields).to_string().into();
+            let most = request.most.saturating_sub(OVERHEAD);
+            self.responder.respond(EndpointRequest { payload, most, ..request }).await
+        };
+
+        let (body, is_error) = match reply {
+            EndpointReply::Answer(body) => (body, false),
+            EndpointReply::Fault { body, .. } => (body, true),
+        };
+        let sealed = operator.key.0.close(&reply_context(&id, is_error), str::from_utf8(&body).ok()?)?;
+        Some(EndpointReply::Answer(sealed.into()))
+    }
+
+    fn is_first(&self, id: &str, time: i64) -> bool {
+        let now = now();
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        seen.retain(|_, time| now.abs_diff(*time) <= 2 * MAX_AGE);
+        seen.insert(id.to_owned(), time).is_none()
+    }
+
+    fn refusal(&self, message: &str) -> EndpointReply {
+        let error =
+            ErrorBody { code: "forbidden".to_owned(), status: 403, message: message.to_owned(), at: None };
+        self.responder.failed(error)
+    }
+}

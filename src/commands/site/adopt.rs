@@ -1,0 +1,255 @@
+//! Works out the description of a folder that has none, from its files.
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_proto::choria::certificate::CertificateFacts;
+use quartermaster_proto::choria::token::parse_provisioning;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use super::description::{address, host, written};
+use super::files::{digest, unusable};
+use super::install::login_folder;
+use super::layout::{BROKER_DATA, SERVICE_FOLDER};
+use super::logins::IMAGE_TOKEN;
+use super::merge::{settings, yaml};
+use super::operators::RULES;
+use super::state::SecretText;
+use super::{Description, Files, Shared, Site, SiteError, keys, texts};
+use crate::config::INITIALISED_FILE;
+
+const LOGIN: &str = "provisioner/choria.cfg";
+/// The digests of the files in `image/` that `init` wrote before sites had descriptions.
+const RELEASED_IMAGE: [&str; 3] = [
+    "99ece6bd65ced83a469eae7e578f7587fb92e26865806e6a7939c69ab7404978",
+    "ae980abf5a52c6fa6ac7ae2b1de146dede910919460c2c9f7527238bf92b2e43",
+    "1bdacb24a7346f17974daf23a66aa6f36c04f0d71ac5b746d0a7b3ffbe99f1b8",
+];
+
+fn text<'a>(values: &'a Value, pointer: &str) -> Option<&'a str> {
+    values.pointer(pointer)?.as_str()
+}
+
+/// The instances use the secrets in provisioner.yaml, so all other files follow an edit there.
+pub(super) fn follow_edited_secrets(site: &mut Site) -> Result<(), SiteError> {
+    let configuration = site.files.get(INITIALISED_FILE)?.unwrap_or_default();
+    let values = yaml::values(&configuration).unwrap_or_default();
+
+    let Shared { token, password, .. } = &mut site.shared;
+    for (secret, key) in [(token, "/token"), (password, "/broker_provisioning_password")] {
+        if let Some(value) = text(&values, key) {
+            *secret = Zeroizing::new(value.to_owned());
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
+    check_folder(site)?;
+    let configuration = yaml::values(&site.files.read(INITIALISED_FILE)?).map_err(|error| {
+        unusable(Path::new(INITIALISED_FILE), format!("line {}: {error}", error.place.line))
+    })?;
+    let login = site.files.read(LOGIN)?;
+
+    site.description = describe(&site.files, &configuration, &login)?;
+    site.shared = shared_values(site, &configuration)?;
+    follow_edited_secrets(site)?;
+
+    let origin = original_folder(site, &login)?;
+    let home = login_folder(&login).map(|folder| folder.display().to_string());
+    site.description.provisioner_folder =
+        home.filter(|home| *home != site.description.provisioner_home(&origin));
+    adopt_brokers(site, &origin)?;
+    adopt_image(site)?;
+
+    site.applied = site.description.clone();
+    reconstruct_generated(site, origin)?;
+    site.notes.push("site.yaml describes this folder as it was found. Check its `instances`.".to_owned());
+    Ok(())
+}
+
+fn check_folder(site: &Site) -> Result<(), SiteError> {
+    if !site.files.has(INITIALISED_FILE) {
+        let why = format!(
+            "it has no {INITIALISED_FILE}. Name the folder of `init` with --dir; if you have moved the provisioner's \
+             files, copy them back"
+        );
+        return Err(unusable(&site.dir, why));
+    }
+    // Adopting it would give all operators new keys.
+    if site.files.has("provisioner/operators.json") {
+        return Err(unusable(
+            &site.dir,
+            "its hidden folder .site is missing; copy that here too, or restore it",
+        ));
+    }
+    Ok(())
+}
+
+fn describe(files: &Files, configuration: &Value, login: &str) -> Result<Description, SiteError> {
+    let root = files.get("provisioner/ca.pem")?.and_then(|pem| CertificateFacts::first(&pem)?.common_name);
+    let has_own_brokers = files.path("broker").is_dir() || root.as_deref() == Some(keys::ROOT_NAME);
+
+    let mut description = Description {
+        certificates: settings::value(login, "plugin.security.provider") != Some("choria"),
+        joined: files.has("broker/additions.conf") || !has_own_brokers,
+        vault: text(configuration, "/certificates/vault/address").map(str::to_owned),
+        admission: configuration.get("admission").is_some_and(Value::is_object),
+        service: login_folder(login) == Some(Path::new(SERVICE_FOLDER)),
+        ..Description::default()
+    };
+    if let Some(listen) = text(configuration, "/listen").and_then(|text| text.parse().ok()) {
+        description.listen = listen;
+    }
+
+    let brokers = settings::value(login, "plugin.choria.middleware_hosts").unwrap_or_default();
+    if description.set("brokers", brokers).is_err() || description.brokers.is_empty() {
+        return Err(unusable(Path::new(LOGIN), "list the brokers in `plugin.choria.middleware_hosts`"));
+    }
+
+    // Rules that have no such list stay as they are, whatever the description says.
+    let rules = yaml::values(&files.get(RULES)?.unwrap_or_default()).unwrap_or_default();
+    let last_rule = || rules.get("rules")?.as_array()?.iter().rev().find_map(|rule| rule.get("names"));
+    let names = configuration.pointer("/certificates/names").or_else(last_rule).and_then(Value::as_array);
+    let names: Vec<_> = names.into_iter().flatten().filter_map(Value::as_str).collect();
+    if names.is_empty() || description.set("names", &names.join(",")).is_err() {
+        description.names = vec!["*".to_owned()];
+    }
+    Ok(description)
+}
+
+fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError> {
+    let mut shared = Shared {
+        trusted: site.files.get("provisioner/ca.pem")?.map(|pem| pem.to_string()),
+        has_foreign_image: site.description.joined
+            && !site.files.has(IMAGE_TOKEN)
+            && !site.files.has("broker/image.public"),
+        ..Shared::default()
+    };
+
+    if site.description.uses_tokens() {
+        let client = site.files.get("client/client.conf")?.unwrap_or_default();
+        let keys = [
+            settings::value(&client, "plugin.security.issuer.choria.public"),
+            text(configuration, "/jwt_verify_cert"),
+        ];
+        let issuer = keys.into_iter().find_map(|key| <[u8; 32]>::try_from(hex::decode(key?).ok()?).ok());
+        let issuer = issuer.ok_or_else(|| {
+            unusable(Path::new(INITIALISED_FILE), "set `jwt_verify_cert` to the issuer's public key itself")
+        })?;
+
+        shared.issuer = Some(issuer);
+        shared.image_key = hex::encode(issuer);
+    } else {
+        shared.image_key = site.files.read("provisioner/image.public")?.to_string();
+    }
+    Ok(shared)
+}
+
+/// The folder in which `init` ran.
+fn original_folder(site: &Site, login: &str) -> Result<PathBuf, SiteError> {
+    let client = site.files.get("client/client.conf")?.unwrap_or_default();
+    let candidates: Vec<_> = [(login, "provisioner"), (client.as_str(), "client")]
+        .into_iter()
+        .filter_map(|(text, name)| login_folder(text).filter(|folder| folder.ends_with(name))?.parent())
+        .collect();
+
+    match candidates.first() {
+        Some(first) if !candidates.contains(&site.dir.as_path()) => Ok(first.to_path_buf()),
+        _ => Ok(site.dir.clone()),
+    }
+}
+
+fn adopt_brokers(site: &mut Site, origin: &Path) -> Result<(), SiteError> {
+    let Site { description, files, history, shared, notes, .. } = site;
+    history.broker_lists.insert(description.brokers.iter().map(written).collect());
+
+    // Where the brokers differ, the first one counts, and the others are edits.
+    for broker in description.brokers.clone().iter().rev() {
+        let folder = description.folder_of(broker);
+        let name = format!("{folder}/{}", if description.joined { "additions.conf" } else { "broker.conf" });
+        if !description.joined && !files.has(&name) {
+            return Err(unusable(
+                Path::new(&name),
+                format!("it does not exist; copy it back from {}", broker.host()),
+            ));
+        }
+        let text = files.get(&name)?.unwrap_or_default();
+        let network = |key: &str| settings::value(&text, &format!("plugin.choria.network.{key}"));
+
+        description.broker_folder = None;
+        let home = login_folder(&text).or_else(|| Path::new(network("provisioning.signer_cert")?).parent());
+        let home = home.filter(|home| home.is_absolute()).map(|home| home.display().to_string());
+        description.broker_folder = home.filter(|home| *home != description.broker_home(origin, broker));
+
+        description.broker_data = None;
+        let store = network("stream.store").filter(|store| store.starts_with('/')).map(str::to_owned);
+        description.broker_data = store.filter(|store| *store != description.broker_store(origin, broker, 0));
+
+        if let Some(password) = network("system.password") {
+            shared.system_password = Zeroizing::new(password.to_owned());
+        }
+        if let Some(identity) = settings::value(&text, "identity") {
+            history.members.insert(written(broker), identity.to_owned());
+        }
+
+        let certificate =
+            files.get(&format!("{folder}/broker.pem"))?.and_then(|pem| CertificateFacts::first(&pem));
+        for name in certificate.into_iter().flat_map(|facts| facts.names).filter_map(|name| host(&name).ok())
+        {
+            if let Ok(former) = address(&format!("{name}:{}", broker.port()))
+                && !description.brokers.contains(&former)
+            {
+                description.former_brokers.insert(former, broker.clone());
+            }
+        }
+    }
+
+    if let Some(folder) = description.broker_data.as_ref().filter(|folder| folder.starts_with("/etc/")) {
+        notes.push(format!(
+            "JetStream's data stays in {folder}. To move it, run `quartermaster site set broker_data={BROKER_DATA}`."
+        ));
+    }
+    Ok(())
+}
+
+fn adopt_image(site: &mut Site) -> Result<(), SiteError> {
+    let token = site.files.get(IMAGE_TOKEN)?.unwrap_or_default();
+    let Ok(claims) = parse_provisioning(token.trim()) else { return Ok(()) };
+
+    site.description.srv_domain = host(&claims.chsrv).ok();
+    let brokers = claims.chu.split(',').filter_map(|url| address(url).ok());
+    site.history.broker_lists.insert(brokers.map(|broker| written(&broker)).collect());
+    Ok(())
+}
+
+/// Records what the earlier `init` wrote for this description. Whatever differs from that is an edit.
+fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteError> {
+    let dir = std::mem::replace(&mut site.dir, origin);
+    let generated = texts::generate(site);
+    site.dir = dir;
+
+    for file in generated? {
+        let found = site.files.get(&file.name)?.unwrap_or_default();
+        let mut text = file.text;
+
+        match file.name.rsplit('/').next().unwrap_or_default() {
+            "choria" | "choria.conf" => continue,
+            name if name.starts_with("quartermaster-rescue") => continue,
+            "client.conf" if settings::value(&found, "loglevel").is_none() => {
+                text = text.replace("loglevel = warn\n", "").into();
+            }
+            "broker.conf" => {
+                for key in ["plugin.choria.network.tls_timeout", "plugin.choria.network.auth_timeout"] {
+                    if settings::value(&found, key) == Some("30s") {
+                        text = text.replace(&format!("{key} = 30\n"), &format!("{key} = 30s\n")).into();
+                    }
+                }
+            }
+            _ if RELEASED_IMAGE.contains(&digest(found.as_bytes()).as_str()) => text = found,
+            _ => {}
+        }
+        site.history.generated.insert(file.name, SecretText(text));
+    }
+    Ok(())
+}

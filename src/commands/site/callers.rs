@@ -1,0 +1,108 @@
+//! Keeps the site's admins and readers in the action policies of rules.yaml, however that file is laid out.
+
+use regex::{Captures, Regex};
+
+use super::Description;
+
+/// The actions of Choria's agent `rpcutil` that change nothing and show no configuration.
+const READING: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
+/// No login has this name.
+const NOBODY: &str = "choria=nobody";
+/// The start of a policy's line. Tabs are escaped in a quoted string, and not in a block.
+const LINE: &str = concat!(
+    r"(?m)(?<indent>^ +)?(?<verb>allow|deny)(?<tab>(?:\\t|\t)+)(?<callers>[^\t\r\n\\]+)",
+    r"(?<rest>(?:\\t|\t)+(?<actions>[^\t\r\n\\]+)(?<anywhere>(?:(?:\\t|\t)+\*){1,2}(?<end>\\n|\r?\n|\x22))?)",
+);
+
+fn ids(site: &Description, names: &[String]) -> Vec<String> {
+    let mut ids: Vec<_> = names.iter().map(|name| format!("choria={}", site.caller(name))).collect();
+    ids.sort();
+    ids
+}
+
+fn readers_line(site: &Description, indent: &str, tab: &str, end: &str) -> String {
+    if site.readers.is_empty() {
+        return String::new();
+    }
+    format!("{indent}allow{tab}{}{tab}{READING}{tab}*{tab}*{end}", ids(site, &site.readers).join(" "))
+}
+
+/// For a string in double quotes.
+pub(super) fn default_policy(site: &Description) -> String {
+    let readers = readers_line(site, "", r"\t", r"\n");
+    format!(r"policy default deny\n{readers}allow\t{}\t*\t*\t*\n", ids(site, &site.admins).join(" "))
+}
+
+/// A line that names all admins, or all readers, also gets the new ones. Who has lost a role is taken out of
+/// every line that allows something. The first readers get a line wherever the admins may do everything.
+pub(super) fn update(rules: &str, before: &Description, after: &Description) -> String {
+    let Ok(line) = Regex::new(LINE) else { return rules.to_owned() };
+    line.replace_all(rules, |found: &Captures<'_>| update_line(found, before, after)).into_owned()
+}
+
+fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -> String {
+    let part = |name| line.name(name).map_or("", |found| found.as_str());
+    let [indent, verb, tab, rest, end] = ["indent", "verb", "tab", "rest", "end"].map(part);
+    let named: Vec<String> = part("callers").split(' ').map(str::to_owned).collect();
+    let names_all =
+        |group: &[String]| !group.is_empty() && ids(before, group).iter().all(|id| named.contains(id));
+
+    // What one reader was allowed besides reading is not for the next one.
+    let is_for_readers = names_all(&before.readers) && (part("actions") == READING || verb == "deny");
+    let is_for_admins = names_all(&before.admins);
+
+    let mut callers = named.clone();
+    let mut added = Vec::new();
+    for (old, new, is_for_group) in
+        [(&before.admins, &after.admins, is_for_admins), (&before.readers, &after.readers, is_for_readers)]
+    {
+        let old = ids(before, old);
+        let new = ids(after, new);
+        if is_for_group {
+            callers.retain(|id| !old.contains(id) && !new.contains(id));
+            added.extend(new);
+        } else if verb == "allow" {
+            callers.retain(|id| !old.contains(id) || new.contains(id));
+        }
+    }
+    added.append(&mut callers);
+
+    let is_whole_line = !end.is_empty() && end != "\"";
+    if added.is_empty() && is_whole_line {
+        return String::new();
+    }
+    let callers = if added.is_empty() { NOBODY.to_owned() } else { added.join(" ") };
+
+    let allows_all = verb == "allow" && part("actions") == "*" && !part("anywhere").is_empty();
+    let readers = if is_for_admins && allows_all && before.readers.is_empty() {
+        readers_line(after, indent, tab, if is_whole_line { end } else { r"\n" })
+    } else {
+        String::new()
+    };
+    format!("{readers}{indent}{verb}{tab}{callers}{rest}")
+}
+
+/// What [`update`] could not do in these rules.
+pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> Vec<String> {
+    let is_named = |id: &String| {
+        let continues = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        rules.split(id.as_str()).skip(1).any(|rest| !rest.starts_with(continues))
+    };
+    let old = ids(before, &[before.admins.as_slice(), &before.readers].concat());
+    let new = ids(after, &[after.admins.as_slice(), &after.readers].concat());
+
+    let mut advice = Vec::new();
+    for id in new.iter().filter(|id| !is_named(id)) {
+        let policy = default_policy(after);
+        advice.push(format!("No policy in rules.yaml names {id}. Add it yourself, as in:\n  \"{policy}\""));
+    }
+    for id in old.iter().filter(|id| !new.contains(id) && is_named(id)) {
+        advice.push(format!("rules.yaml still names {id}. Remove it yourself."));
+    }
+    if !after.readers.is_empty()
+        && [r"allow\t*", "allow\t*", "default allow"].iter().any(|all| rules.contains(all))
+    {
+        advice.push("A policy in rules.yaml admits every caller, and so it also admits readers.".to_owned());
+    }
+    advice
+}

@@ -1,0 +1,196 @@
+//! `quartermaster site`: shows and changes the description.
+
+use clap::{Subcommand, ValueEnum};
+use quartermaster_actors::link::ServerAddress;
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::exit::Exit;
+
+use super::description::{address, host, operator};
+use super::install::{InstallArgs, install};
+use super::{Description, FolderArgs, Site, SiteError, finish, renew, rotation};
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "Each change keeps the keys and your edits, and says what to copy and restart. See docs/site.md."
+)]
+pub struct SiteArgs {
+    #[command(subcommand)]
+    command: SiteCommand,
+    #[command(flatten)]
+    folder: FolderArgs,
+    /// Make a change although it can lock servers out or lose their records
+    #[arg(long, global = true)]
+    force: bool,
+}
+
+#[derive(Debug, Clone, Subcommand)]
+enum SiteCommand {
+    /// Show the description, the logins, and the files that don't match
+    Show,
+    /// Make the files match site.yaml and the place of the folder
+    Apply {
+        /// Also make missing files again; a missing login gets a new key
+        #[arg(long)]
+        missing: bool,
+    },
+    /// Change keys of the description
+    Set {
+        /// A key of site.yaml and its value; separate the items of a list by commas
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        settings: Vec<String>,
+    },
+    /// Add brokers, instances, admins or readers
+    Add(MemberArgs),
+    /// Remove brokers, former names of brokers, instances, admins or readers
+    Remove(MemberArgs),
+    /// Rename a broker, instance, admin or reader
+    Rename {
+        /// What it is
+        kind: MemberKind,
+        /// Its present name
+        old: String,
+        /// Its new name
+        new: String,
+    },
+    /// Put the provisioner's files and state where this machine uses them
+    Install(InstallArgs),
+}
+
+#[derive(Debug, Clone, clap::Args)]
+struct MemberArgs {
+    /// What they are
+    kind: MemberKind,
+    /// Their names; a broker's may end with a colon and its port
+    #[arg(value_name = "NAME", required = true, value_delimiter = ',')]
+    names: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum MemberKind {
+    #[value(alias = "brokers")]
+    Broker,
+    #[value(alias = "instances")]
+    Instance,
+    #[value(alias = "admins")]
+    Admin,
+    #[value(alias = "readers")]
+    Reader,
+}
+
+pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
+    let result = match &args.command {
+        SiteCommand::Show => show(&args.folder),
+        SiteCommand::Install(options) => install(options, &args.folder),
+        SiteCommand::Apply { missing } => change(args, |site| {
+            site.makes_missing = *missing;
+            Ok(())
+        }),
+        SiteCommand::Set { settings } => {
+            change(args, |site| settings.iter().try_for_each(|setting| set(&mut site.description, setting)))
+        }
+        SiteCommand::Add(MemberArgs { kind, names }) => change(args, |site| {
+            names.iter().try_for_each(|name| replace(&mut site.description, *kind, None, Some(name)))
+        }),
+        SiteCommand::Remove(MemberArgs { kind, names }) => change(args, |site| {
+            names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
+        }),
+        SiteCommand::Rename { kind, old, new } => {
+            change(args, |site| replace(&mut site.description, *kind, Some(old), Some(new)))
+        }
+    };
+    finish(result, out)
+}
+
+fn change(args: &SiteArgs, edit: impl FnOnce(&mut Site) -> Result<(), String>) -> Result<String, SiteError> {
+    let mut site = Site::open(&args.folder)?;
+    site.is_forced = args.force;
+
+    edit(&mut site).map_err(SiteError::Usage)?;
+    Ok(site.commit()?.to_string())
+}
+
+fn show(args: &FolderArgs) -> Result<String, SiteError> {
+    let site = Site::open(&FolderArgs { dry_run: true, ..args.clone() })?;
+
+    let mut parts = vec![site.description.text(), renew::expiry_table(&site)?];
+    parts.extend(rotation::summary(&site)?.map(|line| line + "\n"));
+    parts.push(site.commit()?.to_string());
+    Ok(parts.join("\n"))
+}
+
+fn set(description: &mut Description, setting: &str) -> Result<(), String> {
+    let (key, value) = setting
+        .split_once('=')
+        .ok_or_else(|| format!("write KEY=VALUE, such as service=true, not {setting:?}"))?;
+    description.set(&key.trim().replace('-', "_"), value).map_err(|error| error.to_string())
+}
+
+/// Adds, removes or renames a member.
+fn replace(
+    site: &mut Description,
+    kind: MemberKind,
+    old: Option<&str>,
+    new: Option<&str>,
+) -> Result<(), String> {
+    let (list, new) = match kind {
+        MemberKind::Broker => return replace_broker(site, old, new),
+        MemberKind::Instance => (&mut site.instances, new.map(host)),
+        MemberKind::Admin => (&mut site.admins, new.map(operator)),
+        MemberKind::Reader => (&mut site.readers, new.map(operator)),
+    };
+    let new = new.transpose()?;
+
+    let Some(old) = old else {
+        // Adding a member again changes nothing, so an interrupted command can be repeated.
+        let new = new.filter(|new| !list.contains(new));
+        list.extend(new);
+        return Ok(());
+    };
+    let place = list.iter().position(|name| name.eq_ignore_ascii_case(old)).ok_or_else(|| unknown(old))?;
+    list.splice(place..=place, new);
+    Ok(())
+}
+
+fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) -> Result<(), String> {
+    let old = old.map(|name| find_broker(site, name)).transpose()?;
+    let new = match (new, &old) {
+        (Some(name), Some(old)) if host(name).is_ok() => Some(ServerAddress::new(host(name)?, old.port())),
+        (name, _) => name.map(address).transpose()?,
+    };
+
+    match (old, &new) {
+        (Some(old), Some(new)) => {
+            if !site.brokers.contains(&old) {
+                return Err(format!("{} is a former name; use the broker's present one", old.host()));
+            }
+            let addresses = site.brokers.iter_mut().chain(site.former_brokers.values_mut());
+            addresses.filter(|address| **address == old).for_each(|address| address.clone_from(new));
+            site.former_brokers.insert(old, new.clone());
+        }
+        (Some(old), None) => {
+            site.brokers.retain(|broker| *broker != old);
+            site.former_brokers.retain(|former, present| *former != old && *present != old);
+        }
+        (None, Some(new)) if !site.brokers.contains(new) => site.brokers.push(new.clone()),
+        (None, _) => {}
+    }
+
+    site.former_brokers.retain(|former, _| Some(former) != new.as_ref());
+    Ok(())
+}
+
+/// The port may be left out if the host has only one broker.
+fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> {
+    let mut known = site.brokers.iter().chain(site.former_brokers.keys());
+    let on_host: Vec<_> = known.clone().filter(|broker| broker.host().eq_ignore_ascii_case(name)).collect();
+    if let [only] = on_host.as_slice() {
+        return Ok((*only).clone());
+    }
+
+    let wanted = address(name)?;
+    known.find(|broker| **broker == wanted).cloned().ok_or_else(|| unknown(name))
+}
+
+fn unknown(name: &str) -> String {
+    format!("{name:?} is not in that list; `quartermaster site show` has the names")
+}

@@ -1,0 +1,368 @@
+//! site.yaml: what a site consists of. It has no secrets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use quartermaster_actors::link::ServerAddress;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
+use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
+use quartermaster_runtime::duration::{parse_duration, show_duration};
+use quartermaster_runtime::suggest::{hint, near};
+use quartermaster_vault_client::is_confidential;
+use serde_json::{Value, json};
+
+use super::merge::yaml::flow;
+
+pub(crate) const DESCRIPTION: &str = "site.yaml";
+/// As `broker_folder`: the brokers run from the site's own folder.
+pub(super) const HERE: &str = "here";
+pub(super) const FIRST_ADMIN: &str = "admin";
+/// Left out of a list by mistake, operators would lose their logins.
+const REQUIRED: [&str; 4] = ["names", "brokers", "admins", "readers"];
+/// The provisioner's own callers, and the one that stands for no caller in a policy.
+const RESERVED: [&str; 4] = ["quartermaster", "provisioner", "provisioner_signer", "nobody"];
+const DAY: u64 = 24 * 3600;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the file")]
+pub(crate) struct Description {
+    pub certificates: bool,
+    /// Its brokers are not ours.
+    pub joined: bool,
+    pub vault: Option<String>,
+    pub names: Vec<String>,
+    pub admission: bool,
+    pub validity: Duration,
+    pub brokers: Vec<ServerAddress>,
+    /// The broker to which each former address leads now.
+    pub former_brokers: BTreeMap<ServerAddress, ServerAddress>,
+    pub srv_domain: Option<String>,
+    pub broker_folder: Option<String>,
+    pub broker_data: Option<String>,
+    /// The machines that run Quartermaster.
+    pub instances: Vec<String>,
+    pub cluster: bool,
+    pub service: bool,
+    pub kubernetes: bool,
+    pub provisioner_folder: Option<String>,
+    pub listen: SocketAddr,
+    pub admins: Vec<String>,
+    pub readers: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("`{key}`: {why}")]
+pub(crate) struct DescriptionError {
+    pub key: String,
+    pub why: String,
+}
+
+impl Default for Description {
+    fn default() -> Self {
+        Self {
+            certificates: false,
+            joined: false,
+            vault: None,
+            names: Vec::new(),
+            admission: false,
+            validity: Duration::from_secs(2 * 365 * DAY),
+            brokers: Vec::new(),
+            former_brokers: BTreeMap::new(),
+            srv_domain: None,
+            broker_folder: None,
+            broker_data: None,
+            instances: vec![this_machine()],
+            cluster: false,
+            service: false,
+            kubernetes: false,
+            provisioner_folder: None,
+            listen: (Ipv4Addr::LOCALHOST, 8322).into(),
+            admins: vec![FIRST_ADMIN.to_owned()],
+            readers: Vec::new(),
+        }
+    }
+}
+
+impl Description {
+    pub(crate) const fn uses_tokens(&self) -> bool {
+        !self.certificates
+    }
+
+    /// Each key with its value, and the comment that begins its group.
+    fn entries(&self) -> [(&'static str, &'static str, Value); 19] {
+        let brokers: Vec<_> = self.brokers.iter().map(written).collect();
+        let former: BTreeMap<_, _> =
+            self.former_brokers.iter().map(|(old, new)| (written(old), written(new))).collect();
+        let validity = match self.validity.as_secs() {
+            seconds if seconds.is_multiple_of(DAY) => format!("{}d", seconds / DAY),
+            _ => show_duration(self.validity),
+        };
+
+        [
+            ("The kind of network, which can't be changed.", "certificates", json!(self.certificates)),
+            ("", "joined", json!(self.joined)),
+            ("", "vault", json!(self.vault)),
+            ("Servers.", "names", json!(self.names)),
+            ("", "admission", json!(self.admission)),
+            ("", "srv_domain", json!(self.srv_domain)),
+            ("Brokers.", "brokers", json!(brokers)),
+            ("", "former_brokers", json!(former)),
+            ("", "broker_folder", json!(self.broker_folder)),
+            ("", "broker_data", json!(self.broker_data)),
+            ("Quartermaster.", "instances", json!(self.instances)),
+            ("", "cluster", json!(self.cluster)),
+            ("", "service", json!(self.service)),
+            ("", "kubernetes", json!(self.kubernetes)),
+            ("", "provisioner_folder", json!(self.provisioner_folder)),
+            ("", "listen", json!(self.listen.to_string())),
+            ("Logins.", "validity", json!(validity)),
+            ("", "admins", json!(self.admins)),
+            ("", "readers", json!(self.readers)),
+        ]
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut lines =
+            vec!["# After a change, run `quartermaster site apply`. See docs/site.md.".to_owned()];
+        for (comment, key, value) in self.entries() {
+            if !comment.is_empty() {
+                lines.push(format!("\n# {comment}"));
+            }
+            lines.push(format!("{key}: {}", flow(&value)));
+        }
+        lines.join("\n") + "\n"
+    }
+
+    /// The error names the line.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let document = yaml::parse(text).map_err(|error| format!("line {}: {error}", error.place.line))?;
+        if let Some(second) = document.second {
+            return Err(format!("line {}: a second document begins; keep only one", second.line));
+        }
+        let mut root = document.root;
+        if let Some(root) = &mut root {
+            root.keep_as_written(text);
+        }
+        let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
+            return Err(
+                "write `key: value` lines, or delete the file to get the last description back".to_owned()
+            );
+        };
+
+        let mut description = Self::default();
+        let mut seen = BTreeSet::new();
+        for (key, node) in &entries {
+            let line = key.place.line;
+            if !seen.insert(key.text.as_str()) {
+                return Err(format!("line {line}: `{}` is there twice; keep one", key.text));
+            }
+            description
+                .set(&key.text, &as_argument(node))
+                .map_err(|error| format!("line {line}: {error}"))?;
+        }
+
+        match REQUIRED.iter().find(|key| !seen.contains(**key)) {
+            Some(key) => Err(format!("`{key}` is missing; add it as a list")),
+            None => Ok(description),
+        }
+    }
+
+    /// Sets a key to a value as the command line has it: a list has commas, and nothing means the default.
+    pub(crate) fn set(&mut self, key: &str, value: &str) -> Result<(), DescriptionError> {
+        self.set_value(key, value.trim()).map_err(|why| DescriptionError { key: key.to_owned(), why })
+    }
+
+    fn set_value(&mut self, key: &str, value: &str) -> Result<(), String> {
+        match key {
+            "certificates" => self.certificates = boolean(value)?,
+            "joined" => self.joined = boolean(value)?,
+            "vault" => self.vault = optional(value, vault)?,
+            "names" => self.names = list(value, pattern)?,
+            "admission" => self.admission = boolean(value)?,
+            "srv_domain" => self.srv_domain = optional(value.trim_end_matches('.'), host)?,
+            "brokers" => self.brokers = list(value, address)?,
+            "former_brokers" => self.former_brokers = list(value, renaming)?.into_iter().collect(),
+            "broker_folder" if value == HERE => self.broker_folder = Some(HERE.to_owned()),
+            "broker_folder" => self.broker_folder = optional(value, folder)?,
+            "broker_data" => self.broker_data = optional(value, folder)?,
+            "instances" => self.instances = list(value, host)?,
+            "cluster" => self.cluster = boolean(value)?,
+            "service" => self.service = boolean(value)?,
+            "kubernetes" => self.kubernetes = boolean(value)?,
+            "provisioner_folder" => self.provisioner_folder = optional(value, folder)?,
+            "listen" => {
+                self.listen =
+                    value.parse().map_err(|_| "write an address and a port, such as 127.0.0.1:8322")?;
+            }
+            "validity" => self.validity = Self::parse_validity(value)?,
+            "admins" => self.admins = list(value, operator)?,
+            "readers" => self.readers = list(value, operator)?,
+            _ => {
+                let similar = hint(near(key, self.entries().map(|(_, key, _)| key)));
+                return Err(format!("there is no such key{similar}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn parse_validity(text: &str) -> Result<Duration, String> {
+        let validity = parse_duration(text).map_err(|error| error.to_string())?;
+        if validity.as_secs() == 0 { Err("it must be at least a second".to_owned()) } else { Ok(validity) }
+    }
+
+    /// Checks what concerns several values.
+    pub(crate) fn check(&self) -> Result<(), DescriptionError> {
+        let refuse =
+            |key: &str, why: &str| Err(DescriptionError { key: key.to_owned(), why: why.to_owned() });
+
+        for (key, count) in [
+            ("names", self.names.len()),
+            ("brokers", self.brokers.len()),
+            ("instances", self.instances.len()),
+            ("admins", self.admins.len()),
+        ] {
+            if count == 0 {
+                return refuse(key, "there must be at least one");
+            }
+        }
+
+        if repeated(&self.brokers).is_some() {
+            return refuse("brokers", "one broker is listed twice");
+        }
+        if let Some(name) = repeated(&self.instances) {
+            return refuse("instances", &format!("{name} is listed twice"));
+        }
+        if let Some(name) = repeated(self.admins.iter().chain(&self.readers)) {
+            return refuse("admins", &format!("{name} is listed twice among admins and readers"));
+        }
+
+        let has_peers = self.brokers.len() > 1 && !self.joined;
+        if has_peers && self.brokers.len() == 2 {
+            return refuse("brokers", "list one broker or three; of two, JetStream needs both");
+        }
+        if has_peers
+            && self.brokers.iter().any(|broker| broker.port().checked_add(PEER_PORT_OFFSET).is_none())
+        {
+            let why = format!("the port is too high; brokers reach each other {PEER_PORT_OFFSET} above it");
+            return refuse("brokers", &why);
+        }
+
+        for (old, new) in &self.former_brokers {
+            if self.brokers.contains(old) || !self.brokers.contains(new) {
+                let why = format!("`brokers` must have {} and not {}", written(new), written(old));
+                return refuse("former_brokers", &why);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn repeated<'a, T: Ord + 'a>(items: impl IntoIterator<Item = &'a T>) -> Option<&'a T> {
+    let mut seen = BTreeSet::new();
+    items.into_iter().find(|item| !seen.insert(*item))
+}
+
+pub(super) fn this_machine() -> String {
+    host(&crate::machine::system_context().names.hostname()).unwrap_or_else(|_| "localhost".to_owned())
+}
+
+/// A value in the form of the command line.
+fn as_argument(node: &YamlNode) -> String {
+    match &node.value {
+        YamlValue::Null => String::new(),
+        YamlValue::Bool(flag) => flag.to_string(),
+        YamlValue::Integer(number) => number.to_string(),
+        YamlValue::Float(number) => number.to_string(),
+        YamlValue::Text(text) => text.clone(),
+        YamlValue::List(items) => items.iter().map(as_argument).collect::<Vec<_>>().join(","),
+        YamlValue::Map(entries) => {
+            let pairs = entries.iter().map(|(key, node)| format!("{}={}", key.text, as_argument(node)));
+            pairs.collect::<Vec<_>>().join(",")
+        }
+    }
+}
+
+fn list<T>(value: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
+    value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(parse).collect()
+}
+
+fn optional(value: &str, parse: fn(&str) -> Result<String, String>) -> Result<Option<String>, String> {
+    if matches!(value, "" | "null") { Ok(None) } else { parse(value).map(Some) }
+}
+
+fn boolean(value: &str) -> Result<bool, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" => Ok(true),
+        "false" | "no" | "off" => Ok(false),
+        _ => Err(format!("write true or false, not {value:?}")),
+    }
+}
+
+/// `HOST:PORT`.
+pub(super) fn written(address: &ServerAddress) -> String {
+    address.to_string().trim_start_matches("nats://").to_owned()
+}
+
+pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
+    let help = "write a host name or an address, and optionally a port";
+    if text.contains('@') {
+        return Err(help.to_owned());
+    }
+
+    let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
+    Ok(ServerAddress::new(host(address.host()).map_err(|_| help)?, address.port()))
+}
+
+fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), String> {
+    let (old, new) = text.split_once('=').ok_or("write the present address for each former one")?;
+    Ok((address(old)?, address(new)?))
+}
+
+pub(super) fn host(text: &str) -> Result<String, String> {
+    if text.parse::<IpAddr>().is_err() && Identity::parse(text).is_err() {
+        return Err(format!("{text:?} is not a host name"));
+    }
+    Ok(text.to_ascii_lowercase())
+}
+
+fn pattern(text: &str) -> Result<String, String> {
+    if !Identity::is_pattern(text) {
+        return Err(format!(
+            "no server can match {text:?}; write a host name in which * stands for any text"
+        ));
+    }
+    Ok(text.to_owned())
+}
+
+/// A name has no dots, because Choria lets `NAME.privileged.mcollective` act as any other caller.
+pub(super) fn operator(text: &str) -> Result<String, String> {
+    let is_plain = text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c));
+    if !is_plain || !text.starts_with(|c: char| c.is_ascii_lowercase()) || text.len() > 48 {
+        return Err(format!(
+            "{text:?} is not a valid name; begin with a letter, and use up to 48 small letters, digits, - and _"
+        ));
+    }
+    if RESERVED.contains(&text) {
+        return Err(format!("the name {text} is reserved; choose another one"));
+    }
+    Ok(text.to_owned())
+}
+
+fn folder(text: &str) -> Result<String, String> {
+    if !text.starts_with('/') {
+        return Err("it must begin with /".to_owned());
+    }
+    if text.contains(char::is_control) {
+        return Err("Choria's configuration cannot name a folder with such characters".to_owned());
+    }
+    Ok(format!("/{}", text.trim_matches('/')))
+}
+
+fn vault(text: &str) -> Result<String, String> {
+    if !text.parse().is_ok_and(|url| is_confidential(&url)) {
+        return Err("write https://HOST:PORT, or http:// for one on this machine".to_owned());
+    }
+    Ok(text.to_owned())
+}

@@ -1,0 +1,350 @@
+//! `site install`: puts the provisioner's files where they are used, and keeps the edits that were made there.
+//!
+//! It needs only `provisioner/`, so it also runs on machines without the site. Each step can be repeated.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
+use zeroize::Zeroizing;
+
+use super::files::{Access, create_parents, digest, read, replace, unreadable, unusable, unwritable};
+use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
+use super::merge::{Conflicts, join, settings, yaml};
+use super::state::{self, SecretText};
+use super::{Description, Files, FolderArgs, SiteError, callers};
+use crate::app::operators::{OperatorRole, read_operators};
+
+/// In `provisioner/`: the generated files as they were when the site became a service.
+pub(super) const ORIGIN: &str = ".origin.json";
+/// In the destination: the files as they came from the site the last time.
+const INSTALLED: &str = ".installed.json";
+const SERVICE_ACCOUNT: &str = "quartermaster";
+const JOURNAL: &str = "journal.redb";
+/// Marks a version of which only the digest is kept.
+const DIGEST: &str = "sha256:";
+
+/// The text or digest of each file.
+type Versions = BTreeMap<String, SecretText>;
+type Bytes = Zeroizing<Vec<u8>>;
+
+#[derive(Debug, Clone, clap::Args)]
+pub(super) struct InstallArgs {
+    /// A copy of provisioner/ [default: that of the site]
+    #[arg(value_name = "FOLDER")]
+    source: Option<PathBuf>,
+    /// Where the files go [default: the folder that they are made for]
+    #[arg(long, value_name = "DIR")]
+    to: Option<PathBuf>,
+    /// Where the state goes [default: where the configuration expects it]
+    #[arg(long, value_name = "DIR")]
+    state: Option<PathBuf>,
+}
+
+/// The folder in which a configuration of Choria expects its key.
+pub(super) fn login_folder(text: &str) -> Option<&Path> {
+    login_key(text)?.parent().filter(|folder| folder.is_absolute())
+}
+
+fn login_key(text: &str) -> Option<&Path> {
+    let keys = ["plugin.security.choria.seed_file", "plugin.security.file.key"];
+    keys.into_iter().find_map(|key| settings::value(text, key)).map(Path::new)
+}
+
+/// The folder that the provisioner's files in `folder` are made for, if that is another one.
+pub(crate) fn destination(folder: &Path) -> Option<PathBuf> {
+    let login = read(&folder.join("choria.cfg")).ok()?;
+    let home = login_folder(&login)?;
+    (home.canonicalize().ok() != folder.canonicalize().ok()).then(|| home.to_owned())
+}
+
+/// The provisioner.yaml of a site if its key is usable on this machine, otherwise the login of an admin.
+pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
+    let login = read(&configuration.with_file_name("choria.cfg")).unwrap_or_default();
+    if login_key(&login).is_none_or(|key| File::open(key).is_ok()) {
+        return configuration;
+    }
+
+    let first_admin = configuration.ancestors().nth(2).map(|site| site.join("client/control.yaml"));
+    first_admin.filter(|file| file.exists()).unwrap_or(configuration)
+}
+
+/// The group that the provisioner's files can be given to.
+pub(super) fn service_group() -> Option<u32> {
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    uzers::get_group_by_name(SERVICE_ACCOUNT).map(|group| group.gid())
+}
+
+pub(super) fn install(args: &InstallArgs, options: &FolderArgs) -> Result<String, SiteError> {
+    let absolute = |path: &Path| std::path::absolute(path).map_err(unreadable(path));
+    let source = absolute(&args.source.clone().unwrap_or_else(|| options.dir.join("provisioner")))?;
+    let _site = args.source.is_none().then(|| Files::lock(&options.dir, options.dry_run)).transpose()?;
+
+    let configuration = yaml::values(&read(&source.join("provisioner.yaml"))?).map_err(|error| {
+        unusable(&source.join("provisioner.yaml"), format!("line {}: {error}", error.place.line))
+    })?;
+    let home = destination(&source).ok_or_else(|| {
+        unusable(
+            &source,
+            "its files are used where they are; first run `quartermaster site set service=true`",
+        )
+    })?;
+    let target = absolute(args.to.as_ref().unwrap_or(&home))?;
+
+    let state_dir = configuration.get("state_dir").and_then(|value| value.as_str()).unwrap_or(SERVICE_STATE);
+    let is_service = home == Path::new(SERVICE_FOLDER) || state_dir == SERVICE_STATE;
+    let group = if is_service { service_group() } else { None };
+
+    let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
+    let state = StateMove::prepare(source.join("state"), state_dir)?;
+    let copy = Installation::prepare(&source, &target, options)?;
+
+    let mut lines: Vec<_> =
+        copy.writes.iter().map(|(path, ..)| format!("  written  {}", path.display())).collect();
+    lines.extend(
+        state.iter().map(|state| format!("  moved    {} to {}", state.from.display(), state.to.display())),
+    );
+
+    if !options.dry_run {
+        // The state goes first, so that the service never starts with these files and without it.
+        state.map_or(Ok(()), |state| state.run(group))?;
+        copy.run(&target, group)?;
+    }
+
+    if lines.is_empty() {
+        return Ok(format!("{} is up to date.\n", target.display()));
+    }
+    let heading = if options.dry_run { "Nothing was written. This would be done" } else { "Installed" };
+    Ok(format!("{heading}:\n{}", join(lines)))
+}
+
+#[derive(Default)]
+struct Installation {
+    /// Each with its content, and whether it is a program.
+    writes: Vec<(PathBuf, Bytes, bool)>,
+    versions: Versions,
+}
+
+impl Installation {
+    fn prepare(source: &Path, target: &Path, options: &FolderArgs) -> Result<Self, SiteError> {
+        let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
+        let origin: Versions = state::load(&Files::view(source), ORIGIN)?.unwrap_or_default();
+        let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
+        let mut earlier = installed.or(is_of_this_site.then_some(origin)).unwrap_or_default();
+
+        let mut conflicts = Conflicts::new(&options.conflicts);
+        let mut installation = Self::default();
+
+        for name in list(source, &|name| name == "state" || name.starts_with('.'))? {
+            let path = target.join(&name);
+            let new = content(&source.join(&name))?.unwrap_or_default();
+            let found = content(&path)?;
+            let base = earlier.remove(&name);
+
+            let result = match &found {
+                Some(found) if *found != new && !is_credential(&name) && !is_of_package(found) => {
+                    let mut file = InstalledFile { name: &name, path: &path, base, found: found.clone() };
+                    if name == "rules.yaml" {
+                        file.follow_operators(&operators(target), &operators(source));
+                    }
+                    file.merge(&new, &mut conflicts)
+                }
+                _ => new.clone(),
+            };
+
+            if found.as_ref() != Some(&result) {
+                let is_program = source.join(&name).metadata().is_ok_and(|meta| meta.mode() & 0o100 != 0);
+                installation.writes.push((path, result, is_program));
+            }
+            installation.versions.insert(name.clone(), version(&name, &new));
+        }
+        conflicts.refuse()?;
+        Ok(installation)
+    }
+
+    fn run(&self, target: &Path, group: Option<u32>) -> Result<(), SiteError> {
+        let mask = if group.is_some() { 0o750 } else { 0o700 };
+        let access = |mode: u32| Access { mode: mode & mask, user: None, group };
+
+        for (path, bytes, is_program) in &self.writes {
+            create_parents(path, access(0o750), &mut Vec::new()).map_err(unwritable(path))?;
+            replace(path, bytes, access(if *is_program { 0o750 } else { 0o640 }))
+                .map_err(unwritable(path))?;
+        }
+
+        let record = target.join(INSTALLED);
+        replace(&record, state::encode(&self.versions).as_bytes(), access(0o600)).map_err(unwritable(&record))
+    }
+}
+
+/// A file in the destination that differs from the site's.
+struct InstalledFile<'a> {
+    name: &'a str,
+    path: &'a Path,
+    /// Its version when it came from the site, if that is known.
+    base: Option<SecretText>,
+    found: Bytes,
+}
+
+impl InstalledFile<'_> {
+    /// A removed admin must also leave the policies that exist only here.
+    fn follow_operators(&mut self, before: &Description, after: &Description) {
+        let is_edited = self.base != Some(version(self.name, &self.found));
+        if !is_edited || before == after {
+            return;
+        }
+
+        let rules = callers::update(&decode_any(&self.found), before, after);
+        self.found = rules.into_bytes().into();
+        if let Some(SecretText(base)) = &mut self.base {
+            *base = callers::update(base, before, after).into();
+        }
+    }
+
+    fn merge(self, new: &Bytes, conflicts: &mut Conflicts<'_>) -> Bytes {
+        let Self { name, path, base, found } = self;
+        let shown = path.display().to_string();
+
+        if base == Some(version(name, new)) {
+            return found;
+        }
+        // No change of a site replaces this file.
+        if name == "admin.token" {
+            let why =
+                "it differs, so the keys beside it may be those of another network; they would be replaced";
+            return conflicts.add(&shown, why).choose(found, new.clone());
+        }
+        if base == Some(version(name, &found)) {
+            return new.clone();
+        }
+
+        if let (Some(SecretText(base)), Ok(found), Ok(new)) =
+            (&base, str::from_utf8(&found), str::from_utf8(new))
+            && !base.starts_with(DIGEST)
+        {
+            return conflicts.merge(&shown, base, found, new).as_bytes().to_vec().into();
+        }
+        let why = "it differs from the site's file; your choice applies to the whole file";
+        conflicts.add(&shown, why).choose(found, new.clone())
+    }
+}
+
+/// As much of a description as tells the callers that the provisioner's files in this folder know.
+fn operators(folder: &Path) -> Description {
+    let mut description =
+        Description { certificates: folder.join("image.public").exists(), ..Description::default() };
+
+    if let Ok(known) = read_operators(&folder.join("operators.json")) {
+        let names = |role| {
+            known.iter().filter(|(_, known)| known.role == role).map(|(name, _)| name.clone()).collect()
+        };
+        description.admins = names(OperatorRole::Admin);
+        description.readers = names(OperatorRole::Reader);
+    }
+    description
+}
+
+/// The site makes these, and nobody edits them.
+fn is_credential(name: &str) -> bool {
+    let Some((stem, ending)) = name.rsplit_once('.') else { return false };
+    let is_login =
+        ["provisioner", "signer", "fleet"].contains(&stem) && ["jwt", "seed", "pem", "key"].contains(&ending);
+    is_login || name == "operators.json"
+}
+
+/// Whether it is a configuration that sets no more than that of the package.
+fn is_of_package(bytes: &[u8]) -> bool {
+    const PACKAGED: &str = include_str!("../../../packaging/provisioner.yaml");
+    let sets_nothing =
+        |line: &str| line.starts_with('#') || PACKAGED.lines().any(|packaged| packaged == line);
+    str::from_utf8(bytes).is_ok_and(|text| text.lines().all(sets_nothing))
+}
+
+fn version(name: &str, bytes: &[u8]) -> SecretText {
+    let is_small = u64::try_from(bytes.len()).is_ok_and(|size| size <= SMALL_FILE);
+    match str::from_utf8(bytes) {
+        Ok(text) if is_small && !is_credential(name) => SecretText(text.to_owned().into()),
+        _ => SecretText(format!("{DIGEST}{}", digest(bytes)).into()),
+    }
+}
+
+struct StateMove {
+    from: PathBuf,
+    to: PathBuf,
+    /// They keep instances from using either folder meanwhile.
+    _locks: Vec<File>,
+}
+
+impl StateMove {
+    /// `None` if there is nothing to move.
+    fn prepare(from: PathBuf, to: PathBuf) -> Result<Option<Self>, SiteError> {
+        if !from.join(JOURNAL).exists() || from.canonicalize().ok() == to.canonicalize().ok() {
+            return Ok(None);
+        }
+
+        let mut locks = Vec::new();
+        for folder in [&from, &to] {
+            let Ok(lock) = File::open(folder.join("lock")) else { continue };
+            lock.try_lock()
+                .map_err(|_| unusable(folder, "an instance is running with this state; stop it first"))?;
+            locks.push(lock);
+        }
+
+        // After an interrupted move, both have the same journal.
+        if to.join(JOURNAL).exists() && content(&to.join(JOURNAL))? != content(&from.join(JOURNAL))? {
+            return Err(SiteError::Refused(format!(
+                "nothing was written, because both {} and {} have a journal. Move the folder away whose records and \
+                 bindings you don't need",
+                from.display(),
+                to.display()
+            )));
+        }
+        Ok(Some(Self { from, to, _locks: locks }))
+    }
+
+    fn run(&self, group: Option<u32>) -> Result<(), SiteError> {
+        let user = group.and_then(|_| uzers::get_user_by_name(SERVICE_ACCOUNT)).map(|user| user.uid());
+
+        // The journal comes last, because it is useless without its key.
+        let mut names = list(&self.from, &|name| name == "lock")?;
+        names.sort_by_key(|name| name == JOURNAL);
+        for name in names {
+            let bytes = content(&self.from.join(&name))?.unwrap_or_default();
+            let path = self.to.join(name);
+            replace(&path, &bytes, Access { mode: 0o600, user, group }).map_err(unwritable(&path))?;
+        }
+        fs::remove_dir_all(&self.from).map_err(unwritable(&self.from))
+    }
+}
+
+fn content(path: &Path) -> Result<Option<Bytes>, SiteError> {
+    match path.metadata() {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        found => found.and_then(|meta| read_bytes(path, meta.len())).map(Some).map_err(unreadable(path)),
+    }
+}
+
+/// The files below a folder. `is_skipped` only sees the names at the top.
+fn list(folder: &Path, is_skipped: &dyn Fn(&str) -> bool) -> Result<Vec<String>, SiteError> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(folder).map_err(unreadable(folder))? {
+        let path = entry.map_err(unreadable(folder))?.path();
+        let name = path.file_name().and_then(|name| name.to_str());
+        let name = name.ok_or_else(|| unusable(&path, "its name is not UTF-8; rename it"))?;
+        if is_skipped(name) {
+            continue;
+        }
+
+        if path.is_dir() {
+            names.extend(list(&path, &|_| false)?.iter().map(|below| format!("{name}/{below}")));
+        } else if path.is_file() {
+            names.push(name.to_owned());
+        }
+    }
+    names.sort();
+    Ok(names)
+}

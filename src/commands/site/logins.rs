@@ -1,0 +1,343 @@
+//! Makes the keys, tokens and certificates that a site lacks.
+
+use quartermaster_actors::link::ServerAddress;
+use quartermaster_proto::choria::authority::{Authority, CertificateUse};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, leads_to};
+use quartermaster_proto::choria::chain::sign_claims;
+use quartermaster_proto::choria::evidence::FACTS_FILES;
+use quartermaster_proto::choria::network::{ClientRole, ImageToken, broker_token};
+use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_proto::choria::token::{
+    ClientClaims, ClientPermissions, VerifyKey, issuer_of_client, parse_client, parse_provisioning,
+    verify_provisioning,
+};
+use quartermaster_runtime::clock;
+use quartermaster_runtime::text::causes;
+use rcgen::{KeyPair, PKCS_RSA_SHA256, RsaKeySize};
+use zeroize::Zeroizing;
+
+use super::files::unusable;
+use super::keys::{self, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, token_terms};
+use super::{Description, Site, SiteError, offline};
+use crate::app::operators::{OperatorRole, REPLIES, REQUESTS};
+
+pub(super) const IMAGE_TOKEN: &str = "image/provisioning.jwt";
+const SIGNER_CALLER: &str = "provisioner_signer";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Login {
+    /// Its files are `STEM.pem` and `STEM.key`, or `STEM.jwt` and `STEM.seed`. A broker can have all four.
+    pub stem: String,
+    /// The name in its certificate or token.
+    pub name: String,
+    pub kind: LoginKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoginKind {
+    Broker,
+    Provisioner,
+    Fleet,
+    Signer,
+    Admin,
+    Reader,
+}
+
+impl Description {
+    pub(super) fn logins(&self) -> Vec<Login> {
+        let mut logins = Vec::new();
+        let mut add = |stem: &str, name: &str, kind| {
+            logins.push(Login { stem: stem.to_owned(), name: name.to_owned(), kind });
+        };
+
+        if self.uses_tokens() {
+            add("provisioner/provisioner", "provisioner", LoginKind::Provisioner);
+            add("provisioner/signer", SIGNER_CALLER, LoginKind::Signer);
+            add("provisioner/fleet", "quartermaster", LoginKind::Fleet);
+        } else {
+            add("provisioner/provisioner", &self.caller("quartermaster"), LoginKind::Provisioner);
+            if self.vault.is_none() {
+                add("provisioner/signer", SIGNER_NAME, LoginKind::Signer);
+            }
+        }
+
+        for operator in self.operators() {
+            let kind =
+                if operator.role == OperatorRole::Admin { LoginKind::Admin } else { LoginKind::Reader };
+            add(&operator.stem(), &self.caller(&operator.name), kind);
+        }
+        for broker in self.own_brokers() {
+            add(&format!("{}/broker", self.folder_of(broker)), broker.host(), LoginKind::Broker);
+        }
+        logins
+    }
+}
+
+impl Site {
+    pub(crate) fn logins(&self) -> Vec<Login> {
+        self.description.logins()
+    }
+
+    pub(super) fn update_logins(&mut self) -> Result<(), SiteError> {
+        let known = self.applied.logins();
+        let endings = if self.description.uses_tokens() { ["jwt", "seed"] } else { ["pem", "key"] };
+
+        for login in self.logins().iter().filter(|login| login.kind != LoginKind::Broker) {
+            if known.contains(login) && !self.lacks(&login.stem, endings) {
+                continue;
+            }
+            match login.kind {
+                LoginKind::Signer => self.make_signer(&login.stem)?,
+                _ if self.description.uses_tokens() => self.make_token(login)?,
+                _ => self.make_certificate(login)?,
+            }
+        }
+        let brokers = self.description.own_brokers().to_vec();
+        brokers.iter().try_for_each(|broker| self.update_broker_login(broker))?;
+
+        if self.lacks("provisioner/admin", ["token"]) {
+            self.files.secret("provisioner/admin.token", keys::password()?);
+        }
+        self.allow_commands()?;
+        self.update_image_token()
+    }
+
+    /// Whether one of these files is missing and has to be made.
+    fn lacks<const N: usize>(&self, stem: &str, endings: [&str; N]) -> bool {
+        let mut names = endings.iter().map(|ending| format!("{stem}.{ending}"));
+        names.any(|name| self.files.is_removed(&name) || (self.makes_missing && !self.files.has(&name)))
+    }
+
+    /// The CA, if the network would accept what it signs.
+    fn trusted_authority(&self) -> Result<Authority, SiteError> {
+        let (authority, _) = self.authority()?;
+        let roots = blocks(self.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
+
+        // Signing reports an expired CA.
+        let now = clock::now().seconds();
+        if now < authority.expires() && !leads_to(&blocks(&authority.chain(), CERTIFICATE), &roots, now) {
+            let file = self.args.ca.clone().unwrap_or_else(|| self.files.path("offline/ca.pem"));
+            return Err(unusable(&file, "it is not the CA of this network"));
+        }
+        Ok(authority)
+    }
+
+    /// Makes a key that signs for servers, with its token or certificate.
+    pub(crate) fn make_signer(&mut self, stem: &str) -> Result<(), SiteError> {
+        if self.description.uses_tokens() {
+            let login =
+                Login { stem: stem.to_owned(), name: SIGNER_CALLER.to_owned(), kind: LoginKind::Signer };
+            return self.make_token(&login);
+        }
+
+        let uses_vault = self.description.vault.is_some();
+        let (authority, own_key) = self.authority()?;
+        let (chain, key) = if authority.may_delegate() {
+            let key = KeyPair::generate()?;
+            // `--renew` can't reach into Vault.
+            let terms =
+                certificate_terms(if uses_vault { ROOT_VALIDITY } else { self.description.validity })?;
+            (authority.delegate(SIGNER_NAME, &key, terms)?, Zeroizing::new(key.serialize_pem()))
+        } else {
+            (authority.chain(), own_key)
+        };
+
+        if uses_vault {
+            self.files.secret("vault/bundle.pem", [key.as_str(), &chain].concat());
+        } else {
+            self.files.public(format!("{stem}.pem"), chain);
+            self.files.secret(format!("{stem}.key"), key);
+        }
+        Ok(())
+    }
+
+    fn make_token(&mut self, login: &Login) -> Result<(), SiteError> {
+        let role = match login.kind {
+            LoginKind::Provisioner => ClientRole::Provisioner,
+            LoginKind::Signer => ClientRole::Signer,
+            LoginKind::Fleet => ClientRole::Fleet,
+            _ => ClientRole::Admin,
+        };
+        let name = format!("{}.jwt", login.stem);
+        let issuer = self.issuer()?;
+        let key = keys::seed(&login.stem, &mut self.files)?;
+
+        let mut token =
+            role.token(&login.name, &key, &issuer, token_terms(Some(self.description.validity))?)?;
+        if login.kind == LoginKind::Reader {
+            let claims =
+                parse_client(&token).map_err(|error| unusable(&self.files.path(&name), causes(&error)))?;
+            // Any request to a server needs the first. The server's policy decides which ones it answers.
+            let permissions = ClientPermissions {
+                fleet_management: true,
+                events_viewer: true,
+                ..ClientPermissions::default()
+            };
+            token = sign_claims(&ClientClaims { permissions, ..claims }, &issuer)?;
+        }
+        self.files.secret(name, token);
+        Ok(())
+    }
+
+    fn make_certificate(&mut self, Login { stem, name, .. }: &Login) -> Result<(), SiteError> {
+        let authority = self.trusted_authority()?;
+        // Requests are signed with RSA.
+        let key = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048)?;
+        let terms = certificate_terms(self.description.validity)?;
+
+        self.files.public(format!("{stem}.pem"), authority.issue(name, CertificateUse::Client, &key, terms)?);
+        self.files.secret(format!("{stem}.key"), key.serialize_pem());
+        Ok(())
+    }
+
+    fn update_broker_login(&mut self, broker: &ServerAddress) -> Result<(), SiteError> {
+        let stem = format!("{}/broker", self.description.folder_of(broker));
+        let validity = self.description.validity;
+        let hosts = self.description.hosts_of(broker);
+        let hosts_before = self.predecessor(broker).map(|old| self.applied.hosts_of(old));
+
+        if hosts_before.as_ref() != Some(&hosts) || self.lacks(&stem, ["pem", "key"]) {
+            let key_file = format!("{stem}.key");
+            let key = if let Some(text) = self.files.get(&key_file)? {
+                KeyPair::from_pem(&text)
+                    .map_err(|error| unusable(&self.files.path(&key_file), causes(&error)))?
+            } else {
+                let key = KeyPair::generate()?;
+                self.files.secret(key_file, key.serialize_pem());
+                key
+            };
+            let terms = certificate_terms(validity)?;
+            let certificate =
+                self.trusted_authority()?.issue_to_broker(broker.host(), &hosts, &key, terms)?;
+            self.files.public(format!("{stem}.pem"), certificate);
+        }
+
+        if self.description.uses_tokens() && (hosts_before.is_none() || self.lacks(&stem, ["jwt", "seed"])) {
+            let issuer = self.issuer()?;
+            let key = keys::seed(&stem, &mut self.files)?;
+            let token = broker_token(&self.member_name(broker), &key, &issuer, token_terms(Some(validity))?)?;
+            self.files.secret(format!("{stem}.jwt"), token);
+        }
+        Ok(())
+    }
+
+    /// Adds the subjects of operators' commands to the tokens that lack them, as soon as the issuer's key is here.
+    fn allow_commands(&mut self) -> Result<(), SiteError> {
+        if !self.description.uses_tokens() {
+            self.history.serves_operators = true;
+            return Ok(());
+        }
+
+        let issuer = self.issuer().ok();
+        for login in self.logins() {
+            let [sends, receives] = match login.kind {
+                LoginKind::Fleet => [REPLIES, REQUESTS],
+                LoginKind::Admin | LoginKind::Reader => [REQUESTS, REPLIES],
+                _ => continue,
+            }
+            .map(|prefix| format!("{prefix}.>"));
+
+            let name = format!("{}.jwt", login.stem);
+            let token = self.files.get(&name)?.unwrap_or_default();
+            let Ok(mut claims) = parse_client(token.trim()) else { continue };
+
+            if !claims.pub_subjects.contains(&sends) {
+                let Some(issuer) = issuer.as_ref().filter(|issuer| has_signed(issuer, token.trim())) else {
+                    continue;
+                };
+                claims.pub_subjects.push(sends);
+                claims.sub_subjects.push(receives);
+                self.files.secret(name, sign_claims(&claims, issuer)?);
+            }
+            self.history.serves_operators |= login.kind == LoginKind::Fleet;
+        }
+
+        if !self.history.serves_operators {
+            let note = "Operators can't use Quartermaster's commands with their own logins yet. To allow that, run \
+                        `quartermaster site apply` once with offline/ in place, or with --issuer.";
+            self.notes.push(note.to_owned());
+        }
+        Ok(())
+    }
+
+    fn has_other_targets(&self) -> bool {
+        let has_other_brokers = self.applied.brokers != self.description.brokers;
+        self.applied.srv_domain != self.description.srv_domain
+            || (has_other_brokers && self.description.srv_domain.is_none())
+    }
+
+    fn update_image_token(&mut self) -> Result<(), SiteError> {
+        if self.shared.has_foreign_image {
+            if self.has_other_targets() {
+                self.notes.push("Make a provisioning.jwt with the new brokers for your images.".to_owned());
+            }
+            return Ok(());
+        }
+
+        let claims = self.files.get(IMAGE_TOKEN)?.and_then(|text| parse_provisioning(text.trim()).ok());
+        let has_token = claims.is_some_and(|claims| claims.cht == *self.shared.token);
+        let needs_token = self.shared.token != self.applied_token && !has_token;
+        if needs_token || self.has_other_targets() || self.lacks("image/provisioning", ["jwt"]) {
+            self.make_image_token()?;
+        }
+        Ok(())
+    }
+
+    /// Signs provisioning.jwt. What an operator has added to the previous one stays.
+    pub(crate) fn make_image_token(&mut self) -> Result<(), SiteError> {
+        let key = self.image_signer()?;
+        let urls = self.description.urls();
+        let image = ImageToken {
+            token: &self.shared.token,
+            urls: &urls,
+            is_protocol_2: self.description.uses_tokens(),
+            is_upgradable: false,
+            extensions: None,
+            facts: FACTS_FILES,
+        };
+        // It never expires, because a server with an expired one can't be renewed.
+        let mut new = image.claims(token_terms(None)?);
+        if let Some(domain) = &self.description.srv_domain {
+            // Choria refuses a token with both.
+            new.chu.clear();
+            new.chsrv.clone_from(domain);
+        }
+
+        let public = VerifyKey::Ed25519(key.ed25519_public().unwrap_or_default());
+        let previous = self.files.get(IMAGE_TOKEN)?.unwrap_or_default();
+        if let Ok(mut kept) = verify_provisioning(previous.trim(), &public, clock::now()) {
+            if self.has_other_targets() {
+                kept.chu = new.chu;
+                kept.chsrv = new.chsrv;
+            }
+            kept.cht = new.cht;
+            kept.standard = new.standard;
+            new = kept;
+        }
+
+        self.files.secret(IMAGE_TOKEN, sign_claims(&new, &key)?);
+        Ok(())
+    }
+
+    fn image_signer(&self) -> Result<SigningKey, SiteError> {
+        const SEED: &str = "offline/image.seed";
+        if self.description.uses_tokens() {
+            return self.issuer();
+        }
+
+        let file = self.files.path(SEED);
+        let key = keys::parse_seed(&offline(&self.files, SEED, "")?, &file)?;
+        if key.ed25519_public().map(hex::encode).as_deref() != Some(self.shared.image_key.trim()) {
+            return Err(unusable(&file, "it is not the key of this network's provisioning.jwt"));
+        }
+        Ok(key)
+    }
+}
+
+/// Only such a client token may be signed again, so that a changed one gains no permissions.
+pub(super) fn has_signed(issuer: &SigningKey, token: &str) -> bool {
+    let public = issuer.ed25519_public();
+    let key = VerifyKey::Ed25519(public.unwrap_or_default());
+    issuer_of_client(token, Some(&key)) == public
+        && parse_client(token).is_ok_and(|claims| !claims.standard.is_chained())
+}

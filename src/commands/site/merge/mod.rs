@@ -1,0 +1,148 @@
+//! Three-way merges: applies what has changed between two generated texts to the operator's edited copy.
+//!
+//! Configurations are merged by key, because a merge by line takes changes of adjacent keys for a conflict.
+
+pub(super) mod settings;
+pub(super) mod yaml;
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks};
+use zeroize::Zeroizing;
+
+use super::SiteError;
+
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct ConflictArgs {
+    /// Where a change conflicts with your edits of this file, keep your edits
+    #[arg(long, global = true, value_name = "FILE")]
+    keep: Vec<PathBuf>,
+    /// Where a change conflicts with your edits of this file, overwrite them
+    #[arg(long, global = true, value_name = "FILE")]
+    overwrite: Vec<PathBuf>,
+}
+
+/// Whose version wins a conflict.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Edited,
+    New,
+}
+
+impl Side {
+    pub(super) fn choose<T>(self, edited: T, new: T) -> T {
+        if self == Self::Edited { edited } else { new }
+    }
+}
+
+pub(super) struct Merged {
+    pub text: String,
+    /// A description of each, without secrets.
+    pub conflicts: Vec<String>,
+}
+
+impl Merged {
+    fn clean(text: impl Into<String>) -> Self {
+        Self { text: text.into(), conflicts: Vec::new() }
+    }
+}
+
+/// The conflicts of several files that the command line doesn't resolve.
+pub(super) struct Conflicts<'a> {
+    args: &'a ConflictArgs,
+    lines: Vec<String>,
+}
+
+impl<'a> Conflicts<'a> {
+    pub(super) const fn new(args: &'a ConflictArgs) -> Self {
+        Self { args, lines: Vec::new() }
+    }
+
+    fn winner(&self, name: &str) -> Option<Side> {
+        let is_named = |file: &PathBuf| Path::new(name).ends_with(file) || file.ends_with(name);
+        if self.args.keep.iter().any(is_named) {
+            return Some(Side::Edited);
+        }
+        self.args.overwrite.iter().any(is_named).then_some(Side::New)
+    }
+
+    /// Notes a conflict, unless it has a winner.
+    pub(super) fn add(&mut self, name: &str, conflict: &str) -> Side {
+        self.winner(name).unwrap_or_else(|| {
+            self.lines.push(format!("  {name}: {conflict}"));
+            Side::Edited
+        })
+    }
+
+    pub(super) fn merge(&mut self, name: &str, base: &str, edited: &str, new: &str) -> Zeroizing<String> {
+        let merged = merge(name, base, edited, new, self.winner(name).unwrap_or(Side::Edited));
+        for conflict in &merged.conflicts {
+            self.add(name, conflict);
+        }
+        Zeroizing::new(merged.text)
+    }
+
+    pub(super) fn refuse(self) -> Result<(), SiteError> {
+        if self.lines.is_empty() {
+            return Ok(());
+        }
+        Err(SiteError::Conflicts(self.lines))
+    }
+}
+
+/// `name` tells the format.
+pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Side) -> Merged {
+    if base == new || edited == new {
+        return Merged::clean(edited);
+    }
+    if edited == base {
+        return Merged::clean(new);
+    }
+
+    let has_crlf = edited.contains("\r\n");
+    let [base, edited, new] = [base, edited, new].map(|text| Zeroizing::new(join(text.lines())));
+    let mut merged = match name.rsplit('.').next() {
+        Some("yaml" | "yml") => yaml::merge(&base, &edited, &new, winner),
+        Some("cfg" | "conf") => settings::merge(&base, &edited, &new, winner),
+        Some("pem") => certificates(&base, &edited, &new),
+        _ => match diffy::merge(&base, &edited, &new) {
+            Ok(text) => Merged::clean(text),
+            Err(_) => whole_file(winner.choose(&edited, &new), "you have edited lines that change"),
+        },
+    };
+
+    if has_crlf {
+        merged.text = merged.text.replace('\n', "\r\n");
+    }
+    merged
+}
+
+fn whole_file(text: &str, why: &str) -> Merged {
+    Merged { text: text.to_owned(), conflicts: vec![format!("{why}; your choice applies to the whole file")] }
+}
+
+/// Keeps the roots that the operator has added.
+fn certificates(base: &str, edited: &str, new: &str) -> Merged {
+    let generated = [blocks(base, CERTIFICATE), blocks(new, CERTIFICATE)].concat();
+    let added = blocks(edited, CERTIFICATE).into_iter().filter(|der| !generated.contains(der));
+    Merged::clean(new.to_owned() + &added.map(|der| armour(&der)).collect::<String>())
+}
+
+/// Describes the conflict of one key.
+fn conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
+    let show = |value: Option<&str>| {
+        let Some(value) = value else { return "not set".to_owned() };
+        let may_be_secret = ["token", "pass", "secret", "login"].iter().any(|word| key.contains(word));
+        // Maps can have anything in them.
+        if (may_be_secret && !value.starts_with('/')) || value.contains('{') {
+            return "another value".to_owned();
+        }
+        value.to_owned()
+    };
+    format!("`{key}` is {} after your edit, and {} after the change", show(edited), show(new))
+}
+
+/// Ends each line.
+pub(super) fn join<T: AsRef<str>>(lines: impl IntoIterator<Item = T>) -> String {
+    lines.into_iter().fold(String::new(), |text, line| text + line.as_ref() + "\n")
+}

@@ -1,0 +1,275 @@
+//! A site: the folder of `init`, whose files follow from its description and its keys.
+//!
+//! [`Site::open`] reads the folder, a command changes the site in memory, and [`Site::commit`] makes the files
+//! match it. Keys and logins are made once (`logins`). All other files are generated each time (`texts`), and
+//! merged with the operator's edits (`merge`). `files` writes all changes or none.
+
+mod adopt;
+mod brokers;
+mod callers;
+mod command;
+mod description;
+pub(crate) mod files;
+pub(crate) mod install;
+pub(crate) mod keys;
+mod layout;
+mod logins;
+mod merge;
+mod operators;
+pub(crate) mod renew;
+pub(crate) mod report;
+pub(crate) mod rotation;
+mod state;
+mod texts;
+mod update;
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_proto::choria::authority::{Authority, AuthorityError};
+use quartermaster_proto::choria::chain::IssueError;
+use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_runtime::cli::out::{Out, say};
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::text::causes;
+use zeroize::Zeroizing;
+
+pub use self::command::{SiteArgs, run};
+pub(crate) use self::description::{DESCRIPTION, Description, DescriptionError};
+pub(crate) use self::files::Files;
+use self::files::unusable;
+pub(crate) use self::logins::LoginKind;
+use self::merge::ConflictArgs;
+pub(crate) use self::report::Report;
+pub(crate) use self::state::Shared;
+use self::state::{History, STATE, StoredSite};
+use crate::account::how_to_read;
+use crate::config::INITIALISED_FILE;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SiteError {
+    /// The command line is wrong.
+    #[error("{0}")]
+    Usage(String),
+    /// The change would do harm, or needs a decision.
+    #[error("{0}")]
+    Refused(String),
+    /// A line for each.
+    #[error("nothing was written, because the change conflicts with your edits")]
+    Conflicts(Vec<String>),
+    #[error("cannot read {}", path.display())]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("{} cannot be used: {why}", path.display())]
+    Unusable { path: PathBuf, why: String },
+    #[error(
+        "{} exists, so nothing was written. To change this network, use `quartermaster site`: for example, \
+         `quartermaster site set service=true` makes it a service. Use --renew for new logins, or another --dir \
+         for a separate network",
+        .0.display()
+    )]
+    Exists(PathBuf),
+    #[error("cannot write {}", path.display())]
+    Write { path: PathBuf, source: std::io::Error },
+    #[error(
+        "the change is only partly written; remove the cause, and finish it with `quartermaster site apply`"
+    )]
+    Interrupted(#[source] Box<Self>),
+    #[error("quartermaster-mesh could not create the mesh: {0}")]
+    Mesh(String),
+    #[error("failed to create a key")]
+    Key(#[from] rcgen::Error),
+    #[error(transparent)]
+    Certificate(#[from] AuthorityError),
+    #[error(transparent)]
+    Token(#[from] IssueError),
+    #[error("the system did not provide random bytes")]
+    Randomness,
+}
+
+/// Prints the result of a command.
+pub(crate) fn finish(result: Result<String, SiteError>, out: &mut Out) -> Exit {
+    match result {
+        Ok(report) => {
+            out.text(&report);
+            Exit::Success
+        }
+        Err(error) => {
+            say(&format!("error: {}\n", causes(&error)));
+            if let SiteError::Conflicts(lines) = &error {
+                say(&merge::join(lines));
+                say(
+                    "Repeat the command with `--keep FILE` or `--overwrite FILE` for each file, or edit it first.\n",
+                );
+            }
+            if matches!(error, SiteError::Usage(_)) { Exit::Usage } else { Exit::Failure }
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct FolderArgs {
+    /// The folder of `init`
+    #[arg(long, global = true, value_name = "DIR", default_value = ".")]
+    pub dir: PathBuf,
+    /// Only show what would change
+    #[arg(long, global = true)]
+    pub dry_run: bool,
+    /// File with the seed of the network's issuer [default: offline/issuer.seed]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub issuer: Option<PathBuf>,
+    /// File with the certificate of the network's CA [default: offline/ca.pem]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+    /// File with the key of that CA [default: the same name with .key, else the same file]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub ca_key: Option<PathBuf>,
+    #[command(flatten)]
+    pub conflicts: ConflictArgs,
+}
+
+impl FolderArgs {
+    fn absolute_dir(&self) -> Result<PathBuf, SiteError> {
+        // The files name this path, so it must not depend on how it was written.
+        let dir = self.dir.canonicalize().or_else(|_| std::path::absolute(&self.dir));
+        let dir = dir.map_err(|source| SiteError::Read { path: self.dir.clone(), source })?;
+
+        if dir.to_str().is_none_or(|text| text.contains(char::is_control)) {
+            let why = "Choria's configuration cannot name a folder with such characters";
+            return Err(SiteError::Usage(why.to_owned()));
+        }
+        Ok(dir)
+    }
+
+    fn load_issuer(&self, files: &Files) -> Result<SigningKey, SiteError> {
+        const SEED: &str = "offline/issuer.seed";
+        match &self.issuer {
+            Some(file) => keys::load_issuer(file),
+            None => keys::parse_seed(&offline(files, SEED, ", or use --issuer")?, &files.path(SEED)),
+        }
+    }
+
+    fn load_authority(&self, files: &Files) -> Result<(Authority, Zeroizing<String>), SiteError> {
+        if let Some(file) = &self.ca {
+            return keys::load_authority(file, self.ca_key.as_deref());
+        }
+
+        let chain = offline(files, "offline/ca.pem", ", or use --ca")?;
+        let key = match &self.ca_key {
+            Some(file) => files::read(file)?,
+            None if chain.contains("PRIVATE KEY") => chain.clone(),
+            None => offline(files, "offline/ca.key", ", or use --ca")?,
+        };
+        let authority = Authority::from_pem(&chain, &key)
+            .map_err(|error| unusable(&files.path("offline/ca.pem"), causes(&error)))?;
+        Ok((authority, key))
+    }
+}
+
+/// Reads a file that is usually kept elsewhere.
+fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<String>, SiteError> {
+    files.get(name)?.ok_or_else(|| SiteError::Usage(format!("{name} is not here: put it back{alternative}")))
+}
+
+pub(crate) struct Site {
+    /// Absolute.
+    pub dir: PathBuf,
+    pub description: Description,
+    pub shared: Shared,
+    pub files: Files,
+    /// The description that the files on disk follow.
+    applied: Description,
+    /// The provisioning token that they have.
+    applied_token: Zeroizing<String>,
+    history: History,
+    args: FolderArgs,
+    /// Make files that are missing. Otherwise they are assumed to have been moved to where they are used.
+    makes_missing: bool,
+    /// Accept a change that can lock servers out, or lose state.
+    is_forced: bool,
+    /// For the end of the report.
+    notes: Vec<String>,
+}
+
+impl Site {
+    /// A site without files.
+    pub(crate) fn new(args: &FolderArgs, description: Description) -> Result<Self, SiteError> {
+        let dir = args.absolute_dir()?;
+        Ok(Self {
+            files: Files::new(&dir),
+            dir,
+            applied: description.clone(),
+            applied_token: Zeroizing::default(),
+            description,
+            shared: Shared::default(),
+            history: History::default(),
+            args: args.clone(),
+            makes_missing: true,
+            is_forced: false,
+            notes: Vec::new(),
+        })
+    }
+
+    /// Locks the folder and reads it. One without a description is adopted with the next commit.
+    pub(crate) fn open(args: &FolderArgs) -> Result<Self, SiteError> {
+        let mut site = Self::new(args, Description::default())?;
+        if let Some(why) = [STATE, INITIALISED_FILE].iter().find_map(|name| how_to_read(&site.dir.join(name)))
+        {
+            return Err(unusable(&site.dir, why));
+        }
+        site.files = Files::lock(&site.dir, args.dry_run)?;
+        site.makes_missing = false;
+
+        if let Some(stored) = StoredSite::read(&site.files)? {
+            site.applied = stored.description(&site.files)?;
+            site.shared = stored.shared;
+            site.history = stored.history;
+            adopt::follow_edited_secrets(&mut site)?;
+        } else {
+            adopt::adopt(&mut site)?;
+        }
+        site.applied_token = site.shared.token.clone();
+
+        site.description = match site.files.get(DESCRIPTION)? {
+            Some(text) => Description::parse(&text).map_err(|why| unusable(Path::new(DESCRIPTION), why))?,
+            None => site.applied.clone(),
+        };
+        Ok(site)
+    }
+
+    /// Writes the files of a new site, unless one of them exists.
+    pub(crate) fn create(&mut self) -> Result<(), SiteError> {
+        self.update()?;
+
+        let group = if self.description.service { install::service_group() } else { None };
+        self.files.create(group)
+    }
+
+    /// Makes the files match the description, and says what to do with them.
+    pub(crate) fn commit(mut self) -> Result<Report, SiteError> {
+        let edited = self.update()?;
+        let report = Report::new(&self, &edited)?;
+
+        if !self.args.dry_run {
+            self.files.commit(&report.to_string())?;
+        }
+        Ok(report)
+    }
+
+    pub(crate) fn issuer(&self) -> Result<SigningKey, SiteError> {
+        let key = self.args.load_issuer(&self.files)?;
+        if self.shared.issuer.is_some() && key.ed25519_public() != self.shared.issuer {
+            let file = self.args.issuer.as_deref().unwrap_or(Path::new("offline/issuer.seed"));
+            return Err(unusable(file, "it is not the issuer of this network"));
+        }
+        Ok(key)
+    }
+
+    /// The CA and the text of its key.
+    pub(crate) fn authority(&self) -> Result<(Authority, Zeroizing<String>), SiteError> {
+        self.args.load_authority(&self.files)
+    }
+
+    /// A configuration with which commands on this machine reach the instances.
+    pub(crate) fn provisioner_file(&self) -> PathBuf {
+        install::control_file(self.dir.join(INITIALISED_FILE))
+    }
+}

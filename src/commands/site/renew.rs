@@ -1,0 +1,196 @@
+//! `init --renew`: new tokens and certificates for the keys in a site's folder. It needs no description, and also
+//! works on a part of the folder.
+
+use std::path::Path;
+use std::time::Duration;
+
+use quartermaster_kit::time::{WallClock, rounded};
+use quartermaster_proto::choria::authority::{Authority, CertificateUse};
+use quartermaster_proto::choria::certificate::{
+    CERTIFICATE, CertificateFacts, blocks, expiry_dates, hosts, leads_to,
+};
+use quartermaster_proto::choria::network::{broker_token, renew_client_token};
+use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_proto::choria::token::{VerifyKey, parse_client, parse_server, verify_server};
+use quartermaster_runtime::clock;
+use rcgen::{KeyPair, SubjectPublicKeyInfo};
+
+use super::files::{read, unusable};
+use super::keys::{self, SIGNER_NAME, certificate_terms, token_terms};
+use super::logins::has_signed;
+use super::merge::{join, settings};
+use super::state::StoredSite;
+use super::{Description, Files, FolderArgs, LoginKind, Site, SiteError};
+use crate::account::how_to_read;
+
+pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, SiteError> {
+    let dir = args.absolute_dir()?;
+    if let Some(why) = how_to_read(&dir.join("provisioner/choria.cfg")) {
+        return Err(unusable(&args.dir, why));
+    }
+    let mut files = Files::lock(&dir, false)?;
+    let description = match StoredSite::read(&files)? {
+        Some(stored) => stored.description(&files)?,
+        None => guess(&files)?,
+    };
+
+    let (found, missing): (Vec<_>, Vec<_>) =
+        login_files(&description, &files).into_iter().partition(|name| files.has(name));
+    if found.is_empty() {
+        return Err(unusable(&args.dir, "it has no logins of `init`; name their folder with --dir"));
+    }
+    let mut skipped = Vec::new();
+    for name in missing {
+        let why = how_to_read(&files.path(&name));
+        skipped.push(format!(
+            "{name}: {}",
+            why.as_deref().unwrap_or("it is not here; put it back, and run this again")
+        ));
+    }
+
+    let mut note = String::new();
+    for name in found {
+        let file = files.path(&name);
+        if file.extension().is_some_and(|ending| ending == "jwt") {
+            let renewed = token(&file, &args.load_issuer(&files)?, validity)?;
+            files.secret(name, renewed);
+            continue;
+        }
+
+        let (authority, _) = args.load_authority(&files)?;
+        let left =
+            Duration::from_secs(authority.expires().saturating_sub(clock::now().seconds()).unsigned_abs());
+        if left < validity {
+            note = format!(", but the certificates end with their CA in {}", rounded(left));
+        }
+        match certificate(&file, &authority, validity)? {
+            Some(renewed) => files.public(name, renewed),
+            None => skipped.push(format!("{name}: it is your CA itself, which expires in {}", rounded(left))),
+        }
+    }
+
+    skipped.extend(description.vault.is_some().then(|| "the CA and the token in Vault".to_owned()));
+    skipped.extend(
+        description.joined.then(|| "the logins of the brokers, which `init` did not make".to_owned()),
+    );
+
+    let mut report = vec![format!("Renewed for {}{note}:", rounded(validity))];
+    report.extend(files.names().map(|name| format!("  {name}")));
+    if !skipped.is_empty() {
+        report.push(format!("\nNot renewed:\n  {}", skipped.join("\n  ")));
+    }
+    report.push("\nCopy the renewed files to where they are used; `quartermaster site install` does that for a service.".to_owned());
+    report.push("Quartermaster reads them by itself; restart the brokers one by one.".to_owned());
+
+    let report = join(report);
+    files.commit(&report)?;
+    Ok(report)
+}
+
+/// As much of a description as tells which logins a folder should have.
+fn guess(files: &Files) -> Result<Description, SiteError> {
+    let mut description = Description {
+        certificates: ["provisioner/provisioner.pem", "client/admin.pem", "broker/ca.pem"]
+            .iter()
+            .any(|name| files.has(name)),
+        joined: files.has("broker/additions.conf"),
+        vault: (files.has("vault/setup.sh") || files.has("provisioner/vault.token")).then(String::new),
+        ..Description::default()
+    };
+
+    let login = files
+        .get("provisioner/choria.cfg")?
+        .or(files.get("client/client.conf").ok().flatten())
+        .unwrap_or_default();
+    let brokers = settings::value(&login, "plugin.choria.middleware_hosts").unwrap_or_default();
+    // Without a valid list, only the brokers in the folder are known.
+    drop(description.set("brokers", brokers));
+    Ok(description)
+}
+
+/// The tokens and certificates that the description names, and those of any other broker in the folder.
+fn login_files(description: &Description, files: &Files) -> Vec<String> {
+    let mut names = Vec::new();
+    for login in description.logins() {
+        if description.uses_tokens() {
+            names.push(format!("{}.jwt", login.stem));
+        }
+        if description.certificates || login.kind == LoginKind::Broker {
+            names.push(format!("{}.pem", login.stem));
+        }
+    }
+
+    let folders = files.folders("broker").into_iter().map(|name| format!("broker/{name}"));
+    for folder in folders.chain(["broker".to_owned()]) {
+        let others = ["jwt", "pem"].map(|ending| format!("{folder}/broker.{ending}"));
+        names.extend(others.into_iter().filter(|name| files.has(name)));
+    }
+    names.sort();
+    names.dedup();
+    names
+}
+
+/// When each login expires.
+pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
+    let mut lines =
+        vec!["Logins are valid until these times; `quartermaster init --renew` extends them:".to_owned()];
+    for name in login_files(&site.applied, &site.files) {
+        let end = site.files.get(&name)?.map(|text| {
+            let client = parse_client(text.trim()).ok().and_then(|claims| claims.standard.exp);
+            let end = client.or_else(|| parse_server(text.trim()).ok()?.standard.exp);
+            end.or_else(|| expiry_dates(&text).min()).map_or_else(|| "unknown".to_owned(), clock::rfc3339)
+        });
+        lines.push(format!("  {:<22}{name}", end.as_deref().unwrap_or("not in this folder")));
+    }
+    Ok(join(lines))
+}
+
+/// Only what this issuer has signed is signed again, so a changed token gains no permissions.
+fn token(file: &Path, issuer: &SigningKey, validity: Duration) -> Result<String, SiteError> {
+    let (text, public) = (read(file)?, issuer.ed25519_public());
+    let (jwt, key) = (text.trim(), VerifyKey::Ed25519(public.unwrap_or_default()));
+    let terms = token_terms(Some(validity))?;
+    let foreign = || unusable(file, "it was not signed by this issuer");
+    if let Ok(claims) = parse_client(jwt) {
+        if !has_signed(issuer, jwt) {
+            return Err(foreign());
+        }
+        return Ok(renew_client_token(claims, issuer, terms)?);
+    }
+    let signed_at = parse_server(jwt).ok().and_then(|claims| claims.standard.iat).ok_or_else(foreign)?;
+    let claims = verify_server(jwt, &key, WallClock::from_seconds(signed_at)).map_err(|_| foreign())?;
+    let own = keys::load_issuer(&file.with_extension("seed"))?;
+    if claims.standard.is_chained() || claims.standard.public_key != own.ed25519_public().map(hex::encode) {
+        return Err(foreign());
+    }
+    Ok(broker_token(&claims.identity, &own, issuer, terms)?)
+}
+
+/// Only what this authority has signed itself is signed again. `None` for its own certificate.
+fn certificate(file: &Path, authority: &Authority, validity: Duration) -> Result<Option<String>, SiteError> {
+    let (old, own) = (blocks(&read(file)?, CERTIFICATE), blocks(&authority.chain(), CERTIFICATE));
+    let [old, own] = [&old, &own].map(|chain| chain.get(..1).unwrap_or_default());
+    if old == own {
+        // The authority allows none below it, and signs for servers itself.
+        return Ok(None);
+    }
+    let facts = old
+        .first()
+        .and_then(|der| CertificateFacts::of(der))
+        .filter(|_| leads_to(old, own, clock::now().seconds()));
+    let facts = facts.ok_or_else(|| unusable(file, "it was not signed by this CA"))?;
+    let terms = certificate_terms(validity)?;
+    if facts.is_authority {
+        let key_file = file.with_extension("key");
+        let (_, key) = keys::load_authority(file, Some(&key_file))?;
+        return Ok(Some(authority.delegate(SIGNER_NAME, &KeyPair::from_pem(&key)?, terms)?));
+    }
+
+    let key = SubjectPublicKeyInfo::from_der(&facts.public_key)?;
+    let name = facts.common_name.unwrap_or_default();
+    if facts.is_for_brokers {
+        let hosts = old.first().map(|der| hosts(der)).unwrap_or_default();
+        return Ok(Some(authority.issue_to_broker(&name, &hosts, &key, terms)?));
+    }
+    Ok(Some(authority.issue(&name, CertificateUse::Client, &key, terms)?))
+}

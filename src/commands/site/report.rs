@@ -1,0 +1,352 @@
+//! Tells the operator which files differ, where they go, and what to restart in which order.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+
+use quartermaster_actors::link::ServerAddress;
+use quartermaster_proto::choria::network::PEER_PORT_OFFSET;
+
+use super::description::{this_machine, written};
+use super::logins::IMAGE_TOKEN;
+use super::operators::RULES;
+use super::texts::PKI;
+use super::{Site, SiteError};
+
+/// The unit of Choria's package reads this file.
+const PACKAGED_BROKER_FILE: &str = "/etc/choria/broker.conf";
+pub(crate) const CREATE_SECRET: &str = "kubectl create secret generic quartermaster --from-file=provisioner/";
+
+pub(crate) struct Report {
+    is_dry_run: bool,
+    /// A line for each.
+    files: Vec<String>,
+    /// Each is a sentence, followed by commands.
+    steps: Vec<(String, Vec<String>)>,
+    notes: Vec<String>,
+}
+
+impl Report {
+    pub(super) fn new(site: &Site, edited: &BTreeSet<String>) -> Result<Self, SiteError> {
+        let mut changes = site.files.changes()?;
+        changes.retain(|change| !change.name.split('/').any(|part| part.starts_with('.')));
+
+        let files = changes.iter().map(|change| {
+            let remark = if edited.contains(&change.name) { " (your edits are kept)" } else { "" };
+            format!("{:<9}{}{remark}", change.verb(), change.name)
+        });
+
+        let changed = changes.iter().map(|change| change.name.as_str()).collect();
+        let mut steps = Steps { site, changed, list: Vec::new() };
+        steps.prepare();
+        steps.brokers();
+        steps.instances();
+        steps.servers_and_operators();
+
+        Ok(Self {
+            is_dry_run: site.args.dry_run,
+            files: files.collect(),
+            steps: steps.list,
+            notes: site.notes.clone(),
+        })
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.steps.is_empty()
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.files.is_empty() {
+            writeln!(f, "All files match the description.")?;
+        } else if self.is_dry_run {
+            writeln!(f, "Nothing was written. These files would differ:")?;
+        } else {
+            writeln!(f, "These files differ now:")?;
+        }
+        self.files.iter().try_for_each(|line| writeln!(f, "  {line}"))?;
+
+        if !self.steps.is_empty() {
+            writeln!(f, "\nNext, in this order:")?;
+        } else if !self.is_empty() {
+            writeln!(f, "\nNothing has to be copied or restarted.")?;
+        }
+        for (number, (sentence, commands)) in (1..).zip(&self.steps) {
+            writeln!(f, "  {number}. {sentence}")?;
+            commands.iter().try_for_each(|command| writeln!(f, "       {command}"))?;
+        }
+
+        self.notes.iter().try_for_each(|note| writeln!(f, "\n{note}"))
+    }
+}
+
+struct Steps<'a> {
+    site: &'a Site,
+    changed: Vec<&'a str>,
+    list: Vec<(String, Vec<String>)>,
+}
+
+impl Steps<'_> {
+    fn say(&mut self, sentence: impl Into<String>) {
+        self.run(sentence, Vec::new());
+    }
+
+    fn run(&mut self, sentence: impl Into<String>, commands: Vec<String>) {
+        self.list.push((sentence.into(), commands));
+    }
+
+    /// The changed files directly in a folder.
+    fn changed_in(&self, folder: &str) -> Vec<&str> {
+        let split = self.changed.iter().filter_map(|name| name.rsplit_once('/'));
+        split.filter(|(parent, _)| *parent == folder).map(|(_, file)| file).collect()
+    }
+
+    fn prepare(&mut self) {
+        let Site { applied: before, description: after, .. } = self.site;
+
+        for (old, new) in after.former_brokers.iter().filter(|(old, new)| old.host() != new.host()) {
+            if before.former_brokers.get(old) != Some(new) {
+                let [old, new] = [old, new].map(ServerAddress::host);
+                self.say(format!(
+                    "Let both {new} and {old} lead to that broker. Servers need the old name for as long as it is in \
+                     their provisioning.jwt."
+                ));
+            }
+        }
+
+        let has_other_brokers = before.brokers != after.brokers;
+        if after.srv_domain.is_some() && (has_other_brokers || before.srv_domain != after.srv_domain) {
+            self.run("Publish these records in DNS:", srv_records(self.site));
+        }
+        if let Some(old) = before.srv_domain.as_ref().filter(|old| after.srv_domain.as_ref() != Some(old)) {
+            self.say(format!(
+                "Keep the SRV records of {old} for as long as a provisioning.jwt names that domain."
+            ));
+        }
+        if has_other_brokers && let Some(warning) = peer_warning(self.site) {
+            self.say(warning);
+        }
+
+        if after.vault.is_some() && before.names != after.names {
+            let command =
+                format!("vault patch {PKI}/roles/server allowed_domains={}", quoted(&after.names.join(",")));
+            self.run("Let Vault sign the new names:", vec![command]);
+        }
+    }
+
+    fn brokers(&mut self) {
+        let site = self.site;
+        let Site { applied: before, description: after, dir, .. } = site;
+
+        let has_new_broker = after.brokers.iter().any(|broker| site.predecessor(broker).is_none());
+        if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
+            self.say("Give each broker the lines of broker/additions.conf and the files that they name, and restart it.");
+        }
+
+        let is_reset = site.resets_storage();
+        if is_reset {
+            let old: Vec<_> = before.brokers.iter().map(written).collect();
+            self.say(format!(
+                "Stop {}, but leave Quartermaster running. JetStream begins with empty storage, and Quartermaster \
+                 writes its records back. Back up streams of your own first; the old data stays on disk.",
+                old.join(", ")
+            ));
+        }
+
+        let resets = site.history.storage_resets;
+        for broker in after.own_brokers() {
+            if self.changed_in(&after.folder_of(broker)).is_empty() {
+                continue;
+            }
+            let name = written(broker);
+            let old = if is_reset { None } else { site.predecessor(broker) };
+            let store = after.broker_store(dir, broker, resets);
+
+            let sentence = match old.map(|old| before.broker_store(dir, old, resets)) {
+                None => format!("Start the broker {name}:"),
+                Some(old) if old != store => {
+                    format!("Stop the broker {name}, move {old} to {store}, and start it:")
+                }
+                Some(_) => format!("Restart the broker {name}, and wait until it is back:"),
+            };
+            self.run(sentence, broker_commands(site, broker));
+        }
+
+        if is_reset {
+            let sentence = "Wait until this reports no problem with the broker or JetStream:";
+            self.run(sentence, vec!["quartermaster status".to_owned()]);
+        }
+    }
+
+    fn instances(&mut self) {
+        let site = self.site;
+        let Site { applied: before, description: after, dir, .. } = site;
+
+        let changed = self.changed_in("provisioner");
+        let has_changed = !changed.is_empty();
+        let needs_restart = changed.iter().any(|file| !["rules.yaml", "operators.json"].contains(file));
+
+        if after.kubernetes {
+            if !before.kubernetes {
+                let sentence =
+                    "Install the chart as docs/kubernetes.md says, and then stop the other instances:";
+                self.run(sentence, vec![CREATE_SECRET.to_owned()]);
+            } else if has_changed {
+                let replace = format!("{CREATE_SECRET} --dry-run=client -o yaml | kubectl replace -f -");
+                let restart = "kubectl rollout restart statefulset quartermaster".to_owned();
+                self.run("Replace the secret, and restart the pods:", vec![replace, restart]);
+            }
+            return;
+        }
+
+        let [old_state, state] = [before, after].map(|description| description.state_dir(dir));
+        let changes_machine = before.instances.iter().all(|old| !after.instances.contains(old));
+        if changes_machine && !before.cluster {
+            self.say(format!(
+                "Stop Quartermaster, and move {old_state} to {state} on its first new machine."
+            ));
+        } else if old_state != state && Path::new(&old_state).starts_with(dir) {
+            self.say(format!("Stop Quartermaster. `site install` moves its state to {state}."));
+        } else if old_state != state {
+            self.say(format!("Stop Quartermaster, and move {old_state} to {state}."));
+        }
+
+        // An instance that ran alone has to share its records before another one starts.
+        let (old, new): (Vec<_>, Vec<_>) =
+            after.instances.iter().partition(|name| before.instances.contains(name));
+        if has_changed {
+            for name in old {
+                let sentence = if needs_restart {
+                    format!(
+                        "Restart Quartermaster on {name}, and wait until `quartermaster status` shows it:"
+                    )
+                } else {
+                    format!("Quartermaster on {name} reads its new files without a restart.")
+                };
+                self.run(sentence, instance_commands(site, name, needs_restart));
+            }
+        }
+        for name in new {
+            self.run(format!("Start Quartermaster on {name}:"), instance_commands(site, name, true));
+        }
+
+        for name in before.instances.iter().filter(|name| !after.instances.contains(name)) {
+            self.say(format!(
+                "Stop Quartermaster on {name} for good, and delete {} there, which has the signer's key.",
+                before.provisioner_home(dir)
+            ));
+        }
+    }
+
+    fn servers_and_operators(&mut self) {
+        let Site { applied: before, description: after, .. } = self.site;
+
+        if self.changed.contains(&RULES) || before.brokers != after.brokers {
+            let commands = [
+                "quartermaster diff",
+                "quartermaster reprovision --outdated --wait --why \"the site has changed\"",
+            ];
+            self.run("Bring the change to running servers:", commands.map(str::to_owned).to_vec());
+        }
+
+        for operator in after.operators() {
+            if !self.changed_in(&operator.folder).is_empty() {
+                self.say(format!("Give {}/ to {}.", operator.folder, operator.name));
+            }
+        }
+
+        if self.changed.contains(&IMAGE_TOKEN) {
+            self.say(format!("Put {IMAGE_TOKEN} into your images, in /etc/choria."));
+        }
+        if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
+            self.say(
+                "The scripts and units in image/ are optional; see docs/admission.md and docs/rescue.md.",
+            );
+        }
+        if after.admission && !before.admission {
+            self.say(
+                "New servers need an invitation and the script for evidence now; see docs/admission.md.",
+            );
+        }
+    }
+}
+
+/// Delivers the files of a broker, and starts or restarts it.
+pub(crate) fn broker_commands(site: &Site, broker: &ServerAddress) -> Vec<String> {
+    let folder = site.description.folder_of(broker);
+    let home = site.description.broker_home(&site.dir, broker);
+    let configuration = quoted(&format!("{home}/broker.conf"));
+    if Path::new(&home) == site.dir.join(&folder) {
+        return vec![format!("choria broker run --config {configuration} &")];
+    }
+
+    let host = broker.host();
+    let ssh = |command: &str| format!("ssh {host} {}", quoted(command));
+    let mut commands = vec![
+        ssh(&format!("mkdir -p {}", quoted(&home))),
+        format!("scp -p {}/*.* {}", quoted(&folder), remote(host, &format!("{home}/"))),
+    ];
+    if configuration != PACKAGED_BROKER_FILE {
+        commands.push(ssh(&format!("ln -sf {configuration} {PACKAGED_BROKER_FILE}")));
+    }
+    commands.push(ssh("systemctl enable choria-broker && systemctl restart choria-broker"));
+    commands
+}
+
+fn instance_commands(site: &Site, machine: &str, restarts: bool) -> Vec<String> {
+    let home = site.description.provisioner_home(&site.dir);
+    let is_local = machine == this_machine();
+
+    let mut commands = Vec::new();
+    if !is_local {
+        // The state stays here: each instance has its own.
+        let install = "d=$(mktemp -d) && tar -xC $d && quartermaster site install $d && rm -r $d";
+        commands.push(format!("tar -cC provisioner --exclude=./state . | ssh {machine} '{install}'"));
+    } else if Path::new(&home) != site.dir.join("provisioner") {
+        commands.push("quartermaster site install".to_owned());
+    }
+
+    if restarts {
+        let start = if site.description.service {
+            "systemctl enable quartermaster && systemctl restart quartermaster".to_owned()
+        } else {
+            format!("quartermaster run --config {} &", quoted(&format!("{home}/provisioner.yaml")))
+        };
+        commands.push(if is_local { start } else { format!("ssh {machine} {}", quoted(&start)) });
+    }
+    commands
+}
+
+/// The records with which servers in provisioning mode find the brokers.
+pub(crate) fn srv_records(site: &Site) -> Vec<String> {
+    let Some(domain) = &site.description.srv_domain else { return Vec::new() };
+    let record = |broker: &ServerAddress| {
+        format!("_choria-provisioner._tcp.{domain}. IN SRV 0 0 {} {}.", broker.port(), broker.host())
+    };
+    site.description.brokers.iter().map(record).collect()
+}
+
+pub(crate) fn peer_warning(site: &Site) -> Option<String> {
+    let brokers = site.description.own_brokers();
+    let ports: BTreeSet<_> =
+        brokers.iter().map(|broker| broker.port().saturating_add(PEER_PORT_OFFSET)).collect();
+    let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+
+    (brokers.len() > 1).then(|| {
+        format!(
+            "Brokers reach each other on port {ports} without a login or TLS. Close it to all other machines."
+        )
+    })
+}
+
+/// A target of scp.
+fn remote(host: &str, path: &str) -> String {
+    quoted(&if host.contains(':') { format!("[{host}]:{path}") } else { format!("{host}:{path}") })
+}
+
+/// One word for a shell.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-:,".contains(c));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', "'\\''")) }
+}

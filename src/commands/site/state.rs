@@ -1,0 +1,122 @@
+//! What a site keeps besides its description: the shared secrets, and what earlier changes have left behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::files::unusable;
+use super::{Description, Files, SiteError};
+
+pub(super) const STATE: &str = ".site/state.json";
+/// The version of all stored files of a site.
+const FORMAT: u32 = 1;
+
+/// What the configuration files have to agree on.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Shared {
+    /// The issuer's public key.
+    pub issuer: Option<[u8; 32]>,
+    /// The provisioning token.
+    #[serde(with = "secret")]
+    pub token: Zeroizing<String>,
+    /// That of the brokers' user `provisioner`.
+    #[serde(with = "secret")]
+    pub password: Zeroizing<String>,
+    #[serde(with = "secret")]
+    pub system_password: Zeroizing<String>,
+    /// The roots in every `ca.pem`. `None` if the brokers are not verified.
+    pub trusted: Option<String>,
+    /// The key or certificate that verifies provisioning.jwt.
+    pub image_key: String,
+    /// Somebody else makes provisioning.jwt.
+    pub has_foreign_image: bool,
+    /// The settings with which servers join a mesh.
+    pub mesh: BTreeMap<String, String>,
+    /// The files with the facts of servers, separated by colons. `None` if the rules were adopted.
+    pub facts: Option<String>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct History {
+    /// Each generated file without the operator's edits.
+    pub generated: BTreeMap<String, SecretText>,
+    /// The name of each broker in its cluster, by address. JetStream would take another name for another broker.
+    pub members: BTreeMap<String, String>,
+    /// Every list of brokers that a server may still have, in provisioning.jwt or in its configuration.
+    pub broker_lists: BTreeSet<Vec<String>>,
+    /// How often the brokers have begun with empty storage.
+    pub storage_resets: u32,
+    /// The login `fleet` may receive the commands of operators.
+    pub serves_operators: bool,
+    /// The key for the commands of each operator.
+    pub control_keys: BTreeMap<String, SecretText>,
+    /// Their logins can't be revoked, so their names are not used again.
+    pub removed_operators: BTreeSet<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SecretText(#[serde(with = "secret")] pub Zeroizing<String>);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredSite {
+    /// The text of the description that was applied last.
+    pub applied: String,
+    pub shared: Shared,
+    pub history: History,
+}
+
+impl StoredSite {
+    pub(super) fn read(files: &Files) -> Result<Option<Self>, SiteError> {
+        load(files, STATE)
+    }
+
+    pub(super) fn description(&self, files: &Files) -> Result<Description, SiteError> {
+        Description::parse(&self.applied).map_err(|why| unusable(&files.path(STATE), why))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Versioned<T> {
+    format: u32,
+    content: T,
+}
+
+pub(super) fn encode(content: &impl Serialize) -> Zeroizing<String> {
+    // Can't fail: all map keys are strings.
+    Zeroizing::new(serde_json::to_string_pretty(&Versioned { format: FORMAT, content }).unwrap_or_default())
+}
+
+/// Reads what [`encode`] has written.
+pub(super) fn load<T: DeserializeOwned>(files: &Files, name: &str) -> Result<Option<T>, SiteError> {
+    let Some(text) = files.get(name)? else { return Ok(None) };
+    // The parser's message could quote a secret.
+    let damaged = |error: serde_json::Error| {
+        unusable(&files.path(name), format!("line {} is damaged; restore it from a backup", error.line()))
+    };
+
+    let header: Versioned<Option<serde::de::IgnoredAny>> = serde_json::from_str(&text).map_err(damaged)?;
+    if header.format > FORMAT {
+        return Err(unusable(
+            &files.path(name),
+            "a newer version of Quartermaster wrote it; use that version",
+        ));
+    }
+
+    let stored: Versioned<T> = serde_json::from_str(&text).map_err(damaged)?;
+    Ok(Some(stored.content))
+}
+
+mod secret {
+    use serde::{Deserialize as _, Deserializer, Serializer};
+    use zeroize::Zeroizing;
+
+    pub fn serialize<S: Serializer>(text: &Zeroizing<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(text)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Zeroizing<String>, D::Error> {
+        String::deserialize(deserializer).map(Zeroizing::new)
+    }
+}

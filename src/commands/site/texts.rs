@@ -1,0 +1,332 @@
+//! The files that are generated from a site's description.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use quartermaster_actors::link::ServerAddress;
+use quartermaster_proto::choria::network::BrokerFile;
+use serde_json::{Map, Value, json};
+use zeroize::Zeroizing;
+
+use super::layout::{SERVICE_STATE, SiteOperator};
+use super::merge::join;
+use super::merge::yaml::flow;
+use super::report::quoted;
+use super::{Site, SiteError, callers, rotation};
+
+/// The mount of the PKI in Vault.
+pub(super) const PKI: &str = "choria-pki";
+
+const SECRET: u32 = 0o600;
+const PUBLIC: u32 = 0o644;
+const PROGRAM: u32 = 0o755;
+
+/// Name, text and mode of the scripts and units for the image of servers.
+const IMAGE: &[(&str, &str, u32)] = &[
+    ("quartermaster-evidence", include_str!("../init/image/quartermaster-evidence"), PROGRAM),
+    ("quartermaster-evidence.path", include_str!("../init/image/quartermaster-evidence.path"), PUBLIC),
+    ("quartermaster-evidence.service", include_str!("../init/image/quartermaster-evidence.service"), PUBLIC),
+    ("quartermaster-rescue", include_str!("../init/image/quartermaster-rescue"), PROGRAM),
+    ("quartermaster-rescue.service", include_str!("../init/image/quartermaster-rescue.service"), PUBLIC),
+    ("quartermaster-rescue.timer", include_str!("../init/image/quartermaster-rescue.timer"), PUBLIC),
+];
+
+const CONTROL: &str =
+    "# For `quartermaster status --config control.yaml` and the other commands that ask running instances.
+choria_cfg: client.conf
+control: {operator_key: control.key}
+";
+
+pub(super) struct GeneratedFile {
+    pub name: String,
+    pub text: Zeroizing<String>,
+    pub mode: u32,
+}
+
+pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
+    let Site { description, shared, history, .. } = site;
+    let mut files = Vec::new();
+    let mut add = |folder: &str, name: &str, text: String, mode| {
+        files.push(GeneratedFile { name: format!("{folder}/{name}"), text: text.into(), mode });
+    };
+    let mut with_roots = vec!["provisioner".to_owned()];
+
+    add("provisioner", "provisioner.yaml", provisioner(site)?, SECRET);
+    add("provisioner", "choria.cfg", provisioner_login(site), PUBLIC);
+    add("provisioner", "rules.yaml", rules(site), SECRET);
+    if description.certificates {
+        add("provisioner", "image.public", shared.image_key.clone(), PUBLIC);
+    }
+    if history.serves_operators {
+        add("provisioner", "operators.json", operator_list(site), SECRET);
+    }
+
+    for operator in description.operators() {
+        add(&operator.folder, "client.conf", client_login(site, &operator), PUBLIC);
+        add(&operator.folder, "choria.conf", client_project(site, &operator), PUBLIC);
+        add(&operator.folder, "choria", client_script(site, &operator), PROGRAM);
+        if history.serves_operators
+            && let Some(key) = history.control_keys.get(&operator.name)
+        {
+            add(&operator.folder, "control.yaml", CONTROL.to_owned(), PUBLIC);
+            add(&operator.folder, "control.key", key.0.to_string(), SECRET);
+        }
+        with_roots.push(operator.folder);
+    }
+
+    for address in description.own_brokers() {
+        let folder = description.folder_of(address);
+        add(&folder, "broker.conf", broker(site, address), SECRET);
+        if description.certificates {
+            add(&folder, "image.public", shared.image_key.clone(), PUBLIC);
+            with_roots.push(folder);
+        }
+    }
+    if description.joined {
+        let needs_key = description.certificates && !shared.has_foreign_image;
+        add("broker", "additions.conf", broker_additions(site, needs_key), SECRET);
+        if needs_key {
+            add("broker", "image.public", shared.image_key.clone(), PUBLIC);
+        }
+    }
+
+    if let Some(roots) = &shared.trusted {
+        for folder in with_roots {
+            add(&folder, "ca.pem", roots.clone(), PUBLIC);
+        }
+    }
+    if description.vault.is_some() {
+        add("vault", "setup.sh", vault_setup(site), PROGRAM);
+    }
+    for (name, text, mode) in IMAGE {
+        add("image", name, (*text).to_owned(), *mode);
+    }
+    Ok(files)
+}
+
+fn provisioner(site: &Site) -> Result<String, SiteError> {
+    let Site { description, shared, .. } = site;
+    let folder = description.provisioner_home(&site.dir);
+    let path = |name: &str| json!(format!("{folder}/{name}"));
+
+    let mut text = vec![
+        "# `quartermaster check --print-default` explains every key. This file contains secrets.".to_owned(),
+        "strict: true\nchoria_cfg: choria.cfg\nrules: rules.yaml".to_owned(),
+    ];
+    text.extend(site.history.serves_operators.then(|| "operators: operators.json".to_owned()));
+    text.push(format!("\ntoken: {}", json!(*shared.token)));
+    text.extend(rotation::provisioner_lines(site)?);
+    text.push(format!("broker_provisioning_password: {}\n", json!(*shared.password)));
+
+    if let Some(issuer) = shared.issuer {
+        text.extend([
+            format!("features: {{jwt: true, ed25519: true}}\njwt_verify_cert: \"{}\"", hex::encode(issuer)),
+            format!("jwt_signing_key: {}\njwt_signing_token: {}", path("signer.seed"), path("signer.jwt")),
+            "server_jwt_validity: 90d\n".to_owned(),
+            format!("fleet:\n  token_file: {}\n  seed_file: {}", path("fleet.jwt"), path("fleet.seed")),
+            "  collectives: [choria]".to_owned(),
+        ]);
+    } else {
+        let signer = match &description.vault {
+            Some(address) => format!(
+                "vault: {{address: {}, path: {PKI}/sign/server, token_file: vault.token}}",
+                json!(address)
+            ),
+            None => "ca: {certificate: signer.pem, key: signer.key}".to_owned(),
+        };
+        text.extend([
+            format!("features: {{jwt: true}}\njwt_verify_cert: {}", path("image.public")),
+            format!("certificates:\n  names: {}\n  validity: 90d\n  {signer}\n", json!(description.names)),
+            "fleet:\n  collectives: [mcollective]".to_owned(),
+        ]);
+    }
+
+    text.push("renewal: {enabled: true}\nduplicates: wait\n".to_owned());
+    text.extend(description.cluster.then(|| "cluster: {mode: shared, connection: fleet}\n".to_owned()));
+    text.extend(
+        description.admission.then(|| "admission: {new: invited, machine_keys: required}\n".to_owned()),
+    );
+
+    // The probes of a pod come from outside.
+    let mut listen = description.listen;
+    if description.kubernetes && listen.ip().is_loopback() {
+        listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, listen.port()));
+    }
+    text.push(format!("listen: \"{listen}\"\nweb:\n  admin_token_file: {}", path("admin.token")));
+
+    text.push(if description.kubernetes {
+        format!("state_dir: {SERVICE_STATE}\nlogfile: stdout")
+    } else if description.service {
+        "logfile: /var/log/quartermaster/quartermaster.log".to_owned()
+    } else {
+        format!("state_dir: {}\nlogfile: stderr", path("state"))
+    });
+    Ok(join(text))
+}
+
+fn operator_list(site: &Site) -> String {
+    let mut list = Map::new();
+    for SiteOperator { name, role, .. } in site.description.operators() {
+        if let Some(key) = site.history.control_keys.get(&name) {
+            list.insert(name, json!({"role": role, "key": *key.0}));
+        }
+    }
+    format!("{:#}\n", Value::from(list))
+}
+
+const fn provider(site: &Site) -> &'static str {
+    if site.description.uses_tokens() { "choria" } else { "file" }
+}
+
+/// The settings that name the files `LOGIN.*` in `folder`.
+fn login_files(site: &Site, folder: &str, login: &str) -> Vec<String> {
+    let provider = provider(site);
+    let endings = if site.description.uses_tokens() {
+        [("token_file", "jwt"), ("seed_file", "seed")]
+    } else {
+        [("certificate", "pem"), ("key", "key")]
+    };
+
+    let mut text = endings
+        .map(|(key, ending)| format!("plugin.security.{provider}.{key} = {folder}/{login}.{ending}"))
+        .to_vec();
+    if site.shared.trusted.is_some() {
+        text.push(format!("plugin.security.{provider}.ca = {folder}/ca.pem"));
+    }
+    text
+}
+
+fn login(site: &Site, name: Option<&str>, folder: &str, login: &str) -> Vec<String> {
+    let mut text = Vec::from_iter(name.map(|name| format!("identity = {}", site.description.caller(name))));
+    text.extend([
+        format!("plugin.choria.middleware_hosts = {}", site.description.urls()),
+        "plugin.choria.use_srv = false".to_owned(),
+        format!("plugin.security.provider = {}", provider(site)),
+    ]);
+    text.extend(login_files(site, folder, login));
+    text
+}
+
+fn provisioner_login(site: &Site) -> String {
+    // The instances of a cluster share this file, and are named after their machines.
+    let name = (!site.description.cluster).then_some("quartermaster");
+    join(login(site, name, &site.description.provisioner_home(&site.dir), "provisioner"))
+}
+
+fn client_login(site: &Site, operator: &SiteOperator) -> String {
+    let folder = site.dir.join(&operator.folder).display().to_string();
+    let mut text = login(site, Some(&operator.name), &folder, operator.login());
+
+    if let Some(issuer) = site.shared.issuer {
+        text.push("plugin.security.issuer.names = choria".to_owned());
+        text.push(format!("plugin.security.issuer.choria.public = {}", hex::encode(issuer)));
+    }
+    text.push("loglevel = warn".to_owned());
+    join(text)
+}
+
+/// Choria has no paths that are relative to a configuration, but it reads choria.conf in the working directory.
+fn client_project(site: &Site, operator: &SiteOperator) -> String {
+    let comment =
+        "# In this folder, Choria reads this after client.conf, so the login works wherever the folder is.\n";
+    comment.to_owned() + &join(login_files(site, ".", operator.login()))
+}
+
+fn client_script(site: &Site, operator: &SiteOperator) -> String {
+    format!(
+        r#"#!/bin/sh
+# Runs `choria` in this folder, with its login. Don't put the folder into the PATH.
+cd "$(dirname "$0")" || exit
+MCOLLECTIVE_CERTNAME={} exec choria "$@" --config client.conf
+"#,
+        site.description.caller(&operator.name)
+    )
+}
+
+fn rules(site: &Site) -> String {
+    let mut settings = Vec::new();
+    if let Some(facts) = &site.shared.facts {
+        settings.extend([
+            "# The facts for filters such as `choria ping -F role=web`.".to_owned(),
+            format!("plugin.yaml: {}", flow(&json!(facts))),
+            "# Tells quartermaster-rescue whether the server has connected, see docs/rescue.md.".to_owned(),
+            "plugin.choria.status_file_path: /var/log/choria-status.json".to_owned(),
+        ]);
+    }
+    settings.extend(site.shared.mesh.iter().map(|(key, value)| format!("{key}: {}", json!(value))));
+
+    format!(
+        r#"# What each server becomes, see docs/rules.md. A change applies at once; `quartermaster helper test --identity NAME` tries it.
+# Quartermaster fills in the name, the brokers, the security settings and the policy for renewal.
+all:
+  configuration:
+    plugin.actionpolicy.enable_default: true
+{settings}  action_policies:
+    # For every agent without a policy of its own. Tabs separate the fields.
+    default.policy: "{policy}"
+
+# The first match wins. Other servers are deferred.
+rules:
+  - names: {names}
+"#,
+        settings = join(settings.iter().map(|line| format!("    {line}"))),
+        policy = callers::default_policy(&site.description),
+        names = json!(site.description.names)
+    )
+}
+
+fn broker(site: &Site, address: &ServerAddress) -> String {
+    let Site { description, shared, dir, .. } = site;
+    let is_local =
+        description.hosts_of(address).iter().all(|host| host == "localhost" || host == "127.0.0.1");
+    let peers: Vec<_> =
+        description.brokers.iter().map(|peer| (peer.host().to_owned(), peer.port())).collect();
+
+    let file = BrokerFile {
+        name: &site.member_name(address),
+        port: address.port(),
+        listen: is_local.then_some("127.0.0.1"),
+        peers: if peers.len() > 1 { &peers } else { &[] },
+        folder: &description.broker_home(dir, address),
+        issuer: shared.issuer,
+        provisioning_password: &shared.password,
+        system_password: &shared.system_password,
+    };
+    file.text_with_store(&description.broker_store(dir, address, site.history.storage_resets))
+}
+
+/// What an existing broker needs. `needs_key`: it doesn't know the key of provisioning.jwt yet.
+fn broker_additions(site: &Site, needs_key: bool) -> String {
+    let mut text =
+        vec![format!("plugin.choria.network.provisioning.client_password = {}", *site.shared.password)];
+    if needs_key && let Some(broker) = site.description.brokers.first() {
+        let folder = site.description.broker_home(&site.dir, broker);
+        text.push(format!("plugin.choria.network.provisioning.signer_cert = {folder}/image.public"));
+    }
+    join(text)
+}
+
+fn vault_setup(site: &Site) -> String {
+    format!(
+        r#"#!/bin/sh
+# Gives Vault the CA for servers, and writes the provisioner's token. Log in to Vault first. For OpenBao, set VAULT=bao.
+set -eu
+cd "$(dirname "$0")"
+vault=${{VAULT:-vault}}
+export VAULT_ADDR={address}
+"$vault" secrets enable -path={PKI} -max-lease-ttl=8760h pki
+"$vault" write {PKI}/config/ca pem_bundle=@bundle.pem >/dev/null
+"$vault" write {PKI}/roles/server allowed_domains={names} allow_glob_domains=true allow_bare_domains=true \
+  allow_wildcard_certificates=false allow_localhost=false allow_ip_sans=false server_flag=false \
+  use_csr_common_name=false use_csr_sans=false max_ttl=8760h >/dev/null
+echo 'path "{PKI}/sign/server" {{ capabilities = ["update"] }}' | "$vault" policy write {PKI} -
+# Quartermaster renews the token while it signs certificates; it ends after a year without any.
+"$vault" write sys/auth/token/tune max_lease_ttl=8760h >/dev/null
+token=$("$vault" token create -orphan -period=8760h -policy={PKI} -field=token)
+cp -p ../provisioner/admin.token ../provisioner/vault.token
+printf '%s\n' "$token" > ../provisioner/vault.token
+rm bundle.pem
+"#,
+        address = quoted(site.description.vault.as_deref().unwrap_or_default()),
+        names = quoted(&site.description.names.join(",")),
+    )
+}

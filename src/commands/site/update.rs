@@ -1,0 +1,133 @@
+//! Works out, in memory, the files that follow from a site's description.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::install::ORIGIN;
+use super::merge::{self, Conflicts, Side};
+use super::state::{self, STATE, SecretText, StoredSite};
+use super::{DESCRIPTION, Description, Site, SiteError, texts};
+
+impl Site {
+    /// Returns the generated files that have edits of the operator.
+    pub(super) fn update(&mut self) -> Result<BTreeSet<String>, SiteError> {
+        self.description.cluster |= self.description.kubernetes || self.description.instances.len() > 1;
+        self.description.check().map_err(|error| SiteError::Usage(error.to_string()))?;
+        self.check_change()
+            .map_err(|why| SiteError::Refused(format!("nothing was written, because {why}")))?;
+
+        // An adopted service was installed from the files as they are now.
+        if self.applied.service {
+            self.record_origin();
+        }
+
+        self.update_brokers()?;
+        self.update_operators()?;
+        self.update_logins()?;
+        let merged = self.update_generated()?;
+
+        if self.description.service {
+            self.record_origin();
+        }
+        self.save()?;
+        Ok(merged)
+    }
+
+    fn check_change(&self) -> Result<(), &'static str> {
+        let Self { applied: before, description: after, .. } = self;
+
+        let kind = |site: &Description| (site.certificates, site.joined, site.vault.is_some());
+        if kind(before) != kind(after) {
+            return Err(
+                "`certificates`, `joined` and the use of `vault` can't be changed: the keys would not fit",
+            );
+        }
+        if self.shared.has_foreign_image && after.srv_domain.is_some() {
+            return Err("`srv_domain` has no effect on a provisioning.jwt that you make yourself");
+        }
+        if self.is_forced {
+            return Ok(());
+        }
+
+        if before.cluster && !after.cluster {
+            return Err(
+                "a cluster keeps the records of servers in JetStream, and they would be lost. A single \
+                        instance works with `cluster: true` too. To start without them, add --force",
+            );
+        }
+        let may_have_state = before.service || before.provisioner_folder.is_some() || self.has_local_state();
+        if after.kubernetes && !before.kubernetes && !before.cluster && may_have_state {
+            return Err("the pods would start without the records and bindings of servers. First run \
+                        `quartermaster site set cluster=true` and restart the instance, which copies them to \
+                        JetStream. To start without them, add --force");
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_local_state(&self) -> bool {
+        self.files.has("provisioner/state/journal.redb")
+    }
+
+    fn update_generated(&mut self) -> Result<BTreeSet<String>, SiteError> {
+        let files = texts::generate(self)?;
+        let mut earlier = std::mem::take(&mut self.history.generated);
+        let mut conflicts = Conflicts::new(&self.args.conflicts);
+        let mut merged = BTreeSet::new();
+
+        for file in files {
+            let base = earlier.remove(&file.name).map(|text| text.0);
+            let is_unchanged = base.as_ref() == Some(&file.text);
+
+            match self.files.get(&file.name)? {
+                None if is_unchanged && !self.makes_missing => {}
+                None => self.files.put(&file.name, file.text.clone(), file.mode),
+                Some(found) => {
+                    let text = conflicts.merge(&file.name, &base.unwrap_or_default(), &found, &file.text);
+                    if text != file.text {
+                        merged.insert(file.name.clone());
+                    }
+                    self.files.put(&file.name, text, file.mode);
+                }
+            }
+            self.history.generated.insert(file.name, SecretText(file.text));
+        }
+
+        for name in earlier.keys() {
+            self.files.remove(name);
+        }
+        conflicts.refuse()?;
+        Ok(merged)
+    }
+
+    /// Keeps the first files of a service. If they are copied by hand, `site install` can still tell what was
+    /// edited in the copy.
+    fn record_origin(&mut self) {
+        let name = format!("provisioner/{ORIGIN}");
+        let generated = self.history.generated.iter();
+        let origin: BTreeMap<_, _> =
+            generated.filter_map(|(name, text)| Some((name.strip_prefix("provisioner/")?, text))).collect();
+
+        if !origin.is_empty() && !self.files.has(&name) {
+            self.files.secret(name, state::encode(&origin));
+        }
+    }
+
+    fn save(&mut self) -> Result<(), SiteError> {
+        let applied = self.description.text();
+
+        // Only the changed keys are written, so that comments stay.
+        let text = match self.files.get(DESCRIPTION)? {
+            Some(found) => {
+                let base = Description::parse(&found).map(|found| found.text()).unwrap_or_default();
+                let text = merge::merge(DESCRIPTION, &base, &found, &applied, Side::New).text;
+                let is_right = Description::parse(&text).is_ok_and(|merged| merged == self.description);
+                if is_right { text } else { applied.clone() }
+            }
+            None => applied.clone(),
+        };
+        self.files.public(DESCRIPTION, text);
+
+        let stored = StoredSite { applied, shared: self.shared.clone(), history: self.history.clone() };
+        self.files.secret(STATE, state::encode(&stored));
+        Ok(())
+    }
+}
