@@ -30,6 +30,7 @@ nav:
   - 'Tasks: set up':
       - operations.md
       - init.md
+      - site.md
       - rules.md
       - helpers.md
       - certificates.md
