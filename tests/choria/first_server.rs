@@ -118,7 +118,7 @@ fn tutorial() {
         folder.follow(line);
     }
     let tested = folder.run(&blocks[3]);
-    assert!(tested.contains("rule 1 (line 6): `when` is false\n  rule 2 (line 8): matches"), "{tested}");
+    assert!(tested.contains("rule 1 (line 9): `when` is false\n  rule 2 (line 11): matches"), "{tested}");
     assert!(
         tested.contains("paris") && tested.ends_with("good: the server would be configured and restarted\n"),
         "{tested}"
@@ -155,15 +155,19 @@ fn logins_are_renewed() {
     }
 }
 
-#[test]
-fn three_brokers_form_a_cluster() {
-    let (mut folder, commands) = (Folder::new(), five_commands());
+/// The ports of three brokers, and the sockets that reserve them.
+pub fn broker_ports() -> (Vec<u16>, Vec<UdpSocket>) {
     // The port of its peers follows from that of its clients, which is reserved like `free_port` does it.
     let reserve =
         |port| TcpListener::bind(("127.0.0.1", port)).and_then(|_| UdpSocket::bind(("127.0.0.1", port))).ok();
-    let reserved: Vec<_> =
-        std::iter::repeat_with(|| free_port() - 1000).filter_map(reserve).take(3).collect();
-    let ports: Vec<_> = reserved.iter().map(|socket| socket.local_addr().unwrap().port()).collect();
+    let reserved = std::iter::repeat_with(|| free_port() - 1000).filter_map(reserve).take(3);
+    reserved.map(|socket| (socket.local_addr().unwrap().port(), socket)).unzip()
+}
+
+#[test]
+fn three_brokers_form_a_cluster() {
+    let (mut folder, commands) = (Folder::new(), five_commands());
+    let (ports, _reserved) = broker_ports();
     folder.replacements[0].1 =
         ports.iter().map(|port| format!("localhost:{port}")).collect::<Vec<_>>().join(",");
     folder.follow(&commands[0]);
@@ -174,6 +178,7 @@ fn three_brokers_form_a_cluster() {
             "/etc/choria/broker",
             folder.file(&own).to_str().unwrap(),
         );
+        folder.change(&format!("{own}/broker.conf"), "/var/lib/choria", folder.file(&own).to_str().unwrap());
         folder.start(&format!("choria broker run --config {own}/broker.conf"));
     }
     folder.change(CONFIG, "strict: true", "strict: true\ncluster: {mode: shared, connection: fleet}");

@@ -27,6 +27,7 @@ mod rehearsal;
 mod renewal;
 mod replies;
 mod samples;
+mod site;
 mod support;
 mod trouble;
 mod upgrades;

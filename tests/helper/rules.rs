@@ -55,9 +55,20 @@ fn init_protects_secrets_and_overwrites_nothing() {
         let dir = initialised(options);
         let before = files(dir.path());
         for (name, mode, text) in &before {
-            let is_public = [".pem", ".public", "choria.cfg", "client.conf", ".path", ".service"]
-                .iter()
-                .any(|ending| name.ends_with(ending));
+            let is_public = [
+                ".pem",
+                ".public",
+                "choria.cfg",
+                "client.conf",
+                "choria.conf",
+                "site.yaml",
+                "control.yaml",
+                ".path",
+                ".service",
+                ".timer",
+            ]
+            .iter()
+            .any(|ending| name.ends_with(ending));
             let is_script = text.starts_with("#!");
             assert_eq!(
                 *mode,

@@ -12,9 +12,9 @@ import (
 	"github.com/sirupsen/logrus"
 )
 
-// ping calls rpcutil#ping on all servers of a collective with Choria's own client library. It prints the name and the status code
+// call calls an action of rpcutil on all servers of a collective with Choria's own client library. It prints the name and the status code
 // of each server that answers in time.
-func ping(file, collective, wait string) error {
+func call(file, collective, wait, action, data string) error {
 	limit, err := time.ParseDuration(wait)
 	if err != nil {
 		return err
@@ -35,7 +35,7 @@ func ping(file, collective, wait string) error {
 	if err != nil {
 		return err
 	}
-	message, err := fw.NewMessage([]byte(`{"agent":"rpcutil","action":"ping","data":{}}`), "rpcutil", collective, inter.RequestMessageType, nil)
+	message, err := fw.NewMessage(fmt.Appendf(nil, `{"agent":"rpcutil","action":%q,"data":%s}`, action, data), "rpcutil", collective, inter.RequestMessageType, nil)
 	if err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ const PROGRAMS: [(&str, &str); 4] = [
     ),
     (
         "ssh",
-        r#"test "$2 $3 $4" = "systemctl restart choria-server" && exec "$LAB" server "$HOME/servers/$1.example.net""#,
+        r#"case "$*" in *" systemctl restart choria-server") ;; *) exit 1 ;; esac; exec "$LAB" server "$HOME/servers/$1.example.net""#,
     ),
 ];
 

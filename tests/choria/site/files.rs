@@ -1,0 +1,286 @@
+//! What changes of a site do to its files.
+use std::fs;
+
+use serde_json::json;
+
+use super::{CONFIG, Folder, RULES, claims, fails, has, lacks, refuses, snapshot};
+
+const INIT: &str = "quartermaster init --broker a.example.net --names '*.example.net'";
+const READING: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
+
+fn site(options: &str) -> Folder {
+    let folder = Folder::new();
+    folder.run(&format!("{INIT} {options}"));
+    folder
+}
+
+#[test]
+fn service_keeps_keys_and_edits() {
+    let folder = site("");
+    has(&fails(&folder, &format!("{INIT} --service")), "site set service=true");
+    folder.run(&format!(
+        "rm -r offline; echo 'workers: 7  # measured' >> {CONFIG}; echo '# ours' >> site.yaml"
+    ));
+    folder.change(CONFIG, "admin.token\"", "admin.token\"  # for the page");
+    folder.change(CONFIG, "\n", "\r\n");
+    folder.run("echo 'plugin.choria.stats_port = 8222' >> broker/broker.conf");
+    let keys = "cksum */*.seed */*.jwt */*.key */*.pem";
+    let keys_before = folder.run(keys);
+
+    let before = snapshot(&folder);
+    has(&folder.run("quartermaster site set service=true --dry-run"), "changed  provisioner/choria.cfg");
+    assert_eq!(snapshot(&folder), before);
+    let report = folder.run("quartermaster site set service=true");
+
+    has(&report, "/broker/streams to /var/lib/choria/broker");
+    assert!(report.find("/etc/choria/broker.conf").unwrap() < report.find("site install").unwrap());
+    assert_eq!(folder.run(keys), keys_before);
+    for words in ["workers: 7  # measured\r\n", "# for the page", "/etc/quartermaster/admin.token"] {
+        has(&folder.text(CONFIG), words);
+    }
+    for words in ["stats_port = 8222\n", "store = /var/lib/choria/broker\n", "tls_timeout = 30\n"] {
+        has(&folder.text("broker/broker.conf"), words);
+    }
+    lacks(&folder.run("cat provisioner/* broker/*"), folder.file("").to_str().unwrap());
+    has(&folder.text("site.yaml"), "# ours");
+    has(&folder.run("quartermaster check || true"), "checking /etc/quartermaster/provisioner.yaml");
+}
+
+#[test]
+fn conflicts_write_nothing() {
+    for (option, log) in [("--keep", "logfile: stdout"), ("--overwrite", "logfile: /var/log/quartermaster/")]
+    {
+        let folder = site("");
+        folder.change(CONFIG, "logfile: stderr", "logfile: stdout\nworkers: 7");
+        refuses(&folder, "set service=true", "provisioner.yaml: `logfile` is stdout");
+
+        folder.run(&format!("quartermaster site set service=true {option} {CONFIG}"));
+        for words in [log, "workers: 7", "/etc/quartermaster/fleet.jwt"] {
+            has(&folder.text(CONFIG), words);
+        }
+        has(&folder.run("quartermaster site apply"), "All files match");
+    }
+}
+
+#[test]
+fn other_layouts_are_merged() {
+    for (edited, expected) in [
+        (
+            "rules:\n- names: [db1]\n- names:\n  - '*.example.net' # all\n  msg: hello\n",
+            "rules:\n- names: [db1]\n  # all\n- names: [web1]\n  msg: hello\n",
+        ),
+        ("# ours\nrules: [{names: ['*.example.net']}]\n", "# ours\nrules: [{names: [web1]}]\n"),
+        ("{\n  \"rules\": [{\"names\": [\"*.example.net\"]}]\n}", "rules: [{names: [web1]}]\n"),
+    ] {
+        let folder = site("");
+        fs::write(folder.file(RULES), edited).unwrap();
+        folder.run("quartermaster site set names=web1");
+        assert_eq!(folder.text(RULES), expected);
+    }
+}
+
+#[test]
+fn wrong_changes_write_nothing() {
+    let folder = site("");
+    folder.run(&format!("{INIT} --dir other && quartermaster site set cluster=true"));
+    for (arguments, words) in [
+        ("add broker b.example.net", "one broker or three"),
+        ("set brokers=b.example.net", "only know a.example.net:4222"),
+        ("rename broker a.example.net a.example.net:4333", "would find no broker"),
+        ("remove admin admin", "at least one"),
+        ("remove reader admin", "not in that list"),
+        ("add reader admin", "listed twice"),
+        ("add admin x.privileged", "not a valid name"),
+        ("add admin ../x", "not a valid name"),
+        ("add reader quartermaster", "reserved"),
+        ("add admin x --issuer other/offline/issuer.seed", "not the issuer of this network"),
+        ("add broker b c --ca other/offline/ca.pem", "not the CA of this network"),
+        ("set certificates=true", "can't be changed"),
+        ("set cluster=false", "would be lost"),
+        ("set servce=true", "`service`"),
+        ("install", "used where they are"),
+    ] {
+        refuses(&folder, arguments, words);
+    }
+
+    folder.run("rm -r offline");
+    refuses(&folder, "add admin x", "offline/issuer.seed is not here");
+    folder.change("site.yaml", "readers: []", "");
+    refuses(&folder, "apply", "`readers` is missing");
+    folder.change(".site/state.json", "\"format\": 1", "\"format\": 2");
+    refuses(&folder, "apply", "a newer version");
+    folder.run("rm -r .site");
+    refuses(&folder, "apply", ".site is missing");
+
+    let lock = fs::File::open(folder.file("other")).unwrap();
+    lock.lock().unwrap();
+    refuses(&folder, "apply --dir other", "another command");
+}
+
+#[test]
+fn interrupted_change_is_finished() {
+    let folder = site("");
+    // This is in the way of one file in the middle of the change.
+    folder.run("mkdir provisioner/.choria.cfg.new");
+    let key = folder.text("broker/broker.key");
+
+    has(&fails(&folder, "quartermaster site add broker b c"), "only partly written");
+    let made = folder.text("broker/b/broker.key");
+    refuses(&folder, "show", "a change was interrupted");
+    folder.run(
+        "rmdir provisioner/.choria.cfg.new; rm -r offline; echo '# meanwhile' >> provisioner/choria.cfg",
+    );
+
+    has(&folder.run("quartermaster site apply"), "Start the broker c:4222");
+    has(&folder.text("provisioner/choria.cfg"), "nats://c:4222");
+    has(&folder.text("provisioner/choria.cfg.edited"), "# meanwhile");
+    assert_eq!(folder.text("broker/a.example.net/broker.key"), key);
+    assert_eq!(folder.text("broker/b/broker.key"), made);
+    has(&folder.run("quartermaster site show"), "All files match");
+}
+
+#[test]
+fn renamed_broker_keeps_its_old_name() {
+    let folder = site("");
+    folder.run("echo '# ours' >> broker/broker.conf; quartermaster site add broker b c");
+    folder.run("quartermaster site rename broker a.example.net 192.0.2.1 && quartermaster site rename broker 192.0.2.1 new");
+    folder.run("quartermaster init --renew");
+
+    let verify =
+        |name: &str| format!("openssl verify -CAfile offline/ca.pem -verify_{name} broker/new/broker.pem");
+    for name in ["hostname new", "hostname a.example.net", "ip 192.0.2.1"] {
+        folder.run(&verify(name));
+    }
+    for words in
+        ["# ours", "identity = a.example.net\n", "store = /var/lib/choria/broker-2\n", "nats://new:5222"]
+    {
+        has(&folder.text("broker/new/broker.conf"), words);
+    }
+    assert_eq!(folder.run("ls broker"), "b\nc\nnew\n");
+    assert_eq!(
+        claims(&folder, "image/provisioning.jwt")["chu"],
+        "nats://new:4222,nats://b:4222,nats://c:4222"
+    );
+
+    refuses(&folder, "remove broker a.example.net", "--force");
+    folder.run("quartermaster site remove broker a.example.net --force");
+    fails(&folder, &verify("hostname a.example.net"));
+
+    folder.run("quartermaster site remove broker b c");
+    has(&folder.text("broker/broker.conf"), "# ours");
+    lacks(&folder.text("broker/broker.conf"), "peer");
+}
+
+#[test]
+fn srv_domain_outlasts_brokers() {
+    let folder = site("--srv-domain example.net");
+    let before = claims(&folder, "image/provisioning.jwt");
+    assert!(before["chsrv"] == "example.net" && before["chu"].as_str().is_none_or(str::is_empty), "{before}");
+
+    let report = folder.run("quartermaster site add broker b.example.net c.example.net:4333");
+    has(&report, "_choria-provisioner._tcp.example.net. IN SRV 0 0 4333 c.example.net.");
+    assert_eq!(claims(&folder, "image/provisioning.jwt"), before);
+}
+
+#[test]
+fn policies_follow_operators() {
+    let folder = site("");
+    let rules = |lines: &[&str]| {
+        let quoted = lines.join("\\n").replace('\t', "\\t");
+        format!(
+            "all:\n  action_policies:\n    a.policy: \"{quoted}\\n\"\n    b.policy: |\n      {}\n",
+            lines.join("\n      ")
+        )
+    };
+    let other = "allow\tchoria=admin2\t*\t*\t*";
+    fs::write(folder.file(RULES), rules(&["allow\tchoria=admin choria=ci\t*\t*\t*", other])).unwrap();
+
+    folder.run("quartermaster site add admin x && quartermaster site add reader r && quartermaster site add reader s");
+    let readers = format!("allow\tchoria=r choria=s\t{READING}\t*\t*");
+    assert_eq!(
+        folder.text(RULES),
+        rules(&[&readers, "allow\tchoria=admin choria=x choria=ci\t*\t*\t*", other])
+    );
+    assert_eq!(
+        claims(&folder, "clients/r/reader.jwt")["permissions"],
+        json!({"fleet_management": true, "events_viewer": true})
+    );
+
+    folder.run("quartermaster site set admins=x readers=admin");
+    let readers = format!("allow\tchoria=admin\t{READING}\t*\t*");
+    assert_eq!(folder.text(RULES), rules(&[&readers, "allow\tchoria=x choria=ci\t*\t*\t*", other]));
+
+    folder.run("quartermaster site remove reader admin");
+    assert_eq!(folder.text(RULES), rules(&["allow\tchoria=x choria=ci\t*\t*\t*", other]));
+    assert_eq!(folder.run("ls -d client* clients/*"), "clients\nclients/x\n");
+    refuses(&folder, "add admin r", "Choose another name");
+
+    fs::write(folder.file(RULES), "rules: []\n").unwrap();
+    has(&folder.run("quartermaster site add admin y"), "No policy in rules.yaml names choria=y");
+}
+
+#[test]
+fn handed_over_logins_stay_valid() {
+    let folder = site("");
+    folder.run("quartermaster site add admin x && mv clients/x laptop");
+    has(&folder.run("quartermaster site apply"), "All files match");
+    has(&folder.run("quartermaster init --renew"), "Not renewed:\n  clients/x/admin.jwt");
+
+    folder.run("quartermaster site apply --missing");
+    assert_eq!(
+        folder.run("ls clients/x; cat clients/x/control.key"),
+        folder.run("ls laptop; cat laptop/control.key")
+    );
+}
+
+#[test]
+fn install_keeps_edits_and_state() {
+    let folder = site("--service");
+    let install = "install --to etc --state lib";
+    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging");
+    folder.run(&format!(
+        "mkdir etc lib provisioner/state; cp '{packaging}/choria.cfg' '{packaging}/provisioner.yaml' etc"
+    ));
+    folder.run("echo ours > provisioner/state/journal.redb; echo other > lib/journal.redb");
+    refuses(&folder, install, "have a journal");
+
+    folder.run(&format!("rm lib/*; quartermaster site {install}"));
+    folder.run("diff -r -x '.*' provisioner etc");
+    assert_eq!(folder.text("lib/journal.redb"), "ours\n");
+
+    // The installed rules are replaced by others, with another policy.
+    let rules = |callers: &str| {
+        format!(
+            "all: {{action_policies: {{default.policy: \"allow\\t{callers}\\t*\\t*\\t*\\n\"}}}}\nrules: []\n"
+        )
+    };
+    fs::write(folder.file("etc/rules.yaml"), rules("choria=admin choria=ci")).unwrap();
+    folder.run("echo 'workers: 7' >> etc/provisioner.yaml");
+    folder.run(&format!("quartermaster site set admission=true admins=x && quartermaster site {install}"));
+    has(&folder.text("etc/provisioner.yaml"), "workers: 7");
+    has(&folder.text("etc/provisioner.yaml"), "admission:");
+    assert_eq!(folder.text("etc/rules.yaml"), rules("choria=x choria=ci"));
+
+    folder.run(&format!("echo 'workers: 8' >> {CONFIG}; {INIT} --service --dir other"));
+    refuses(&folder, install, "`workers` is 7");
+    refuses(&folder, &format!("{install} other/provisioner"), "admin.token");
+}
+
+#[test]
+fn kubernetes_needs_no_edits() {
+    let folder = site("--kubernetes");
+    for words in
+        ["cluster: {mode: shared, connection: fleet}", "\"0.0.0.0:", "state_dir: /var/lib/quartermaster"]
+    {
+        has(&folder.text(CONFIG), words);
+    }
+    lacks(&folder.text("provisioner/choria.cfg"), "identity");
+    has(&folder.run("quartermaster site add admin x"), "kubectl rollout restart");
+
+    refuses(&site("--service"), "set kubernetes=true", "set cluster=true");
+}
+
+#[test]
+fn joining_warns_of_puppet() {
+    has(&site("").run(&format!("{INIT} --dir joined --ca offline/ca.pem")), "manage_server_config: false");
+}
