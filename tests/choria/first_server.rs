@@ -145,7 +145,8 @@ fn logins_are_renewed() {
         let (mut folder, commands) = (Folder::new(), five_commands());
         folder.follow(&format!("{} {option} --validity 1s", commands[0]));
         std::thread::sleep(std::time::Duration::from_secs(2));
-        assert!(folder.run("quartermaster check").contains("expired"));
+        let check = folder.run("quartermaster check");
+        assert!(check.contains("expired") && check.contains("--renew"), "{check}");
         folder.run("quartermaster init --renew");
         assert!(folder.run("quartermaster check").contains("No problems found"));
         for line in &commands[1..] {

@@ -23,6 +23,7 @@ pub use result::AttemptResult;
 pub(crate) use rollout::EXPIRY_DAYS;
 pub use rollout::{CredentialView, OwnCredential, RolloutView};
 pub(crate) use rollout::{CredentialsView, RenewalResult};
+pub(crate) use rollout::{RENEW_LOGIN, expiry_remedy};
 pub use states::{Counts, HostState};
 pub(crate) use steps::RemoteAction;
 pub use steps::{CALLS, Step};

@@ -99,3 +99,11 @@ named_enum! {
         Retired = "retired",
     }
 }
+
+/// What to do about a login or signer that expires.
+pub(crate) const RENEW_LOGIN: &str = "renew it (`quartermaster init --renew` if `init` made it)";
+
+/// The same for the file of any configuration key. `init --renew` doesn't extend a root.
+pub(crate) fn expiry_remedy(key: &str) -> &'static str {
+    if key.rsplit('.').next() == Some("ca") { "replace it, see docs/rotation.md" } else { RENEW_LOGIN }
+}

@@ -10,7 +10,7 @@ use super::records::RolloutState;
 use super::records::record::{RecordPhase, ServerRecord};
 use super::renewal::schedule::DAY;
 use super::{Rollout, seconds};
-use crate::model::{CredentialsView, EXPIRY_DAYS, OwnCredential, RolloutView};
+use crate::model::{CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_LOGIN, RolloutView, expiry_remedy};
 use crate::vault::CA_CERTIFICATE;
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
@@ -226,12 +226,14 @@ impl Rollout {
                 .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
         }
         if state.records.schedule.signer_expires.is_some_and(|expires| expires <= self.records.now()) {
-            warnings.push(
-                "`jwt_signing_token` has expired, and so have all tokens that it signed: renew it".to_owned(),
-            );
+            warnings.push(format!(
+                "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_LOGIN}"
+            ));
         }
-        let expired = self.lifetimes(&state).into_iter().filter(|(_, left)| *left <= 0);
-        warnings.extend(expired.map(|(what, left)| format!("{what} expired {} ago: replace it", span(left))));
+        let expired = self.lifetimes(&state).into_iter().filter(|(_, left, _)| *left <= 0);
+        warnings.extend(
+            expired.map(|(what, left, remedy)| format!("{what} expired {} ago: {remedy}", span(left))),
+        );
         warnings
     }
 
@@ -245,26 +247,35 @@ impl Rollout {
         let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.records.now()));
         advice.extend(left.filter(|left| *left > 0 && Some(*left) < schedule.token_validity).map(|left| {
             format!(
-                "`jwt_signing_token` expires in {}, and all new server tokens expire with it: renew it, or shorten \
+                "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten \
                  `server_jwt_validity`",
                 span(left)
             )
         }));
-        let expiring = self.lifetimes(&state).into_iter().filter(|(_, left)| (1..WARN_BEFORE).contains(left));
-        advice.extend(expiring.map(|(what, left)| format!("{what} expires in {}: replace it", span(left))));
+        let expiring =
+            self.lifetimes(&state).into_iter().filter(|(_, left, _)| (1..WARN_BEFORE).contains(left));
+        advice.extend(
+            expiring.map(|(what, left, remedy)| format!("{what} expires in {}: {remedy}", span(left))),
+        );
         advice
     }
 
-    /// The instance's logins and the helper's CA, each with the seconds until it expires.
-    fn lifetimes(&self, state: &RolloutState) -> Vec<(String, i64)> {
+    /// The instance's logins and the helper's CA, each with the seconds until it expires, and the remedy.
+    fn lifetimes(&self, state: &RolloutState) -> Vec<(String, i64, &'static str)> {
         let ca = state
             .records
             .schedule
             .ca
-            .map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires));
-        let logins =
-            state.renewal.logins.iter().map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires));
-        logins.chain(ca).map(|(what, expires)| (what, expires.saturating_sub(self.records.now()))).collect()
+            .map(|(_, expires)| ("the CA that the helper returns".to_owned(), expires, "replace it"));
+        let logins = state
+            .renewal
+            .logins
+            .iter()
+            .map(|OwnCredential { key, expires }| (format!("`{key}`"), *expires, expiry_remedy(key)));
+        logins
+            .chain(ca)
+            .map(|(what, expires, remedy)| (what, expires.saturating_sub(self.records.now()), remedy))
+            .collect()
     }
 
     /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back need them.

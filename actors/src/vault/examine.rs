@@ -16,6 +16,7 @@ use quartermaster_runtime::text::causes;
 use super::certificates::{self, CA_CERTIFICATE, CA_KEY};
 use super::files::{NatsCredentials, Token, belongs, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, KnownNetwork, Security, TlsMode, VaultError, VaultSettings, files, tls};
+use crate::model::{RENEW_LOGIN, expiry_remedy};
 
 /// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -193,7 +194,11 @@ impl VaultFaults {
     fn times(&mut self, key: &'static str, path: &Path, claims: &StandardClaims) {
         let now = self.now.seconds();
         if let Some(exp) = claims.exp.filter(|exp| now >= *exp) {
-            self.warn(key, path, format!("the token expired {} ago", duration_text(now - exp)));
+            self.warn(
+                key,
+                path,
+                format!("the token expired {} ago: {RENEW_LOGIN}", duration_text(now - exp)),
+            );
         }
         if let Some(nbf) = claims.nbf.filter(|nbf| now < *nbf) {
             self.warn(key, path, format!("the token will be valid in {}", duration_text(nbf - now)));
@@ -245,7 +250,15 @@ impl VaultFaults {
         let now = self.now.seconds();
         let Some((not_before, not_after)) = certificate::validity(der) else { return };
         if now > not_after {
-            self.warn(key, path, format!("the certificate expired {} ago", duration_text(now - not_after)));
+            self.warn(
+                key,
+                path,
+                format!(
+                    "the certificate expired {} ago: {}",
+                    duration_text(now - not_after),
+                    expiry_remedy(key)
+                ),
+            );
         } else if now < not_before {
             let message = format!("the certificate will be valid in {}", duration_text(not_before - now));
             self.warn(key, path, message);
@@ -285,7 +298,7 @@ impl VaultFaults {
             && left.unsigned_abs() < settings.server_jwt_validity.as_secs()
         {
             let message = format!(
-                "the token expires in {}, and all new server tokens expire with it: renew it, or shorten `server_jwt_validity`",
+                "the token expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten `server_jwt_validity`",
                 duration_text(left)
             );
             self.warn(token_key, token_file, message);
@@ -348,11 +361,17 @@ impl VaultFaults {
         let Some(authority) = self.need(CA_CERTIFICATE, path, ca.authority(&chain, &key)) else { return };
         let (now, left) = (self.now.seconds(), authority.expires().saturating_sub(self.now.seconds()));
         if left <= 0 {
-            return self.warn(CA_CERTIFICATE, path, format!("the CA expired {} ago", duration_text(left)));
+            return self.warn(
+                CA_CERTIFICATE,
+                path,
+                format!("the CA expired {} ago: {RENEW_LOGIN}", duration_text(left)),
+            );
         }
         if left.unsigned_abs() < certificates.validity.as_secs() {
-            let message =
-                format!("the CA expires in {}, and all new certificates expire with it", duration_text(left));
+            let message = format!(
+                "the CA expires in {}, and all new certificates expire with it: {RENEW_LOGIN}",
+                duration_text(left)
+            );
             self.warn(CA_CERTIFICATE, path, message);
         }
         let NetworkTrust::Certificates { ca: trusted } = KnownNetwork::new(settings).current().trust else {

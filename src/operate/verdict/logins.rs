@@ -68,5 +68,5 @@ pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i6
     let finding =
         Finding::new(level, FindingKind::BrokerCertificate, format!("the broker's certificate {end}"))
             .text(format!("the certificate that the broker {broker} presents {end}"));
-    Some(finding.remedy("renew the certificate, then restart or reload the broker"))
+    Some(finding.remedy("renew it (`quartermaster init --renew` if `init` made it), then restart the broker"))
 }
