@@ -11,6 +11,7 @@ mod progress;
 mod provider_steps;
 mod provision;
 mod reply_check;
+mod rescue;
 mod settings;
 mod snapshot;
 #[cfg(test)]

@@ -371,6 +371,7 @@ impl Cycle {
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| decision.signs_replies()));
         change.serves_as = decision.serves_as();
         change.snapshot = self.snapshot(decision, token).await;
+        self.examine_return(decision, &mut change)?;
         let host = self.identity.clone();
         let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
         let is_granted =

@@ -38,6 +38,8 @@ metric_group! {
         /// Attempts to call a server back and provision it again, by result
         renewals: IntCounterVec =
             counters("quartermaster_renewals_total", ["result"], RenewalResult::ALL.map(|result| [result.name()])),
+        /// Servers that were locked out and returned to provisioning mode, by cause: configuration or expired
+        rescues: IntCounterVec = counters("quartermaster_rescues_total", ["cause"], [["configuration"], ["expired"]]),
         /// Servers with valid credentials that returned to provisioning mode without being called back
         unexpected_returns: IntCounter = counter("quartermaster_unexpected_returns_total"),
     }
@@ -151,6 +153,11 @@ impl Recorder {
     pub(crate) fn returned_unexpectedly(&self, host: &str) {
         self.metrics.rollout.unexpected_returns.inc();
         log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
+    }
+
+    pub(crate) fn host_rescued(&self, host: &str, cause: &str, reason: &str) {
+        self.metrics.rollout.rescues.with_label_values(&[cause]).inc();
+        log_event!(self, warn, host, reason; "{host} is back in provisioning mode: {reason}");
     }
 
     pub(crate) fn resumed_automatically(&self) {

@@ -201,7 +201,7 @@ pub enum CycleError {
     ServerToken(String),
     #[error("could not issue its certificate: {0}")]
     Certificate(String),
-    /// Only with `strict`.
+    /// With `strict`, or after the reply has locked the server out twice.
     #[error("it would not come into service with this reply: {0}")]
     UnfitReply(String),
     #[error("could not encrypt its private key: {0}")]

@@ -136,7 +136,7 @@ impl FailureReason {
             Self::Busy => "wait, or stop the other provisioner",
             Self::Internal => "report a bug with the log, unless a leader or claim was just lost",
             Self::Unconfirmed => {
-                "read Choria's log on the server, and: quartermaster hosts --state unconfirmed"
+                "read Choria's log, or await a rescue: quartermaster hosts --state unconfirmed"
             }
         };
         text.replace("{host}", host)

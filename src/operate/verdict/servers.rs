@@ -218,7 +218,7 @@ impl<'a> ServerFigures<'a> {
             let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
             Finding::bad(FindingKind::LockedOut, summary)
                 .because("the certificate expired while the machine was off")
-                .remedy(format!("return each to provisioning mode, or forget it; see: {LIST_EXPIRED}"))
+                .remedy(format!("start each and await its rescue, or forget it; see: {LIST_EXPIRED}"))
         })
     }
 

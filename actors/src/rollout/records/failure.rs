@@ -21,6 +21,8 @@ pub enum RecordFailureKind {
     Pending,
     /// The rules or the helper have shut it down after a call.
     Retired,
+    /// It was not seen after its restart, and has returned to provisioning mode since.
+    Rescued,
     #[serde(other)]
     Other,
 }

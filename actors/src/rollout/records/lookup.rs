@@ -161,7 +161,7 @@ impl Records {
             _ if self.has_unknown_expiry(record) => {
                 Some("it is running, but the expiry of its credentials is unknown")
             }
-            _ => None,
+            _ => record.rescue().map(|rescue| rescue.cause.note()),
         };
         let renamed = record.serves_as.as_ref().filter(|_| record.phase() == RecordPhase::Serving);
         let note = note.map(str::to_owned).or_else(|| renamed.map(|name| format!("it serves as {name}")));

@@ -10,6 +10,7 @@ mod credential;
 pub(super) mod failure;
 mod lookup;
 pub(super) mod record;
+pub(super) mod rescue;
 pub(super) mod results;
 pub(super) mod store;
 pub(super) mod table;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 pub use super::credential::{ServerCredential, token_digest};
 use super::failure::{RecordFailure, RecordFailureKind};
+use super::rescue::ServerRescue;
 use crate::model::HostState;
 use crate::snapshot::SealedSnapshot;
 
@@ -84,6 +85,8 @@ pub struct ServerChange {
     /// The request that it has met.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rescue: Option<ServerRescue>,
 }
 
 /// An operator wants the server called back.
@@ -114,6 +117,7 @@ pub struct PlannedChange {
     /// The `identity` in its new configuration.
     pub serves_as: Option<Identity>,
     pub snapshot: Option<SealedSnapshot>,
+    pub rescue: Option<ServerRescue>,
 }
 
 impl PlannedChange {

@@ -34,9 +34,11 @@ impl ChangeResult {
 
         let outcome = match record.phase() {
             _ if record.is_retired() => ChangeOutcome::Retired,
-            RecordPhase::Called | RecordPhase::Configuring | RecordPhase::Restarting => {
-                ChangeOutcome::Pending
-            }
+            RecordPhase::Called | RecordPhase::Configuring | RecordPhase::Restarting => match record.rescue()
+            {
+                Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
+                _ => ChangeOutcome::Pending,
+            },
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => ChangeOutcome::Confirmed,
             RecordPhase::Returned | RecordPhase::Lost => {
                 ChangeOutcome::Lost(record.failure.clone().unwrap_or_default())

@@ -2,6 +2,7 @@
 //! were called back at once.
 
 pub(super) mod brake;
+mod rescue;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::rollout::records::bucket::SharedStore;
 use crate::rollout::records::record::{
     PlannedChange, RecordEvent, RecordPhase, ServerChange, ServerRecord, StagingSlot,
 };
+use crate::rollout::records::rescue::RescueCause;
 use crate::rollout::records::store::OLD_STAGES;
 use crate::rollout::servers::PingResult;
 
@@ -157,7 +159,14 @@ impl Staging {
         }
         let is_renewal = known.is_some_and(ServerRecord::is_in_renewal);
         state.renewal.has_unknown_returned |= is_renewal && state.is_unknown(&host);
-        let call = known.and_then(|known| known.change.as_ref()).filter(|_| is_renewal);
+
+        // Other rescues were reported when they were recorded as failures.
+        if planned.rescue.is_some_and(|rescue| rescue.cause == RescueCause::Expired) {
+            self.report_rescue(&host, RescueCause::Expired);
+        }
+
+        let continues_call = is_renewal && planned.rescue.is_none();
+        let call = if continues_call { known.and_then(|known| known.change.as_ref()) } else { None };
         let change = ServerChange {
             started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
             by: self.settings.identity.clone(),
@@ -165,6 +174,7 @@ impl Staging {
             is_probe,
             is_proven: state.records.brakes.get(&planned.revision).is_some_and(|brake| brake.is_proven),
             revision: planned.revision.clone(),
+            rescue: planned.rescue,
             ..ServerChange::default()
         };
         planned.serves_as.take_if(|name| *name == host);
@@ -258,6 +268,7 @@ impl Staging {
         );
         state.staging.inherited_pause.is_some()
             || hold.is_some()
+            || state.records.awaited_records().any(|(_, record)| self.withholds_reply(&state, record))
             || state.stops_renewal().is_some()
             || self.applied_brake(&state, &digest).is_some()
     }

@@ -9,6 +9,7 @@ mod brakes;
 mod events;
 mod recovery;
 mod rehearsed;
+mod rescue;
 
 use futures::future::BoxFuture;
 use quartermaster_kit::time::WallClock;
@@ -61,6 +62,8 @@ struct World {
     /// Machines in a cycle.
     waiting: BTreeSet<Identity>,
     never_return: bool,
+    /// The replies have the setting that the script for rescues needs.
+    has_rescue: bool,
     /// Servers that refuse their call.
     refusing: BTreeSet<Identity>,
     /// Servers that don't hear it.
@@ -182,10 +185,21 @@ impl Site {
         let (credential, ca_expires) = (credential(rollout.records.now()), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
         let change = PlannedChange::new(
+        let expires = credential.expires.into_iter().chain(ca_expires).min();
+        let mut change = PlannedChange::new(
             revision,
             ServerCredential { expires, ca_expires, ..credential },
             Some(&token),
         );
+        if self.world().has_rescue {
+            match rollout.staging.examine_return(&host, &change, |_, _| false) {
+                Ok(rescue) => change.rescue = rescue,
+                Err(withheld) => {
+                    let outcome = CycleOutcome::Failed(CycleError::UnfitReply(withheld.to_string()));
+                    return rollout.census.cycle_ended(&host, &outcome, false);
+                }
+            }
+        }
         self.world().waiting.insert(host.clone());
         if rollout.renewal.should_keep_waiting(&host, &change.credential) {
             return rollout.census.cycle_ended(

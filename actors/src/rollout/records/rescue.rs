@@ -1,0 +1,70 @@
+//! Recognises servers that were locked out and have returned to provisioning mode. See docs/rescue.md.
+//!
+//! A server doesn't say why it is in provisioning mode, so a reset by hand looks like one by the script.
+
+use quartermaster_kit::named_enum;
+use serde::{Deserialize, Serialize};
+
+use super::failure::RecordFailureKind;
+use super::record::{RecordPhase, ServerRecord};
+
+/// A server that is back sooner, and was not missed meanwhile, has never left. In milliseconds.
+const AWAY_FOR: i64 = 5 * 60_000;
+
+named_enum! {
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    pub enum RescueCause {
+        Configuration = "configuration",
+        Expired = "expired",
+    }
+}
+
+impl RescueCause {
+    pub const fn note(self) -> &'static str {
+        match self {
+            Self::Configuration => "it was rescued from a configuration with which it never answered",
+            Self::Expired => "it was rescued after its credentials had expired",
+        }
+    }
+}
+
+/// The rescue that has led to a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerRescue {
+    pub cause: RescueCause,
+    /// The server gets the reply that has locked it out once more.
+    pub is_repetition: bool,
+    /// Its loss counts against the revision of this change until it serves.
+    pub is_counted: bool,
+}
+
+impl ServerRecord {
+    /// What the server was rescued from, given that it is in provisioning mode at this Unix time in milliseconds.
+    pub fn rescue_cause(&self, now: i64) -> Option<RescueCause> {
+        if self.called_back || self.is_retired() {
+            return None;
+        }
+
+        let was_missed = match (self.phase(), self.failure_kind) {
+            (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer | RecordFailureKind::Rescued)) => true,
+            // With a long `confirm_within`, it is back before it counts as lost, or only counts as lost for that.
+            (RecordPhase::Restarting, _) => now.saturating_sub(self.seen) >= AWAY_FOR,
+            (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
+                self.since.saturating_sub(self.seen) >= AWAY_FOR
+            }
+            _ => false,
+        };
+        if was_missed && self.change.is_some() {
+            return Some(RescueCause::Configuration);
+        }
+
+        let has_expired = self.credential.expires.is_some_and(|expires| expires <= now / 1000);
+        has_expired.then_some(RescueCause::Expired)
+    }
+
+    /// The rescue that has led to its latest change.
+    pub fn rescue(&self) -> Option<ServerRescue> {
+        self.change.as_ref()?.rescue
+    }
+}

@@ -1,0 +1,134 @@
+//! Servers that are locked out and return by themselves.
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+/// About the time after which the script acts.
+const LOCKED_OUT: Duration = Duration::from_mins(11);
+
+impl Site {
+    /// From now on, no configuration works.
+    fn locking_out(self) -> Self {
+        self.world().has_rescue = true;
+        self.world().broken = Some("web");
+        self
+    }
+
+    /// The script returns a server this many times. Returns how often it was configured.
+    async fn rescue(&self, number: usize, times: usize) -> usize {
+        let mut configured = 0;
+        for _ in 0..times {
+            configured += self.provision(number..number + 1, LOCKED_OUT).await;
+        }
+        configured
+    }
+
+    fn rescues(&self, cause: &str) -> usize {
+        let metrics = String::from_utf8(self.rollout().settings.recorder.render().unwrap()).unwrap();
+        let name = format!("quartermaster_rescues_total{{cause=\"{cause}\"");
+        let line = metrics.lines().find(|line| line.starts_with(&name)).unwrap();
+        line.rsplit(' ').next().unwrap().parse().unwrap()
+    }
+}
+
+async fn withholding(confirm_within: Duration) -> Site {
+    let site = Site::start(|settings| settings.staging.confirm_within = confirm_within).locking_out();
+    site.provision(0..1, LOCKED_OUT).await;
+
+    assert_eq!(site.rescue(0, 5).await, 1);
+    assert_eq!(site.rescues("configuration"), 2);
+    site
+}
+
+#[test]
+fn new_revision_ends_withholding() {
+    for confirm_within in [2 * MINUTE, 30 * MINUTE] {
+        simulate(async {
+            let site = withholding(confirm_within).await;
+            assert!(site.restarted().rollout().is_braked());
+
+            site.world().broken = None;
+            site.world().revision = "+2".to_owned();
+            assert_eq!(site.rescue(0, 1).await, 1);
+
+            let record = site.rollout().records.record(&host(0)).unwrap();
+            assert_eq!(record.state, HostState::Serving);
+            assert!(record.note.unwrap().contains("rescued"));
+        });
+    }
+}
+
+#[test]
+fn resume_or_a_day_allows_one_attempt() {
+    simulate(async {
+        let site = withholding(2 * MINUTE).await;
+
+        site.rollout().resume(true).await.unwrap();
+        sleep(SECOND).await;
+        assert_eq!(site.rescue(0, 3).await, 1);
+
+        site.world().clock_jump = DAY;
+        assert_eq!(site.rescue(0, 3).await, 1);
+    });
+}
+
+#[test]
+fn loss_counts_during_second_attempt() {
+    simulate(async {
+        let site = Site::start(|_| ()).locking_out();
+        site.provision(0..1, LOCKED_OUT).await;
+        site.provision(1..2, 90 * SECOND).await;
+
+        assert_eq!(site.provision(0..1, MINUTE).await, 1);
+        assert!(site.is_paused());
+    });
+}
+
+#[test]
+fn resume_discards_rescues() {
+    simulate(async {
+        let site = Site::start(|_| ()).locking_out();
+        site.provision(0..5, LOCKED_OUT).await;
+        assert_eq!(site.provision(0..5, LOCKED_OUT).await, 0);
+
+        site.rollout().resume(true).await.unwrap();
+        assert_eq!(site.provision(0..0, MINUTE).await, 5);
+        assert!(!site.is_paused());
+    });
+}
+
+#[test]
+fn rescues_do_not_release_renewal() {
+    simulate(async {
+        let site = Site::renewing(20).locking_out();
+        site.world().clock_jump = YEAR * 81 / 100;
+        sleep(90 * MINUTE).await;
+        let called = site.world().calls.clone();
+        assert_eq!(called.len(), 5);
+
+        for _ in 0..4 {
+            for (_, host) in &called {
+                site.retry(host.clone());
+            }
+            sleep(MINUTE).await;
+            assert!(site.rollout().view().renewal_held.is_some());
+            sleep(LOCKED_OUT).await;
+        }
+        assert_eq!(site.world().calls.len(), 5);
+        assert_eq!(site.world().configured.len(), 10);
+    });
+}
+
+#[test]
+fn expiry_is_no_fault_of_the_revision() {
+    simulate(async {
+        let site = Site::start(|_| ());
+        site.world().has_rescue = true;
+        site.provision(0..10, MINUTE).await;
+        site.world().clock_jump = 2 * YEAR;
+
+        assert_eq!(site.provision(0..10, MINUTE).await, 10);
+        assert_eq!(site.rescues("expired"), 10);
+        assert_eq!(site.rescues("configuration"), 0);
+    });
+}
