@@ -36,6 +36,7 @@ nav:
       - certificates.md
       - admission.md
       - renewal.md
+      - rescue.md
       - diff.md
       - clusters.md
       - upgrading.md
