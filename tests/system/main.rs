@@ -15,6 +15,7 @@ mod lab;
 mod link;
 mod month;
 mod remedies;
+mod rescue;
 mod rollout;
 mod secrets;
 mod steps;

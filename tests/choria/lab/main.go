@@ -23,7 +23,7 @@ lab tap DIR                               print what passes, a JSON object a lin
 lab stranger DIR NAME                     take NAME's provisioning lock as somebody else (plain networks)
 lab candidate DIR NAME                    take part in the provisioners' election as NAME, print won and lost
 lab reprovision DIR NAME                  call NAME back to provisioning mode as choria=operator (issuer networks)
-lab ping FILE COLLECTIVE TIME             ping all servers with the client configuration FILE, print names and status codes
+lab ping FILE COLLECTIVE TIME [FACT=X...] ping all servers with the client configuration FILE, print names and status codes
 lab call FILE COLLECTIVE TIME ACTION DATA the same with another action of rpcutil
 lab connect FILE [--disable-tls] TRIES    connect with the client configuration FILE, print the broker's name or the error
 lab read yaml|regexp                      say how the Choria Provisioner reads each input of the JSON list on stdin
@@ -69,8 +69,8 @@ func run(args []string) error {
 		return runCandidate(untilOrphaned(), args[0], args[1])
 	case command == "reprovision" && len(args) == 2:
 		return reprovision(folder{args[0]}, args[1])
-	case command == "ping" && len(args) == 3:
-		return call(args[0], args[1], args[2], "ping", "{}")
+	case command == "ping" && len(args) >= 3:
+		return call(args[0], args[1], args[2], "ping", "{}", args[3:]...)
 	case command == "call" && len(args) == 5:
 		return call(args[0], args[1], args[2], args[3], args[4])
 	case command == "connect" && len(args) >= 2:

@@ -8,13 +8,14 @@ import (
 
 	"github.com/choria-io/go-choria/choria"
 	"github.com/choria-io/go-choria/config"
+	"github.com/choria-io/go-choria/filter"
 	"github.com/choria-io/go-choria/inter"
 	"github.com/sirupsen/logrus"
 )
 
 // call calls an action of rpcutil on all servers of a collective with Choria's own client library. It prints the name and the status code
-// of each server that answers in time.
-func call(file, collective, wait, action, data string) error {
+// of each server that answers in time. facts are filters as for `choria ping -F`.
+func call(file, collective, wait, action, data string, facts ...string) error {
 	limit, err := time.ParseDuration(wait)
 	if err != nil {
 		return err
@@ -39,6 +40,11 @@ func call(file, collective, wait, action, data string) error {
 	if err != nil {
 		return err
 	}
+	chosen, err := filter.NewFilter(filter.FactFilter(facts...))
+	if err != nil {
+		return err
+	}
+	message.SetFilter(chosen)
 	message.SetProtocolVersion(fw.RequestProtocol())
 	replies, err := connection.Nats().SubscribeSync(message.ReplyTarget())
 	if err != nil {

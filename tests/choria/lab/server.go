@@ -58,6 +58,9 @@ func runServerAs(ctx context.Context, configFile, hostname string, disableTLS bo
 	fw.ConfigureProvisioning(ctx)
 	// The directory stands for /etc/choria, also in the facts files that provisioning.jwt names.
 	cfg.FactSourceFile = strings.ReplaceAll(cfg.FactSourceFile, "/etc/choria/", dir+"/")
+	if hostname != "" { // several servers share this machine
+		cfg.Choria.StatusFilePath = strings.Replace(cfg.Choria.StatusFilePath, "/var/log/", dir+"/", 1)
+	}
 	srv, err := server.NewInstance(fw)
 	if err != nil {
 		return err

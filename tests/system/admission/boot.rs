@@ -10,7 +10,7 @@ use crate::support::free_port;
 
 #[expect(dead_code, reason = "the tests of tests/choria use the rest")]
 #[path = "../../choria/support/lab.rs"]
-mod lab;
+pub mod lab;
 
 fn blocks(language: &str) -> Vec<String> {
     let page = include_str!("../../../docs/admission.md");

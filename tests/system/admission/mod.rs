@@ -1,5 +1,5 @@
 //! Tests of admission with emulated machines. tests/choria/admission.rs has those with real servers.
 
-mod boot;
+pub mod boot;
 mod cluster;
 pub mod single;

@@ -1,0 +1,33 @@
+# Read by bash before the script. It stands in for systemd and the clock, and kills the script before its step
+# number KILL_AT.
+
+steps=0
+step() {
+  steps=$((steps + 1))
+  [[ $steps != "$KILL_AT" ]] || kill -KILL $$
+}
+
+cp() { step && [[ ! -e $MACHINE/disk-full ]] && command cp "$@"; }
+mv() { step && command mv "$@"; }
+rm() { step && command rm "$@"; }
+sync() { :; }
+
+systemctl() {
+  case $1 in
+  show) echo "$(<"$MACHINE/unit")" ;;
+  stop)
+    step
+    [[ ! -e $MACHINE/arriving ]] || command mv "$MACHINE/arriving" "$QM_RESCUE_CONFIG"
+    echo ActiveState=inactive >"$MACHINE/unit"
+    ;;
+  start)
+    step
+    echo ActiveState=active >"$MACHINE/unit"
+    echo start >>"$MACHINE/starts"
+    ;;
+  esac
+}
+
+timedatectl() { echo "$SYNCHRONIZED"; }
+
+date() { if [[ $* == +%s ]]; then echo "$NOW"; else command date "$@"; fi; }
