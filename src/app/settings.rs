@@ -51,7 +51,8 @@ pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
     let network = KnownNetwork::new(&vault(config)).with(lists_brokers, collectives, token);
 
     let brokers = own_brokers(config, &network);
-    Arc::new(network.with_brokers(brokers))
+    let callers = fleet.map(|fleet| fleet.callers.clone()).unwrap_or_default();
+    Arc::new(network.with_brokers(brokers).with_callers(callers))
 }
 
 /// The brokers that trust the CA or the issuer of choria.cfg.
@@ -172,6 +173,12 @@ pub fn link(config: &Config) -> LinkSettings {
     settings.reserved_names = ReservedNames::except(&config.allow_reserved_names);
     settings.reserved_names.add(&config.identity);
     settings.reserved_names.add(&config.certname);
+
+    // A server with the certificate of another instance could call all servers back.
+    let callers = config.fleet.iter().flat_map(|fleet| &fleet.callers);
+    for (_, name) in callers.filter_map(|caller| caller.split_once('=')) {
+        settings.reserved_names.add(name);
+    }
     settings
 }
 

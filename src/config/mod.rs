@@ -5,6 +5,7 @@
 //! its values. [`load`] does all of this.
 
 mod admission;
+mod callers;
 pub mod choria_cfg;
 pub mod compat;
 mod decisions;

@@ -11,6 +11,7 @@ use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::suggest::near;
 use secrecy::{ExposeSecret as _, SecretString};
 
+use super::callers::certified_name;
 use super::choria_cfg::ChoriaCfg;
 use super::keys::Config;
 use crate::machine::SystemContext;
@@ -158,13 +159,9 @@ impl NetworkCheck<'_, '_> {
             "file" => {
                 let certificate = self.required("plugin.security.file.certificate");
                 let mut certname = self.certname(identity, false);
-                // Choria derives the name from the user, but the user of a service is rarely in its certificate.
                 let is_derived = self.system.variable("MCOLLECTIVE_CERTNAME").is_none();
-                if is_derived
-                    && own_certificate(&certificate)
-                        .is_some_and(|own| !own.has_name(&certname) && own.has_name(identity))
-                {
-                    identity.clone_into(&mut certname);
+                if is_derived && let Some(own) = own_certificate(&certificate) {
+                    certname = certified_name(&own, &certname, identity).to_owned();
                 }
                 let security = Security::File {
                     certificate,

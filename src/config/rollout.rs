@@ -8,6 +8,7 @@ use quartermaster_proto::choria::subject;
 use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::section;
 
+use super::callers::check_callers;
 use super::keys::Config;
 use super::sections::{Brokers, ClaimsConnection, ClusterMode};
 
@@ -27,6 +28,9 @@ section! {
         collectives: Vec<String> = Vec::new(), example "[choria]";
         /// Brokers of running servers, separated by commas. Default: those of choria.cfg.
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
+        /// Caller IDs of all instances, if their logins have different names. The policy that rules write allows each of them to
+        /// call servers back, see docs/clusters.md. Default: only that of this instance.
+        callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
     }
 }
 
@@ -90,6 +94,7 @@ impl Config {
                 );
             }
         }
+        check_callers(&fleet.callers, faults);
         if fleet.collectives.is_empty() {
             fleet.collectives.push(collective.to_owned());
         }

@@ -19,6 +19,7 @@ mod elected;
 mod emulated;
 mod endings;
 mod first_server;
+mod instances;
 mod joining;
 mod manual;
 mod mesh;

@@ -89,8 +89,8 @@ impl RehearsalReason {
                  quartermaster reprovision {host} --force --why replaced"
             }
             Self::CallerDenied => {
-                "give this instance the login that the policy names, or correct the policy on the server, then: \
-                 quartermaster reprovision {host} --force --why corrected"
+                "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/clusters.md; \
+                 or correct the policy on the server, then: quartermaster reprovision {host} --force --why corrected"
             }
             Self::CallRefused => {
                 "correct its provisioning.jwt or its policy and restart Choria there, then: \

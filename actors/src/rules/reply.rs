@@ -51,7 +51,8 @@ impl RulesSite {
         } else if self.is_insecure {
             set("plugin.security.provider", "file");
         }
-        let policy = format!("policy default deny\nallow\t{}\treprovision\t*\t*\n", self.network.caller());
+        let callers = self.network.callers().join(" ");
+        let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
         reply.insert(
             "action_policies".to_owned(),
             Value::object([("choria_provision.policy", policy.into())]),

@@ -1,5 +1,6 @@
 //! What our own login tells about the network that servers are to join.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use quartermaster_proto::choria::token::{VerifyKey, issuer_of_client};
@@ -20,6 +21,8 @@ pub struct KnownNetwork {
     verify_key: Option<String>,
     certname: String,
     fleet_token: Option<WatchedFile<String>>,
+    /// `fleet.callers`.
+    listed_callers: Vec<String>,
     lists_brokers: bool,
     brokers: Option<OwnBrokers>,
     collectives: Vec<String>,
@@ -64,6 +67,12 @@ impl KnownNetwork {
         Self { brokers: Some(brokers), ..self }
     }
 
+    /// Adds the caller IDs of other instances.
+    #[must_use]
+    pub fn with_callers(self, listed_callers: Vec<String>) -> Self {
+        Self { listed_callers, ..self }
+    }
+
     /// Whether this reply sends its server into this network. Without [`Self::with_brokers`], every reply does.
     pub fn is_destination_of(&self, reply: &HelperReply) -> bool {
         self.brokers.as_ref().is_none_or(|brokers| brokers.are_destination_of(reply))
@@ -101,7 +110,14 @@ impl KnownNetwork {
         VerifyKey::from_text(given).ok().or_else(of_file)
     }
 
-    /// Who calls servers back for renewal.
+    /// The caller IDs of all instances. They are sorted, so that every instance writes the same policy.
+    pub fn callers(&self) -> Vec<String> {
+        let mut callers = BTreeSet::from([self.caller()]);
+        callers.extend(self.listed_callers.iter().cloned());
+        callers.into_iter().collect()
+    }
+
+    /// The caller ID with which this instance calls servers back.
     pub fn caller(&self) -> String {
         let parse = |text: &str, path: &Path| {
             files::parse_token("")(text, path).map(|Token { claims, .. }| claims.callerid)

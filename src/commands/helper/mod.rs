@@ -195,12 +195,12 @@ fn test(args: &HelperTestArgs, config: &Config) -> Result<HelperReport, TestErro
                 outcome.decision = HelperDecision::Fail;
             }
             let is_known = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
-            let caller = is_known.then(|| network.caller());
+            let callers = if is_known { network.callers() } else { Vec::new() };
             outcome.warnings.extend(report.stdout.as_ref().map(outcome::unknown_keys).unwrap_or_default());
             if outcome.decision != HelperDecision::Defer
                 && (config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown)
             {
-                outcome.warnings.extend(outcome::missing_policy(&reply, caller.as_deref()));
+                outcome.warnings.extend(outcome::missing_policy(&reply, &callers));
             }
             if report.took * 2 > settings.timeout {
                 outcome.warnings.push(format!(

@@ -173,14 +173,20 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
     outcome
 }
 
-/// Warns if a server with this configuration would refuse to be called back.
-pub(crate) fn missing_policy(reply: &HelperReply, caller: Option<&str>) -> Option<String> {
+/// Warns if a server with this configuration would refuse to be called back by one of the callers, or if none
+/// is known, by everybody.
+pub(crate) fn missing_policy(reply: &HelperReply, callers: &[String]) -> Option<String> {
     let policy = ["choria_provision.policy", "default.policy"]
         .iter()
         .find_map(|name| reply.action_policies.get(*name));
     let is_needed = !reply.configuration.is_empty() && reply.uses_action_policies();
-    (is_needed && policy.is_none_or(|policy| denies_call_back(policy, caller))).then(|| {
-        let whom = caller.map(|caller| format!(" for {caller}")).unwrap_or_default();
+
+    let denies = |caller| policy.is_none_or(|policy| denies_call_back(policy, caller));
+    let denied: Vec<_> = callers.iter().map(String::as_str).filter(|caller| denies(Some(*caller))).collect();
+    let is_missing = if callers.is_empty() { denies(None) } else { !denied.is_empty() };
+
+    (is_needed && is_missing).then(|| {
+        let whom = if denied.is_empty() { String::new() } else { format!(" for {}", denied.join(" and ")) };
         format!("`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed; see docs/renewal.md")
     })
 }
