@@ -3,10 +3,13 @@ image:
   # The chart's appVersion, if empty.
   tag: ""
 
+# For a private registry, such as [{name: registry}].
+imagePullSecrets: []
+
 # A Secret whose keys become the files in /etc/quartermaster: provisioner.yaml, choria.cfg, the keys they name, and the helper.
 secret: quartermaster
 
-# For more than one, set cluster.mode in provisioner.yaml, and no identity in choria.cfg.
+# For more than one, set cluster.mode in provisioner.yaml, and no identity in choria.cfg, as `init --kubernetes` does.
 replicas: 1
 
 # Parallel or OrderedReady. With OrderedReady, a pod that is not ready, such as one with a wrong password, is never replaced.
@@ -21,3 +24,23 @@ storage:
   class: ""
 
 resources: {}
+
+# Variables of the container, such as [{name: MCOLLECTIVE_CERTNAME, value: quartermaster.mcollective}].
+env: []
+envFrom: []
+
+# Further volumes of the pod, and where the container has them. The names site, state and tmp are taken.
+extraVolumes: []
+extraVolumeMounts: []
+
+# Where the pods run.
+affinity: {}
+nodeSelector: {}
+tolerations: []
+
+# Limits how many pods are evicted at once, such as by `kubectl drain`.
+podDisruptionBudget:
+  enabled: false
+  # A number or a percentage for one of the two. Without either, one pod may be unavailable.
+  maxUnavailable: null
+  minAvailable: null

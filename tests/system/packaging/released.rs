@@ -172,6 +172,21 @@ fn helm_accepts_the_chart() {
 
     let ordered = helm(&["template", "site", chart, "--set", "podManagementPolicy=OrderedReady"]);
     assert!(ordered.contains("\n  podManagementPolicy: OrderedReady\n"), "{ordered}");
+
+    // An earlier chart's values lack the key. A second budget beside the operator's own would block evictions.
+    let with = |values| helm(&["template", "site", chart, "--set", values]);
+    assert!(!rendered.contains("PodDisruptionBudget"), "{rendered}");
+    assert_eq!(with("storage.class=fast,secret=files,podDisruptionBudget=null"), rendered);
+
+    for (values, expected) in [
+        ("podDisruptionBudget.enabled=true,podDisruptionBudget.maxUnavailable=0", "\n  maxUnavailable: 0\n"),
+        ("podDisruptionBudget.enabled=true,podDisruptionBudget.minAvailable=50%", "\n  minAvailable: 50%\n"),
+        ("nodeSelector.pool=a", "\n      nodeSelector:\n        pool: a\n"),
+        ("tolerations[0].key=a", "\n      tolerations:\n        - key: a\n"),
+        ("envFrom[0].secretRef.name=a", "\n          envFrom:\n            - secretRef:\n"),
+    ] {
+        assert!(with(values).contains(expected), "{values}");
+    }
 }
 
 #[test]

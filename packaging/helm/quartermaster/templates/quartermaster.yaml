@@ -41,9 +41,27 @@ spec:
         runAsGroup: 8322
         fsGroup: 8322
         seccompProfile: {type: RuntimeDefault}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.affinity }}
+      affinity: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{- toYaml . | nindent 8 }}
+      {{- end }}
       containers:
         - name: quartermaster
           image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          {{- with .Values.env }}
+          env: {{- toYaml . | nindent 12 }}
+          {{- end }}
+          {{- with .Values.envFrom }}
+          envFrom: {{- toYaml . | nindent 12 }}
+          {{- end }}
           ports:
             - {name: http, containerPort: 8322}
           livenessProbe:
@@ -60,6 +78,9 @@ spec:
             - {name: site, mountPath: /etc/quartermaster, readOnly: true}
             - {name: state, mountPath: /var/lib/quartermaster}
             - {name: tmp, mountPath: /tmp}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: site
           secret:
@@ -68,6 +89,9 @@ spec:
             defaultMode: 0550
         - name: tmp
           emptyDir: {}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: state
@@ -79,3 +103,30 @@ spec:
         resources:
           requests:
             storage: {{ .Values.storage.size }}
+{{- /* After `helm upgrade --reuse-values`, the defaults of values.yaml are those of the earlier chart. */}}
+{{- $budget := .Values.podDisruptionBudget | default dict }}
+{{- if $budget.enabled }}
+{{- $hasMinimum := not (kindIs "invalid" $budget.minAvailable) }}
+{{- $hasMaximum := not (kindIs "invalid" $budget.maxUnavailable) }}
+{{- if and $hasMinimum $hasMaximum }}
+{{- fail "podDisruptionBudget has both minAvailable and maxUnavailable; remove one of them" }}
+{{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- toYaml $labels | nindent 4 }}
+spec:
+  {{- if $hasMinimum }}
+  minAvailable: {{ $budget.minAvailable }}
+  {{- else }}
+  maxUnavailable: {{ ternary $budget.maxUnavailable 1 $hasMaximum }}
+  {{- end }}
+  {{- if semverCompare ">=1.27-0" .Capabilities.KubeVersion.Version }}
+  # No pod is ready while the brokers are down, which must not keep a node from being drained.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  {{- end }}
+  selector:
+    matchLabels: {{- toYaml $labels | nindent 6 }}
+{{- end }}
