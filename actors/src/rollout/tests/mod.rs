@@ -184,8 +184,6 @@ impl Site {
         let token = format!("{host} {}", rollout.records.now());
         let (credential, ca_expires) = (credential(rollout.records.now()), self.world().ca_expires);
         let expires = credential.expires.into_iter().chain(ca_expires).chain(self.world().latest_end).min();
-        let change = PlannedChange::new(
-        let expires = credential.expires.into_iter().chain(ca_expires).min();
         let mut change = PlannedChange::new(
             revision,
             ServerCredential { expires, ca_expires, ..credential },
