@@ -279,6 +279,7 @@ pub fn vault(config: &Config) -> VaultSettings {
     settings.broker_user.clone_from(&config.broker.user);
     settings.broker_password.clone_from(&config.broker.password);
     settings.provisioning_token = config.cycle.token.clone();
+    settings.previous_token = config.cycle.previous_token.clone();
     settings.threads = signing_threads(&config.security);
     // All cycles may need signatures at the same time, and none may be refused.
     settings.queue = NonZeroUsize::new(max_cycles(config).saturating_mul(2)).unwrap_or(settings.queue);

@@ -24,7 +24,7 @@ impl Config {
         ];
 
         // Every server knows the provisioning token.
-        let is_token = |secret: &SecretString| secret.expose_secret() == self.cycle.token.expose_secret();
+        let is_token = |secret: &SecretString| self.cycle.knows_token(secret.expose_secret());
         self.facts_secrets =
             secrets.into_iter().flatten().filter(|it| is_long_enough(it) && !is_token(it)).collect();
     }

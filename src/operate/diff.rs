@@ -26,7 +26,7 @@ const SLOW_PAGE: usize = 8;
 pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 const MAX_PAGE: usize = 2048;
 /// Half of what brokers accept by default, in bytes.
-const MAX_PAGE_BYTES: usize = 512 << 10;
+pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
 pub(super) fn verbs() -> [Verb; 2] {
     let of_diff = "Show what running servers would get now, and whose call back would fail";
@@ -165,7 +165,7 @@ impl From<BTreeSet<Identity>> for Selection {
     }
 }
 
-fn json_size(value: &impl Serialize) -> usize {
+pub(super) fn json_size(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 

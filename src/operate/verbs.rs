@@ -148,6 +148,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
     ];
     verbs.extend(super::admission::verbs());
     verbs.extend(super::diff::verbs());
+    verbs.extend(super::keys::verbs());
     verbs
 });
 

@@ -16,6 +16,7 @@ mod settings;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod token;
 
 pub use commitment::{Commitment, Material, Resume};
 pub use decision::{

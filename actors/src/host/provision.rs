@@ -48,6 +48,7 @@ pub(super) struct ServerData {
     /// The verified provisioning token.
     pub(super) claims: Option<Box<ProvisioningClaims>>,
     pub(super) provisioning_jwt: Zeroizing<String>,
+    pub(super) refuses_previous_token: bool,
     /// The helper's input is complete, and not in the server's record.
     pub(super) has_unrecorded_input: bool,
     /// We have signed its certificate.
@@ -150,8 +151,8 @@ impl Cycle {
 
     /// Fetches the provisioning token and a new ECDH public key, and verifies the token.
     async fn jwt(&mut self) -> Result<(), CycleStop> {
-        let input = JwtInput { token: self.token().into() }.to_json();
-        let reply: JwtReply = self.call(JWT, &input, None).await?;
+        let input = |cycle: &Self| JwtInput { token: cycle.token().into() }.to_json();
+        let reply: JwtReply = self.call_with_token(JWT, input, None).await?;
         if reply.jwt.is_empty() {
             return Err(CycleError::Token("it sent no token".to_owned()).into());
         }
@@ -160,6 +161,7 @@ impl Cycle {
         let verified =
             self.context.vault.verify_with_reason(reply.jwt).instrument(info_span!("step", step = "token"));
         let claims = self.unless_stopped(verified).await?.map_err(|refusal| self.token_refused(refusal))?;
+        self.check_token(&claims)?;
         if !claims.chpd {
             static WARNED: std::sync::Once = std::sync::Once::new();
             WARNED.call_once(|| tracing::warn!("provisioning.jwt was made without --default, so servers with it may not start after they are called back"));
@@ -171,8 +173,10 @@ impl Cycle {
     /// Makes the server create a key pair and sign a nonce with it.
     async fn gen25519(&mut self) -> Result<(), CycleStop> {
         let nonce = self.nonce.clone();
-        let input = Gen25519Input { token: self.token().into(), nonce: nonce.as_str().into() }.to_json();
-        let mut reply: Gen25519Reply = self.call(GEN25519, &input, None).await?;
+        let input = |cycle: &Self| {
+            Gen25519Input { token: cycle.token().into(), nonce: nonce.as_str().into() }.to_json()
+        };
+        let mut reply: Gen25519Reply = self.call_with_token(GEN25519, input, None).await?;
         let proven = sign::verify_nonce(&reply.public_key, &nonce, &reply.signature)
             .map_err(|error| CycleError::KeyProof(error.to_string()))?;
         // The signature check ignores case; pass the lowercase form to the helper.
@@ -198,10 +202,15 @@ impl Cycle {
 
     /// Fetches a certificate request and checks it.
     async fn gencsr(&mut self) -> Result<(), CycleStop> {
-        let input =
-            CsrInput { token: self.token().into(), cn: self.identity.as_str().into(), ..CsrInput::default() }
-                .to_json();
-        let reply: CsrReply = self.call(GENCSR, &input, None).await?;
+        let input = |cycle: &Self| {
+            CsrInput {
+                token: cycle.token().into(),
+                cn: cycle.identity.as_str().into(),
+                ..CsrInput::default()
+            }
+            .to_json()
+        };
+        let reply: CsrReply = self.call_with_token(GENCSR, input, None).await?;
         let CheckedCsr { csr, public_key, fresh, .. } =
             self.context.settings.check_csr(&self.identity, &reply.csr)?;
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
@@ -273,8 +282,8 @@ impl Cycle {
     }
 
     async fn shutdown(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
-        let input = ShutdownInput { token: self.token().into() }.to_json();
-        match self.call::<MessageReply>(SHUTDOWN, &input, None).await {
+        let input = |cycle: &Self| ShutdownInput { token: cycle.token().into() }.to_json();
+        match self.call_with_token::<MessageReply>(SHUTDOWN, input, None).await {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it again.
             Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
                 Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
@@ -398,9 +407,10 @@ impl Cycle {
     async fn update(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
         let Some(request) = self.update_request(decision) else { return Ok(false) };
         self.enter(Step::Update)?;
+        let input = |cycle: &Self| cycle.update_request(decision).and_then(Result::ok).unwrap_or_default();
         let reason = match request {
             Err(reason) => reason.to_owned(),
-            Ok(input) => match self.call::<MessageReply>(UPDATE, &input, None).await {
+            Ok(_) => match self.call_with_token::<MessageReply>(UPDATE, input, None).await {
                 Ok(_) => return Ok(true),
                 Err(CycleStop::Failed(CycleError::Call { reason, .. })) => reason,
                 Err(stop) => return Err(stop),
@@ -435,14 +445,15 @@ impl Cycle {
 
     /// Sends the configuration to the server.
     async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
-        let mut input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
+        let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
             let reason = format!("its saved decision cannot be read: {error}");
             CycleError::Helper { reason, retry: RetryRule::Backoff }
         })?;
-        input.token = self.token().into();
-        let request = input.to_json();
+        let request =
+            |cycle: &Self| ConfigureInput { token: cycle.token().into(), ..input.clone() }.to_json();
         let sent = ServerDetails::sent(&input);
-        self.call::<MessageReply>(CONFIGURE, &request, Some(Resume::Configure(material))).await?;
+        self.call_with_token::<MessageReply>(CONFIGURE, request, Some(Resume::Configure(material.clone())))
+            .await?;
         let (reported, sent_at) =
             (self.progress.take_details().unwrap_or_default(), Some((self.context.wall_ms)() / 1000));
         self.progress.note_details(ServerDetails { sent_at, sent, ..reported });
@@ -457,18 +468,15 @@ impl Cycle {
     /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier cycle may have sent the
     /// restart already.
     async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
-        let input = restart_request(self.token()).to_json();
+        let input = |cycle: &Self| restart_request(cycle.token()).to_json();
         self.context.rollout.census.may_serve_soon(&self.identity);
         // If an earlier cycle restarted the server, it is most likely no longer in provisioning mode and won't reply.
         // If it still is, discovery finds it again.
         let action = RemoteAction { may_be_gone: sent_before, ..RESTART };
-        match self.call::<MessageReply>(action, &input, Some(Resume::Restart { sent: true })).await {
+        match self.call_with_token::<MessageReply>(action, input, Some(Resume::Restart { sent: true })).await
+        {
             Ok(_) | Err(CycleStop::End(CycleOutcome::AlreadyServing)) => Ok(CycleOutcome::Provisioned),
             Err(stop) => Err(stop),
         }
-    }
-
-    fn token(&self) -> &str {
-        self.context.settings.token.expose_secret()
     }
 }

@@ -8,7 +8,7 @@ use quartermaster_proto::choria::csr::{self, CheckedCsr, CsrPolicy};
 use quartermaster_proto::helper::{Features, HelperReply};
 use quartermaster_providers::steps::StepSpec;
 use quartermaster_runtime::section;
-use secrecy::SecretString;
+use secrecy::{ExposeSecret as _, SecretString};
 
 use super::ReplyCheck;
 use crate::link::ReservedNames;
@@ -19,6 +19,11 @@ section! {
     pub struct CycleSettings {
         /// The provisioning token that servers carry in their provisioning.jwt.
         token: SecretString = SecretString::default();
+        /// (+) A second provisioning token, for servers that don't have `token` yet. See docs/rotation.md.
+        previous_token: SecretString = SecretString::default();
+        /// (+) Refuse a server whose provisioning.jwt has neither `token` nor `previous_token`, even if it accepts our
+        /// requests. It has no effect without `features.jwt`.
+        jwt_verify_token: bool = false;
         /// The steps that are done for a server.
         features: FeatureKeys = FeatureKeys::default();
         /// Base address of the releases to which servers are upgraded.
@@ -39,6 +44,16 @@ section! {
 }
 
 impl CycleSettings {
+    /// `previous_token`, if it is set.
+    pub(crate) fn previous(&self) -> Option<&str> {
+        Some(self.previous_token.expose_secret()).filter(|token| !token.is_empty())
+    }
+
+    /// Whether this is `token` or `previous_token`.
+    pub fn knows_token(&self, token: &str) -> bool {
+        token == self.token.expose_secret() || Some(token) == self.previous()
+    }
+
     /// Whether Quartermaster signs the certificate for this reply. Fails if the server's name may not get one.
     pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
         let is_needed =

@@ -1,6 +1,7 @@
 //! The plain data that several parts share. It imports none of them, so `metrics` and `journal` needn't either.
 
 mod attendance;
+mod keys;
 mod link;
 mod outcome;
 mod pause;
@@ -12,6 +13,7 @@ mod states;
 mod steps;
 
 pub(crate) use attendance::Attendance;
+pub use keys::{HostKeys, InstanceKeys, KeySet};
 pub use link::LinkEvent;
 pub(crate) use outcome::CallFailure;
 pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};

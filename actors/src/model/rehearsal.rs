@@ -85,8 +85,8 @@ impl RehearsalReason {
                  quartermaster reprovision {host} --force --why replaced"
             }
             Self::OtherToken => {
-                "set `token` back, or replace its provisioning.jwt and restart Choria there, then: \
-                 quartermaster reprovision {host} --force --why replaced"
+                "set `token` back, add the old one as `previous_token`, or replace its provisioning.jwt and \
+                 restart Choria there, then: quartermaster reprovision {host} --force --why replaced"
             }
             Self::CallerDenied => {
                 "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/clusters.md; \

@@ -158,7 +158,9 @@ impl<'a> RehearsalBatch<'a> {
 
         // A server without a token accepts any.
         let expected = server.claims.as_ref().map_or("", |claims| claims.cht.as_str());
-        if !expected.is_empty() && expected != self.site.cycle.token.expose_secret() {
+        let is_checked =
+            !expected.is_empty() || (self.site.cycle.jwt_verify_token && server.claims.is_some());
+        if is_checked && !self.site.cycle.knows_token(expected) {
             let detail = "would refuse its call: `token` differs from the one in its provisioning.jwt";
             return Some((Reason::OtherToken, detail.to_owned()));
         }

@@ -4,6 +4,7 @@
 //! helper and no step. `batch.rs` has the sequence, and `route.rs` the way from a provisioning.jwt to our brokers.
 
 mod batch;
+mod keys;
 mod route;
 
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use self::route::Routes;
 use crate::admission::{AdmissionSettings, NameBinding};
 use crate::host::CycleSettings;
 use crate::link::{Servers, SystemResolver};
-use crate::model::{Rehearsal, RehearsalReason};
+use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
 use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
 use crate::rules::Rules;
-use crate::snapshot::{RouteNote, SnapshotKeys};
+use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 use crate::vault::{KnownNetwork, VaultHandle};
 
 /// Maximum number of servers that are rehearsed at once, and so of look-ups over HTTP.
@@ -61,6 +62,14 @@ impl Rehearser {
 impl RehearsalPort for Rehearser {
     fn keys(&self) -> &SnapshotKeys {
         &self.site.keys
+    }
+
+    fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
+        Box::pin(self.site.own_keys())
+    }
+
+    fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
+        self.site.keys_in(snapshot)
     }
 
     fn decider(&self) -> Decider {

@@ -12,6 +12,7 @@
 //! | `renewal` | calls servers back |
 
 mod census;
+mod keys;
 mod outlook;
 mod records;
 mod renewal;

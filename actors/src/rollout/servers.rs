@@ -168,19 +168,21 @@ impl FleetLogin {
         action: &'static str,
         clock_offset: i64,
     ) -> Result<(), String> {
-        let input = ShutdownInput { token: self.token.expose_secret().into() }.to_json();
-        let Ok(reply) =
-            link.call_with_offset(call(host, "choria_provision", action, input), clock_offset).await
-        else {
-            return Ok(());
-        };
-        match rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply)) {
-            Err(RpcError::Refused { message, .. }) => Err(format!(
-                "it refused `{action}`: {}; check its action policy and `token`",
-                escape_bounded(&message, MAX_MESSAGE)
-            )),
-            _ => Ok(()),
+        let previous = self.vault.previous_token();
+        let mut refusal = String::new();
+
+        // The previous token comes first, because Choria logs each token that it refuses.
+        for token in previous.into_iter().chain([&self.token]) {
+            let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
+            let request = call(host, "choria_provision", action, input);
+            let Ok(reply) = link.call_with_offset(request, clock_offset).await else { return Ok(()) };
+
+            let output =
+                rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply));
+            let Err(RpcError::Refused { message, .. }) = output else { return Ok(()) };
+            refusal = escape_bounded(&message, MAX_MESSAGE);
         }
+        Err(format!("it refused `{action}`: {refusal}; check its action policy and `token`"))
     }
 }
 

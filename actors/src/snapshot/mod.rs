@@ -2,6 +2,7 @@
 //!
 //! Facts and provisioning.jwt may be secret, so a snapshot is encrypted wherever it is kept or sent (`keys.rs`).
 
+mod fingerprint;
 mod keys;
 mod recent;
 mod sent;
@@ -12,6 +13,7 @@ use quartermaster_proto::helper::HelperInput;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
+pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
 pub(crate) use self::sent::{SentParts, Signer};

@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quartermaster_proto::choria::certificate::{self, CERTIFICATE};
 use quartermaster_proto::choria::token::parse_server;
 use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
 
-use super::short_digest;
+use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint};
 use crate::journal::{REDACTED, is_open_setting};
 use crate::model::PartChange;
 
@@ -25,17 +24,18 @@ impl Signer {
         let issuer = parse_server(token).ok()?.standard.iss?;
         // A signer's own token gets a new ID when it is renewed. Its key stays, and comes last.
         let key = issuer.rsplit('.').next()?;
-        Some(Self(key.chars().take(16).collect()))
+        Some(Self(key_fingerprint(key)))
     }
 
     pub fn of_certificate(pem: &str) -> Option<Self> {
-        let (name, key_id) = certificate::signer(pem)?;
-        Some(Self(with_digest(&name, &key_id)))
+        signer_fingerprint(pem).map(Self)
     }
 }
 
-fn with_digest(name: &str, bytes: &[u8]) -> String {
-    format!("{name} {:08x}", short_digest(bytes) >> 32)
+impl From<Signer> for String {
+    fn from(signer: Signer) -> Self {
+        signer.0
+    }
 }
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,9 +85,20 @@ impl SentParts {
     }
 
     pub fn set_roots(&mut self, pem: &str) {
-        let describe = |der: &Vec<u8>| with_digest(&certificate::common_name(der).unwrap_or_default(), der);
-        let roots: Vec<_> = certificate::blocks(pem, CERTIFICATE).iter().map(describe).collect();
-        self.show_list(ROOTS, roots.iter().map(String::as_str));
+        self.show_list(ROOTS, root_fingerprints(pem).iter().map(String::as_str));
+    }
+
+    pub fn signer(&self) -> Option<String> {
+        self.shown.get(SIGNER).cloned()
+    }
+
+    pub fn roots(&self) -> Option<String> {
+        self.shown.get(ROOTS).cloned()
+    }
+
+    /// Whether the server would get another signer or other roots.
+    pub fn changes_keys(change: &PartChange) -> bool {
+        [SIGNER, ROOTS].contains(&change.name.as_str())
     }
 
     /// What would be different in `new`. A signer or roots that it lacks are unknown, as those of Vault are.
@@ -100,7 +111,7 @@ impl SentParts {
         let differs = |name: &&String| {
             self.shown.get(*name) != new.shown.get(*name) || self.hidden.get(*name) != new.hidden.get(*name)
         };
-        let is_known = |change: &PartChange| change.to.is_some() || ![SIGNER, ROOTS].contains(&&*change.name);
+        let is_known = |change: &PartChange| change.to.is_some() || !Self::changes_keys(change);
 
         let change =
             |name: &String| PartChange { name: name.clone(), from: self.text(name), to: new.text(name) };

@@ -50,7 +50,7 @@ use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
 use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
-use secrecy::SecretString;
+use secrecy::{ExposeSecret as _, SecretString};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
@@ -115,12 +115,17 @@ pub struct VaultHandle {
     slot: Slot<VaultKeeper>,
     /// Whether requests are sent without a signature.
     unsigned: bool,
+    previous_token: Arc<SecretString>,
 }
 
 impl VaultHandle {
     fn new(settings: &VaultSettings) -> Self {
         let slot = Slot::new(settings.position, settings.queue.get());
-        Self { slot, unsigned: settings.security == Security::Insecure }
+        Self {
+            slot,
+            unsigned: settings.security == Security::Insecure,
+            previous_token: Arc::new(settings.previous_token.clone()),
+        }
     }
 
     pub const fn slot(&self) -> &Slot<VaultKeeper> {
@@ -169,6 +174,16 @@ impl VaultHandle {
     /// The token that servers expect in every request. Secret.
     pub async fn provisioning_token(&self) -> Result<SecretString, VaultError> {
         self.ask(|store| Ok(store.provisioning_token())).await
+    }
+
+    /// The token that some servers still expect instead.
+    pub(crate) fn previous_token(&self) -> Option<&SecretString> {
+        Some(self.previous_token.as_ref()).filter(|token| !token.expose_secret().is_empty())
+    }
+
+    /// The certificates for the next connect. Fails if it could not use them.
+    pub(crate) async fn tls_certificates(&self) -> Result<tls::TlsCertificates, VaultError> {
+        self.ask(Store::tls_certificates).await
     }
 
     /// Verifies the provisioning token of a host with the configured key.

@@ -94,6 +94,8 @@ section! {
         own_tls: Option<ClientTls> = None;
         /// The token that servers expect in every request.
         provisioning_token: SecretString = SecretString::default();
+        /// The token that some servers still expect instead. Empty if there is none.
+        previous_token: SecretString = SecretString::default();
         /// Number of signing threads.
         threads: NonZeroUsize = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
         /// Maximum number of requests waiting or in progress. Further ones are rejected.

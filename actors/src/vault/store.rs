@@ -165,6 +165,12 @@ impl Store {
         }
     }
 
+    pub(super) fn tls_certificates(&self) -> Result<tls::TlsCertificates, VaultError> {
+        // This fails if our certificate and its key don't match.
+        self.tls_config()?;
+        tls::TlsCertificates::read(&self.settings)
+    }
+
     fn verify_key(&self) -> Result<Arc<VerifyKey>, VaultError> {
         let now = self.environment.now();
         Ok(match &self.verify {

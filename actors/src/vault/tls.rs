@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_proto::choria::broker_certificate::PeerCertificate;
-use quartermaster_proto::choria::certificate::certificates;
+use quartermaster_proto::choria::certificate::{armour, certificates};
 use quartermaster_proto::choria::pem::{self, Block};
 use quartermaster_runtime::tls::certified_key;
 use rustls::client::ResolvesClientCert;
@@ -43,6 +43,26 @@ pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig
         (None, None) => Ok(Arc::new(builder.with_no_client_auth())),
         (Some(_), None) => Err(VaultError::NotConfigured { what: "private key of the client certificate" }),
         (None, Some(_)) => Err(VaultError::NotConfigured { what: "client certificate for the private key" }),
+    }
+}
+
+/// The public part of the files for TLS, in PEM.
+pub(crate) struct TlsCertificates {
+    pub roots: Option<String>,
+    pub own: Option<String>,
+}
+
+impl TlsCertificates {
+    pub(super) fn read(settings: &VaultSettings) -> Result<Self, VaultError> {
+        let files = settings.client_tls();
+        let read = |what, path: &Path| -> Result<String, VaultError> {
+            Ok(chain(what, path)?.iter().map(|der| armour(der)).collect())
+        };
+
+        Ok(Self {
+            roots: files.ca.map(|path| read("CA", &path)).transpose()?,
+            own: files.certificate.map(|path| read("client certificate", &path)).transpose()?,
+        })
     }
 }
 

@@ -126,9 +126,20 @@ fn every_endpoint_is_published_with_schemas_that_are_complete_in_themselves() {
                 assert!(defined.is_some(), "{name} {key}: {reference}");
             }
         }
-        let changes =
-            !["ping", "status", "hosts", "host", "config", "invitations", "diff", "snapshots", "progress"]
-                .contains(&name);
+        let changes = ![
+            "ping",
+            "status",
+            "hosts",
+            "host",
+            "config",
+            "invitations",
+            "diff",
+            "snapshots",
+            "progress",
+            "keys",
+            "holders",
+        ]
+        .contains(&name);
         assert_eq!(endpoint.kind == EndpointKind::Command, changes, "{name}");
     }
 }

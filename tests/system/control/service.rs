@@ -78,6 +78,8 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         ("reprovision", json!({"cancel": true, "who": "ann", "why": "a test"})),
         ("diff", json!({"names": ["web*"]})),
         ("snapshots", named(json!({}))),
+        ("keys", json!({})),
+        ("holders", json!({"after": "db1.example.net"})),
         ("progress", json!({"request": 1})),
         ("config", json!({})),
         ("forget", named(ann.clone())),

@@ -4,8 +4,8 @@ use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
-use crate::model::Rehearsal;
-use crate::snapshot::{RouteNote, SealedSnapshot, SnapshotKeys};
+use crate::model::{InstanceKeys, KeySet, Rehearsal};
+use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// What decides about the servers of a site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,6 +25,14 @@ pub struct RehearsalCase {
 
 pub trait RehearsalPort: Send + Sync {
     fn keys(&self) -> &SnapshotKeys;
+    /// The signer, the roots and the provisioning tokens that a cycle would use now.
+    fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
+        Box::pin(async { InstanceKeys::default() })
+    }
+    /// Those that a server has.
+    fn keys_in(&self, _: &ServerSnapshot) -> KeySet {
+        KeySet::default()
+    }
     fn decider(&self) -> Decider;
     /// For the snapshot of a server that has just arrived with these claims.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;

@@ -1,0 +1,59 @@
+//! Finds the provisioning token that a server accepts, while the site has two.
+//!
+//! Choria reads the token when it starts, and its provisioning.jwt may have been replaced at any time. So no record
+//! can tell which one it expects.
+
+use quartermaster_proto::choria::agents::ActionOutput;
+use quartermaster_proto::choria::token::ProvisioningClaims;
+use secrecy::ExposeSecret as _;
+use zeroize::Zeroizing;
+
+use super::Resume;
+use super::cycle::{Cycle, CycleStop};
+use crate::model::{CallFailure, CycleError, RemoteAction, Step};
+
+impl Cycle {
+    /// The previous token comes first, because Choria logs each token that it refuses.
+    pub(super) fn token(&self) -> &str {
+        let settings = &self.context.settings;
+        match settings.previous() {
+            Some(previous) if !self.server.refuses_previous_token => previous,
+            _ => settings.token.expose_secret(),
+        }
+    }
+
+    /// Like [`Self::call`], but tries the site's other token if the server refuses one.
+    pub(super) async fn call_with_token<T: ActionOutput>(
+        &mut self,
+        action: RemoteAction,
+        input: impl Fn(&Self) -> Zeroizing<String> + Send,
+        unfinished: Option<Resume>,
+    ) -> Result<T, CycleStop> {
+        if self.context.settings.previous().is_some() {
+            let request = input(self);
+            match self.call(action, &request, unfinished.clone()).await {
+                Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. })) => {}
+                result => return result,
+            }
+            self.server.refuses_previous_token = !self.server.refuses_previous_token;
+        }
+
+        let request = input(self);
+        self.call(action, &request, unfinished).await
+    }
+
+    /// Brokers accept every provisioning.jwt that was ever signed, and a hostile machine accepts any token.
+    pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), CycleError> {
+        let settings = &self.context.settings;
+        if !settings.jwt_verify_token || settings.knows_token(&claims.cht) {
+            return Ok(());
+        }
+
+        Err(CycleError::Call {
+            step: Step::Jwt,
+            tries: 1,
+            reason: "its provisioning.jwt has neither `token` nor `previous_token`".to_owned(),
+            kind: CallFailure::WrongToken,
+        })
+    }
+}

@@ -1,0 +1,53 @@
+//! Which keys an instance uses, and which ones servers have. Keys appear as fingerprints.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::HostState;
+
+/// Fingerprints of the keys of a host, or of those that an instance gives out.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct KeySet {
+    /// The signer of the token or certificate. Null if it is unknown.
+    pub signer: Option<String>,
+    /// The trusted CAs, separated by commas. Null if there are none, or if they are unknown.
+    pub roots: Option<String>,
+    /// The provisioning token: `short` if a fingerprint could reveal it, `other` if the instance does not have it.
+    /// Null if it is unknown.
+    pub token: Option<String>,
+}
+
+/// The keys in the configuration and the files of an instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct InstanceKeys {
+    /// Its signer, the CAs with which it verifies brokers, and `token`.
+    pub keys: KeySet,
+    /// Fingerprint of `previous_token`. Null if it is not set.
+    pub previous_token: Option<String>,
+    /// The signer of its own certificate. Null if it has none.
+    pub login_signer: Option<String>,
+    /// Why it cannot sign or log in with these keys.
+    pub problems: Vec<String>,
+}
+
+/// What a host had when it was last provisioned.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct HostKeys {
+    /// Name of the host.
+    pub name: String,
+    /// Only a host that is `serving` or `absent` has been seen working with these keys.
+    pub state: HostState,
+    /// Its keys.
+    pub keys: KeySet,
+    /// When it was provisioned, in Unix seconds. Null if that is unknown.
+    pub provisioned: Option<i64>,
+    /// True if its provisioning.jwt is unknown, as for the hosts of another provisioner.
+    pub is_foreign: bool,
+    /// True if an operator has asked for it to be called back.
+    pub is_requested: bool,
+    /// Why it is not called back. Null if nothing is known to prevent that.
+    pub obstacle: Option<String>,
+}
