@@ -24,7 +24,7 @@ use crate::commands::helper::HelperTestArgs;
 use crate::commands::init::InitArgs;
 use crate::commands::provider::ProviderCommand;
 use crate::commands::steps::StepsCommand;
-use crate::commands::{check, control, helper, init, provider, site, steps};
+use crate::commands::{check, control, helper, init, provider, rotate, site, steps};
 use crate::config::{INITIALISED_FILE, initialised_file};
 use crate::{app, machine};
 
@@ -49,6 +49,8 @@ pub enum Command {
     Init(Box<InitArgs>),
     /// Change a network: its brokers, instances, admins and readers
     Site(Box<site::SiteArgs>),
+    /// Replace the signer, the CA or the provisioning token of a running network
+    Rotate(Box<rotate::RotateArgs>),
     /// Provision servers: the fleet provisioner
     Run(RunArgs),
     /// Check the configuration and show all errors
@@ -121,6 +123,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
         }
         match self {
             Self::Init(args) => init::run(args, &mut out),
+            Self::Rotate(args) => rotate::run(args, &mut out),
             Self::Site(args) => site::run(args, &mut out),
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),

@@ -5,5 +5,6 @@ pub mod control;
 pub mod helper;
 pub mod init;
 pub mod provider;
+pub mod rotate;
 pub mod site;
 pub mod steps;

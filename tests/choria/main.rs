@@ -27,6 +27,7 @@ mod networks;
 mod rehearsal;
 mod renewal;
 mod replies;
+mod rotation;
 mod samples;
 mod site;
 mod support;

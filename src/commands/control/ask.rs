@@ -112,7 +112,7 @@ impl AskFault {
 }
 
 /// A connection to running instances.
-pub(super) struct Instances<'a> {
+pub(crate) struct Instances<'a> {
     pub access: &'a AccessArgs,
     /// The configuration whose login is used, if it is that of an instance.
     pub config: Option<Arc<Config>>,

@@ -23,9 +23,10 @@ use serde_json::Value;
 
 pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
 use self::args::{LocalOptions, similar_host};
-use self::ask::{InstanceReplies, InstanceReply, Instances};
+pub(crate) use self::ask::Instances;
+use self::ask::{InstanceReplies, InstanceReply};
 pub(crate) use self::input::real_input;
-use self::route::route;
+pub(crate) use self::route::route;
 pub use self::watch::watch;
 use crate::app::Route;
 use crate::config::{ListenAddress, SystemContext};
@@ -159,7 +160,7 @@ fn failed(access: &AccessArgs, verb: &str, why: &str, out: &mut Out) -> Exit {
 }
 
 /// The current user and host name.
-fn user(system: &SystemContext<'_>) -> String {
+pub(crate) fn user(system: &SystemContext<'_>) -> String {
     let user =
         ["USER", "LOGNAME"].iter().find_map(|name| system.env.get(name)).filter(|name| !name.is_empty());
     let user = user.unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()));

@@ -21,7 +21,7 @@ use crate::config::{
 };
 
 /// Determines how to connect, and the prefix of the subjects. Returns the exit code and a message if the options are invalid.
-pub(super) fn route(
+pub(crate) fn route(
     access: &AccessArgs,
     system: &SystemContext<'_>,
     warn: impl Fn(&str),

@@ -109,7 +109,7 @@ impl Site {
     }
 
     /// The CA, if the network would accept what it signs.
-    fn trusted_authority(&self) -> Result<Authority, SiteError> {
+    pub(super) fn trusted_authority(&self) -> Result<Authority, SiteError> {
         let (authority, _) = self.authority()?;
         let roots = blocks(self.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
 

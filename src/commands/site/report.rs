@@ -17,6 +17,19 @@ use super::{Site, SiteError};
 const PACKAGED_BROKER_FILE: &str = "/etc/choria/broker.conf";
 pub(crate) const CREATE_SECRET: &str = "kubectl create secret generic quartermaster --from-file=provisioner/";
 
+/// The files that a running instance reads again when they change.
+const READ_AGAIN: [&str; 9] = [
+    "rules.yaml",
+    "operators.json",
+    "ca.pem",
+    "provisioner.pem",
+    "provisioner.key",
+    "signer.pem",
+    "signer.key",
+    "signer.jwt",
+    "signer.seed",
+];
+
 pub(crate) struct Report {
     is_dry_run: bool,
     /// A line for each.
@@ -185,7 +198,7 @@ impl Steps<'_> {
 
         let changed = self.changed_in("provisioner");
         let has_changed = !changed.is_empty();
-        let needs_restart = changed.iter().any(|file| !["rules.yaml", "operators.json"].contains(file));
+        let needs_restart = changed.iter().any(|file| !READ_AGAIN.contains(file));
 
         if after.kubernetes {
             if !before.kubernetes {

@@ -119,6 +119,11 @@ pub async fn other_token(scene: &mut Scene) {
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 3).await;
     assert_eq!(machine.fleet.stats().token_refusals, 0);
+
+    scene.restart("token: third").await;
+    is_spared(scene, &machine, "other_token").await.says("add the old one as `previous_token`");
+    scene.restart("previous_token: another").await;
+    scene.recovers(&machine, 4).await;
 }
 
 pub async fn cannot_sign(scene: &mut Scene) {

@@ -1,0 +1,231 @@
+//! Compares what was observed with the goal of a phase. What could not be observed is behind.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use quartermaster_actors::model::{HostKeys, HostState, InstanceKeys, KeySet};
+use quartermaster_actors::snapshot::root_fingerprints;
+use quartermaster_runtime::telemetry::plain_text;
+use serde::Serialize;
+
+use super::broker::Handshake;
+use super::survey::Survey;
+use crate::commands::site::rotation::PhaseGoal;
+
+/// Stands for the name where no list could be made.
+pub(super) const UNLISTED: &str = "(unknown)";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum MemberKind {
+    Broker,
+    Instance,
+    Server,
+}
+
+/// A member of the network that has not reached the goal.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct Behind {
+    pub kind: MemberKind,
+    pub name: String,
+    pub why: String,
+    /// A call back may help it, and none is requested.
+    #[serde(skip)]
+    pub needs_call: bool,
+}
+
+impl Behind {
+    fn new(kind: MemberKind, name: &str, why: &str) -> Self {
+        Self { kind, name: plain_text(name, false), why: plain_text(why, false), needs_call: false }
+    }
+}
+
+pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handshake>) -> Option<Behind> {
+    let behind = |why: String| Some(Behind::new(MemberKind::Broker, name, &why));
+    let root = goal.root.as_ref()?;
+    let handshake = match handshake {
+        Ok(handshake) => handshake,
+        Err(error) => return behind(format!("no TLS handshake: {error}")),
+    };
+
+    let accepts_retired = goal.retired_root.as_ref().is_some_and(|retired| handshake.accepts(retired));
+    let lack = if goal.brokers_verify && !handshake.accepts(root) {
+        format!("does not accept the {} CA", goal.side)
+    } else if goal.brokers_present && !handshake.presents(root) {
+        format!("has no certificate of the {} CA", goal.side)
+    } else if accepts_retired {
+        format!("still accepts the {} CA", goal.side.other())
+    } else {
+        return None;
+    };
+    behind(format!("{lack}; copy its files and restart it"))
+}
+
+/// `described` are the instances that the site names. Without any, those count that the cluster misses.
+pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String]) -> Vec<Behind> {
+    let mut behind = Vec::new();
+    let mut add = |name: &str, why: &str| behind.push(Behind::new(MemberKind::Instance, name, why));
+
+    // The description may have another name for a machine than its instance has, so their number decides.
+    let mut unheard = BTreeSet::new();
+    if survey.instances.len() + survey.failed.len() < described.len() {
+        unheard.extend(described);
+    }
+    if described.is_empty() {
+        unheard.extend(survey.instances.iter().flat_map(|report| &report.missing));
+    }
+
+    for report in &survey.instances {
+        unheard.remove(&report.instance);
+        if let Some(why) = instance_lacks(goal, &report.own) {
+            add(&report.instance, &why);
+        }
+    }
+    for (name, why) in &survey.failed {
+        unheard.remove(name);
+        add(name, why);
+    }
+    for name in unheard {
+        add(name, "does not answer");
+    }
+
+    if survey.instances.is_empty() && survey.failed.is_empty() {
+        add(UNLISTED, survey.gap.as_deref().unwrap_or("does not answer"));
+    }
+    behind
+}
+
+fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
+    if let Some(problem) = own.problems.first() {
+        return Some(problem.clone());
+    }
+
+    let has_tokens = own.keys.token == goal.token && own.previous_token == goal.previous_token;
+    if goal.token.is_some() && !has_tokens {
+        return Some("runs with the tokens of another phase; copy its files and restart it".to_owned());
+    }
+    if goal.login_signer.is_some() && own.login_signer != goal.login_signer {
+        return Some(format!("has no certificate of the {} CA; copy its files", goal.side));
+    }
+    lacks(goal, &own.keys).map(|lack| format!("{lack}; copy its files"))
+}
+
+fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
+    let roots = keys.roots.as_deref().unwrap_or_default();
+    let trusts = |pem: &String| root_fingerprints(pem).iter().any(|root| roots.contains(root));
+
+    if goal.root.as_ref().is_some_and(|root| !trusts(root)) {
+        Some(format!("does not trust the {} CA", goal.side))
+    } else if goal.signer.is_some() && keys.signer != goal.signer {
+        Some(format!("does not use the {} signer", goal.side))
+    } else if goal.retired_root.as_ref().is_some_and(trusts) {
+        Some(format!("still trusts the {} CA", goal.side.other()))
+    } else if goal.token.is_some() && keys.token != goal.token {
+        Some(format!("has not shown the {} provisioning.jwt", goal.side))
+    } else {
+        None
+    }
+}
+
+pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
+    if !goal.moves_servers {
+        return Vec::new();
+    }
+    let mut behind: Vec<_> = survey.servers.iter().filter_map(|host| server(goal, host)).collect();
+
+    // These get the present signer and roots whenever their turn comes, but they need the token for that.
+    if goal.token.is_some() {
+        let mut waiting: BTreeSet<_> = survey.instances.iter().flat_map(|report| &report.waiting).collect();
+        for known in &behind {
+            waiting.remove(&known.name);
+        }
+
+        let why = format!(
+            "waits in provisioning mode; give it the {} provisioning.jwt and restart Choria",
+            goal.side
+        );
+        behind.extend(waiting.into_iter().map(|name| Behind::new(MemberKind::Server, name, &why)));
+    }
+
+    behind.extend(survey.gap.iter().map(|why| Behind::new(MemberKind::Server, UNLISTED, why)));
+    behind
+}
+
+fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
+    let behind = |why: &str| Behind::new(MemberKind::Server, &host.name, why);
+    if host.state == HostState::Restarting {
+        return Some(behind("is being provisioned"));
+    }
+    // A call would replace the configuration of a server that somebody else manages.
+    if host.is_foreign {
+        return Some(behind("was not provisioned here; if it should be, use `reprovision --expiry-unknown`"));
+    }
+
+    let lack = match host.provisioned {
+        None => Some("has unknown keys".to_owned()),
+        Some(at) if goal.provisioned_after.is_some_and(|after| at <= after) => {
+            Some("has not shown its provisioning.jwt since the rollback".to_owned())
+        }
+        Some(_) => lacks(goal, &host.keys),
+    };
+    let Some(lack) = lack else {
+        let is_confirmed = matches!(host.state, HostState::Serving | HostState::Absent);
+        return (!is_confirmed).then(|| behind("has not been seen serving since its last change"));
+    };
+
+    let why = match &host.obstacle {
+        Some(obstacle) => format!("{lack}; {obstacle}"),
+        None if host.is_requested => format!("{lack}; it waits for its call"),
+        None => lack,
+    };
+    Some(Behind { needs_call: !host.is_requested, ..behind(&why) })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::operate::KeysReport;
+
+    fn goal() -> PhaseGoal {
+        PhaseGoal { signer: Some("new".to_owned()), moves_servers: true, ..PhaseGoal::default() }
+    }
+
+    #[test]
+    fn only_confirmed_keys_count() {
+        // `None`: it is not behind. Otherwise, whether it is called.
+        for (state, signer, is_foreign, expected) in [
+            ("serving", Some("new"), false, None),
+            ("absent", Some("new"), false, None),
+            ("restarting", Some("new"), false, Some(false)),
+            ("unconfirmed", Some("new"), false, Some(false)),
+            ("serving", Some("old"), false, Some(true)),
+            ("absent", Some("old"), false, Some(true)),
+            ("serving", None, false, Some(true)),
+            ("serving", None, true, Some(false)),
+        ] {
+            let host = json!({
+                "name": "web1", "state": state, "keys": {"signer": signer}, "provisioned": signer.and(Some(1)),
+                "is_foreign": is_foreign, "is_requested": false,
+            });
+            let found = server(&goal(), &serde_json::from_value(host).unwrap());
+            assert_eq!(found.map(|behind| behind.needs_call), expected, "{state} {signer:?} {is_foreign}");
+        }
+    }
+
+    #[test]
+    fn silence_is_behind() {
+        let mut survey = Survey { gap: Some("no census".to_owned()), ..Survey::default() };
+        assert_eq!(instances(&goal(), &survey, &[])[0].name, UNLISTED);
+        assert_eq!(servers(&goal(), &survey)[0].name, UNLISTED);
+
+        let mut report =
+            KeysReport { instance: "a".into(), missing: vec!["b".into()], ..KeysReport::default() };
+        report.own.keys.signer = goal().signer;
+        survey.instances.push(report);
+        assert_eq!(instances(&goal(), &survey, &[])[0].name, "b");
+        assert_eq!(instances(&goal(), &survey, &["a".into(), "c".into()])[0].name, "c");
+        assert!(instances(&goal(), &survey, &["a".into()]).is_empty());
+    }
+}

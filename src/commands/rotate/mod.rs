@@ -1,0 +1,298 @@
+//! `quartermaster rotate`: replaces the signer, the CA or the provisioning token of a running network.
+//!
+//! `site::rotation` has the phases and their files. Here, `survey` and `broker` observe the network, `behind` judges
+//! what they have found, and `watch` repeats that until the phase may end.
+
+mod behind;
+mod broker;
+mod outcome;
+mod survey;
+mod watch;
+
+use std::time::Duration;
+
+use quartermaster_runtime::cli::out::Out;
+use quartermaster_runtime::duration::parse_duration;
+use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::text::causes;
+use serde_json::json;
+
+use self::behind::{MemberKind, UNLISTED};
+use self::outcome::Outcome;
+use self::survey::Survey;
+use self::watch::PhaseWatch;
+use crate::commands::control::AccessArgs;
+use crate::commands::site::rotation::{KeyKind, Phase, Rotation};
+use crate::commands::site::{DESCRIPTION, FolderArgs, Site, SiteError, finish};
+use crate::operate::compat::json::with_exit;
+
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    after_help = "It succeeds if a phase has begun or ended, and fails while any part of the network is behind."
+)]
+pub struct RotateArgs {
+    /// The key to replace, or what to do with the rotation that is under way
+    #[arg(value_enum)]
+    action: RotateAction,
+    /// Keep looking until the phase is complete, for 30m or this time
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "30m", value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// End the phase although some are behind, and name them. They may be locked out
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    folder: FolderArgs,
+    #[command(flatten)]
+    access: AccessArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum RotateAction {
+    /// Replace the key that signs the tokens or certificates of servers
+    Signer,
+    /// Replace the root CA, and all keys below it
+    Ca,
+    /// Replace the provisioning token, and so provisioning.jwt
+    Token,
+    /// Call back the servers that are behind, and begin the next phase if none is
+    Continue,
+    /// Show the phase and who is behind, or who has which keys
+    Status,
+    /// Go back to the old key, in phases
+    Rollback,
+    #[value(hide = true)]
+    Issuer,
+}
+
+pub fn run(args: &RotateArgs, out: &mut Out) -> Exit {
+    let mut outcome = Outcome { ok: true, ..Outcome::default() };
+    let result = args.act(&mut outcome, out);
+    let error = result.as_ref().err().map(|error| causes(error));
+
+    let exit = match result {
+        Ok(()) if outcome.ok => Exit::Success,
+        Ok(()) => Exit::Failure,
+        Err(error) => finish(Err(error), out),
+    };
+
+    if args.access.json {
+        let output = error.map_or_else(|| json!(outcome), |error| json!({"ok": false, "error": error}));
+        out.escaped(&format!("{}\n", with_exit(output, exit)));
+    } else if error.is_none() {
+        out.text(&outcome.text());
+    }
+    exit
+}
+
+fn usage<T>(why: &str) -> Result<T, SiteError> {
+    Err(SiteError::Usage(why.to_owned()))
+}
+
+impl RotateArgs {
+    fn act(&self, outcome: &mut Outcome, out: &mut Out) -> Result<(), SiteError> {
+        if self.access.instance.is_some() {
+            return usage("a rotation has to see all instances: leave out --instance");
+        }
+        let can_end_phase = !matches!(self.action, RotateAction::Status | RotateAction::Rollback);
+        if !can_end_phase && (self.force || self.wait.is_some()) {
+            return usage("use --force and --wait with `quartermaster rotate continue`");
+        }
+
+        match self.action {
+            RotateAction::Signer => self.begin(KeyKind::Signer, outcome, out),
+            RotateAction::Ca => self.begin(KeyKind::Ca, outcome, out),
+            RotateAction::Token => self.begin(KeyKind::Token, outcome, out),
+            RotateAction::Continue => self.proceed(outcome),
+            RotateAction::Status => self.status(outcome),
+            RotateAction::Rollback => self.roll_back(outcome),
+            RotateAction::Issuer => usage("a broker has only one issuer; follow docs/rotation.md#the-issuer"),
+        }
+    }
+
+    fn has_site(&self) -> bool {
+        [DESCRIPTION, "provisioner"].iter().any(|name| self.folder.dir.join(name).exists())
+    }
+
+    fn open(&self) -> Result<Site, SiteError> {
+        if !self.has_site() {
+            return usage(&format!(
+                "`{}` is not a folder of `init`: name that with --dir, or follow docs/rotation.md#without-rotate",
+                self.folder.dir.display()
+            ));
+        }
+        Site::open(&self.folder)
+    }
+
+    fn access_to(&self, site: &Site) -> AccessArgs {
+        let mut access = self.access.clone();
+        access.config.get_or_insert_with(|| site.provisioner_file());
+        access
+    }
+
+    /// The watch doesn't keep the folder locked, so the files can be installed while it waits.
+    fn watch(&self) -> Result<Option<PhaseWatch>, SiteError> {
+        let site = self.open()?;
+        let Some(rotation) = Rotation::of(&site)? else { return Ok(None) };
+
+        let goal = rotation.goal(&site)?;
+        Ok(Some(PhaseWatch { rotation, goal, access: self.access_to(&site), description: site.description }))
+    }
+
+    fn begin(&self, kind: KeyKind, outcome: &mut Outcome, out: &mut Out) -> Result<(), SiteError> {
+        let mut site = self.open()?;
+        if let Some(running) = Rotation::of(&site)? {
+            if running.kind != kind || running.is_rollback {
+                return Err(SiteError::Refused(format!(
+                    "a rotation or rollback of the {} is under way; finish it with `quartermaster rotate continue`",
+                    running.kind
+                )));
+            }
+            drop(site);
+            return self.proceed(outcome);
+        }
+
+        if self.force {
+            return usage("--force ends a phase, and no rotation is under way: leave it out");
+        }
+        if kind == KeyKind::Token && self.wait.is_some() {
+            return usage(
+                "--wait would call servers back before they have the new provisioning.jwt: leave it out",
+            );
+        }
+
+        let rotation = Rotation::begin(&mut site, kind)?;
+        commit_phase(site, &rotation, outcome)?;
+        if self.wait.is_none() || self.folder.dry_run {
+            return Ok(());
+        }
+
+        // The wait may depend on files that the operator has to copy.
+        if !self.access.json {
+            out.text(&format!("{}\n", outcome.text()));
+            outcome.notes.clear();
+        }
+        self.proceed(outcome)
+    }
+
+    fn proceed(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
+        let Some(watch) = self.watch()? else {
+            outcome.say("No rotation is under way.");
+            return Ok(());
+        };
+        let rotation = &watch.rotation;
+
+        let seen =
+            if self.folder.dry_run { watch.look() } else { watch.catch_up(self.wait.unwrap_or_default()) };
+        if !seen.behind.is_empty() && !self.force {
+            outcome.ok = false;
+            outcome.show_phase(rotation);
+            outcome.show_behind(seen.behind);
+            outcome.show_left_behind(seen.left_behind, rotation);
+            outcome.say(
+                "Run `quartermaster rotate continue --wait`. If calls stall, see `quartermaster status`.",
+            );
+            return Ok(());
+        }
+
+        let mut site = self.open()?;
+        if Rotation::of(&site)?.as_ref() != Some(rotation) || site.description != watch.description {
+            return Err(SiteError::Refused(
+                "another command has changed the site; run this one again".to_owned(),
+            ));
+        }
+
+        let left = [seen.behind, seen.left_behind].concat();
+        let servers =
+            left.iter().filter(|member| member.kind == MemberKind::Server && member.name != UNLISTED);
+        let next = rotation.advance(&mut site, servers.map(|server| server.name.clone()))?;
+        outcome.show_left_behind(left, rotation);
+
+        match next {
+            Some(next) => commit_phase(site, &next, outcome),
+            None => self.commit_end(site, rotation, outcome),
+        }
+    }
+
+    fn commit_end(&self, site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Result<(), SiteError> {
+        let report = site.commit()?;
+        outcome.rotation = None;
+        outcome.phase = None;
+
+        let verb = if self.folder.dry_run { "would end" } else { "has ended" };
+        outcome.say(format!("The rotation {verb}, with the {} {} in use.", rotation.target(), rotation.kind));
+        if !report.is_empty() {
+            outcome.say(report.to_string());
+        }
+
+        outcome.say(match rotation.kind {
+            KeyKind::Signer => {
+                "Choria accepts the other signer until it expires. If it has leaked, see SECURITY.md."
+            }
+            KeyKind::Ca => "Replace your stored copy of offline/, and move it off this machine.",
+            KeyKind::Token => {
+                "The other provisioning.jwt gets no credentials, but can log in; see SECURITY.md."
+            }
+        });
+        Ok(())
+    }
+
+    fn roll_back(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
+        let mut site = self.open()?;
+        let Some(rotation) = Rotation::of(&site)? else {
+            let why = "no rotation is under way, and one that has ended cannot be rolled back";
+            return Err(SiteError::Refused(why.to_owned()));
+        };
+
+        if rotation.is_rollback {
+            outcome.show_phase(&rotation);
+            outcome.say("It is under way already. Go on with `quartermaster rotate continue --wait`.");
+            return Ok(());
+        }
+
+        let rollback = rotation.roll_back(&mut site)?;
+        commit_phase(site, &rollback, outcome)
+    }
+
+    fn status(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
+        if !self.has_site() {
+            outcome.show_holders(Survey::take(&self.access));
+            return Ok(());
+        }
+        let Some(watch) = self.watch()? else {
+            let access = self.access_to(&self.open()?);
+            outcome.say("No rotation is under way.");
+            outcome.show_holders(Survey::take(&access));
+            return Ok(());
+        };
+
+        let seen = watch.look();
+        outcome.show_phase(&watch.rotation);
+        if seen.behind.is_empty() {
+            outcome.say("The phase is complete. Go on with `quartermaster rotate continue`.");
+        }
+        outcome.show_behind(seen.behind);
+        outcome.show_left_behind(seen.left_behind, &watch.rotation);
+        Ok(())
+    }
+}
+
+/// Writes the files of a phase, and says what to do with them.
+fn commit_phase(site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Result<(), SiteError> {
+    let mesh_trusts_ca = site.description.certificates && !site.shared.mesh.is_empty();
+    let report = site.commit()?;
+    outcome.show_phase(rotation);
+    outcome.say(report.to_string());
+
+    match (rotation.kind, rotation.phase) {
+        (KeyKind::Token, Phase::Switch) => outcome.say(
+            "Once the instances have restarted, copy image/provisioning.jwt to /etc/choria of every server.",
+        ),
+        (KeyKind::Ca, Phase::Trust | Phase::Retire) if mesh_trusts_ca => {
+            outcome.say("Give the mesh and its vault provisioner/ca.pem as --ca; see docs/mesh.md#joining.");
+        }
+        _ => {}
+    }
+    outcome.say("Then run `quartermaster rotate continue --wait`.");
+    Ok(())
+}

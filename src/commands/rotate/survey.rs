@@ -1,0 +1,114 @@
+//! Asks the running instances which keys they and the servers have, and has servers called back.
+
+use std::time::Duration;
+
+use quartermaster_actors::model::HostKeys;
+use serde_json::Value;
+
+use crate::commands::control::{AccessArgs, Instances, route, user};
+use crate::machine::system_context;
+use crate::operate::{ChangeReport, HoldersPage, KeysReport, RequestFields};
+
+/// So many names of the greatest length fit into one request.
+const NAMES_PER_REQUEST: usize = 200;
+
+#[derive(Default)]
+pub(super) struct Survey {
+    pub instances: Vec<KeysReport>,
+    /// The instances that run but have not reported their keys, each with the reason.
+    pub failed: Vec<(String, String)>,
+    pub servers: Vec<HostKeys>,
+    /// Why there may be further servers.
+    pub gap: Option<String>,
+}
+
+impl Survey {
+    pub fn take(access: &AccessArgs) -> Self {
+        let mut survey = Self::default();
+        let taken = connected(access, async |instances| {
+            survey.ask_instances(instances).await?;
+            survey.list_servers(instances).await
+        });
+
+        survey.gap = taken.err();
+        survey
+    }
+
+    async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), String> {
+        let replies = instances.ask("keys", RequestFields::new()).await.map_err(|fault| fault.to_string())?;
+        for name in replies.silent {
+            self.failed.push((name, "does not report its keys; it may need an upgrade".to_owned()));
+        }
+
+        for reply in replies.replies {
+            match reply.body.map(serde_json::from_value) {
+                Ok(Ok(report)) => self.instances.push(report),
+                Ok(Err(error)) => {
+                    self.failed.push((reply.instance, format!("its reply cannot be read: {error}")))
+                }
+                Err(error) => self.failed.push((reply.instance, error.message)),
+            }
+        }
+        Ok(())
+    }
+
+    async fn list_servers(&mut self, instances: &Instances<'_>) -> Result<(), String> {
+        let responsible = self.responsible()?;
+        let name = responsible.instance.clone();
+        let is_complete = responsible.knows_all_hosts;
+
+        let mut fields = RequestFields::new();
+        loop {
+            let page: HoldersPage = instances.ask_one(&name, "holders", &fields, Duration::ZERO).await?;
+            self.servers.extend(page.hosts);
+            let Some(next) = page.next else { break };
+            fields.insert("after".to_owned(), next.into());
+        }
+
+        if is_complete {
+            return Ok(());
+        }
+        Err(format!("{name} has taken no census yet, or lacks `fleet` or the records of the other instances"))
+    }
+
+    fn responsible(&self) -> Result<&KeysReport, &'static str> {
+        let found = self.instances.iter().find(|report| report.is_responsible);
+        found.ok_or("the instance that calls servers back has not answered")
+    }
+
+    /// The requests are stored, so they also reach servers that are switched off now.
+    pub fn call_back(&self, access: &AccessArgs, names: &[String], why: &str) -> Result<(), String> {
+        let instance = &self.responsible()?.instance;
+        let mut fields = RequestFields::new();
+        fields.insert("who".to_owned(), user(&system_context()).into());
+        fields.insert("why".to_owned(), why.into());
+
+        connected(access, async |instances| {
+            for some in names.chunks(NAMES_PER_REQUEST) {
+                fields.insert("names".to_owned(), Value::from(some));
+                let report: ChangeReport =
+                    instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
+                if report.reprovision.is_none() {
+                    return Err(format!("{instance} no longer calls servers back"));
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+/// Each use logs in again, because a rotation replaces our own files and restarts the brokers.
+fn connected(
+    access: &AccessArgs,
+    action: impl AsyncFnOnce(&Instances<'_>) -> Result<(), String>,
+) -> Result<(), String> {
+    let (route, prefix) =
+        route(access, &system_context(), |_| ()).map_err(|(_, why)| why.trim().to_owned())?;
+
+    actix_rt::System::new().block_on(async {
+        let instances = Instances::connect(access, &route, prefix).await?;
+        let result = action(&instances).await;
+        instances.client.close().await;
+        result
+    })
+}

@@ -1,0 +1,106 @@
+//! Watches the running network until it has reached the goal of a phase, and has servers called back for that.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use quartermaster_runtime::cli::out::say;
+
+use super::behind::{self, Behind, MemberKind};
+use super::broker::Handshake;
+use super::survey::Survey;
+use crate::commands::control::AccessArgs;
+use crate::commands::site::Description;
+use crate::commands::site::rotation::{PhaseGoal, Rotation};
+use crate::operate::servers;
+
+/// The shortest and the longest pause between two looks.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+pub(super) struct PhaseWatch {
+    pub rotation: Rotation,
+    pub goal: PhaseGoal,
+    pub description: Description,
+    pub access: AccessArgs,
+}
+
+pub(super) struct Observation {
+    pub behind: Vec<Behind>,
+    /// Those that are still behind after `--force` in an earlier phase.
+    pub left_behind: Vec<Behind>,
+    survey: Survey,
+}
+
+impl PhaseWatch {
+    pub fn look(&self) -> Observation {
+        let Self { rotation, goal, description, access } = self;
+        let mut all = Vec::new();
+
+        if goal.brokers_verify || goal.brokers_present {
+            for broker in &description.brokers {
+                let handshake = Handshake::with(broker.host(), broker.port(), access.timeout);
+                all.extend(behind::broker(goal, &format!("{}:{}", broker.host(), broker.port()), handshake));
+            }
+        }
+
+        let survey = Survey::take(access);
+        let names_instances = description.cluster && !description.kubernetes;
+        let described = if names_instances { description.instances.as_slice() } else { &[] };
+        all.extend(behind::instances(goal, &survey, described));
+        all.extend(behind::servers(goal, &survey));
+
+        let is_left = |member: &Behind| {
+            member.kind == MemberKind::Server && rotation.left_behind.contains(&member.name)
+        };
+        let (left_behind, behind) = all.into_iter().partition(is_left);
+        Observation { behind, left_behind, survey }
+    }
+
+    /// Returns when none is behind, or when the time is over. Each server is called at most once.
+    pub fn catch_up(&self, time: Duration) -> Observation {
+        let began = Instant::now();
+        let mut called = BTreeSet::new();
+        let mut shown = String::new();
+
+        loop {
+            let seen = self.look();
+            self.call_back(&seen, &mut called);
+
+            let left = time.saturating_sub(began.elapsed());
+            let Some(first) = seen.behind.first() else { return seen };
+            if left.is_zero() {
+                return seen;
+            }
+
+            let progress = format!("{} behind, such as {}: {}\n", seen.behind.len(), first.name, first.why);
+            if progress != shown {
+                say(&progress);
+                shown = progress;
+            }
+            std::thread::sleep((began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE).min(left));
+        }
+    }
+
+    fn call_back(&self, seen: &Observation, called: &mut BTreeSet<String>) {
+        // A server could be given the keys of another phase, or be refused with those of this one.
+        if seen.behind.iter().any(|member| member.kind != MemberKind::Server) {
+            return;
+        }
+
+        let members = seen.behind.iter().chain(&seen.left_behind);
+        let wanted = members.filter(|member| member.needs_call && !called.contains(&member.name));
+        let names: Vec<_> = wanted.map(|member| member.name.clone()).collect();
+        if names.is_empty() {
+            return;
+        }
+
+        let why = format!("rotation of the {}", self.rotation.kind);
+        match seen.survey.call_back(&self.access, &names, &why) {
+            Ok(()) => {
+                say(&format!("Calling back {}.\n", servers(names.len())));
+                called.extend(names);
+            }
+            Err(error) => say(&format!("warning: could not call servers back: {error}\n")),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! What has to be observed in the running network before a phase may end.
+
+use quartermaster_actors::snapshot::{key_fingerprint, signer_fingerprint, token_fingerprint};
+use quartermaster_proto::choria::authority::Authority;
+use quartermaster_proto::choria::token::parse_client;
+
+use super::{KeyKind, KeySide, Phase, Rotation, material};
+use crate::commands::site::files::unusable;
+use crate::commands::site::keys::certificate_terms;
+use crate::commands::site::{Site, SiteError};
+
+/// Roots are PEM, and the other keys are fingerprints. What is `None` doesn't matter in this phase.
+#[derive(Default)]
+pub(crate) struct PhaseGoal {
+    pub side: KeySide,
+    pub signer: Option<String>,
+    pub token: Option<String>,
+    /// It matters whenever `token` does.
+    pub previous_token: Option<String>,
+    /// It must be trusted.
+    pub root: Option<String>,
+    /// It must not be trusted.
+    pub retired_root: Option<String>,
+    /// The signer of the instances' own certificate.
+    pub login_signer: Option<String>,
+    /// Brokers must accept the clients of `root`.
+    pub brokers_verify: bool,
+    /// Brokers must have a certificate of `root`.
+    pub brokers_present: bool,
+    /// The goal also holds for servers.
+    pub moves_servers: bool,
+    /// What a server showed until then says nothing about its disk now. Unix seconds.
+    pub provisioned_after: Option<i64>,
+}
+
+impl Rotation {
+    pub fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
+        let side = self.target();
+        let mut goal = PhaseGoal { side, ..PhaseGoal::default() };
+
+        match self.kind {
+            KeyKind::Signer => {
+                goal.signer = Some(signer(site)?);
+                goal.moves_servers = true;
+            }
+            KeyKind::Token => {
+                goal.token = Some(token_fingerprint(&site.shared.token));
+                goal.previous_token =
+                    material::previous_token(site, self)?.map(|token| token_fingerprint(&token));
+                goal.moves_servers = true;
+
+                // A server may have got the new file without having shown it.
+                if self.is_rollback && self.phase == Phase::Switch {
+                    goal.provisioned_after = Some(self.since);
+                }
+            }
+            KeyKind::Ca => {
+                let uses_certificates = !site.description.uses_tokens();
+                goal.root = Some(material::root(site, side)?);
+                goal.brokers_verify = uses_certificates;
+                goal.brokers_present = self.phase >= Phase::Switch;
+
+                if uses_certificates && self.phase >= Phase::Reissue {
+                    goal.signer = Some(signer(site)?);
+                    goal.moves_servers = true;
+                }
+                if uses_certificates && self.phase >= Phase::Switch {
+                    goal.login_signer = Some(signer_of(site, "provisioner/provisioner.pem")?);
+                }
+                if self.phase == Phase::Retire {
+                    goal.retired_root = Some(material::root(site, side.other())?);
+                }
+            }
+        }
+        Ok(goal)
+    }
+}
+
+/// The signer in the site's folder.
+fn signer(site: &Site) -> Result<String, SiteError> {
+    let found = if site.description.uses_tokens() {
+        let claims = parse_client(site.files.read("provisioner/signer.jwt")?.trim()).ok();
+        claims.and_then(|claims| claims.standard.public_key).as_deref().map(key_fingerprint)
+    } else {
+        let chain = site.files.read("provisioner/signer.pem")?;
+        let authority = Authority::from_pem(&chain, &site.files.read("provisioner/signer.key")?)?;
+        let terms = certificate_terms(site.description.validity)?;
+        signer_fingerprint(&authority.try_signing("rotation.invalid", terms)?)
+    };
+    found.ok_or_else(|| unusable(&site.dir.join("provisioner"), "its signer names no key"))
+}
+
+fn signer_of(site: &Site, certificate: &str) -> Result<String, SiteError> {
+    signer_fingerprint(&site.files.read(certificate)?)
+        .ok_or_else(|| unusable(&site.dir.join(certificate), "it contains no PEM certificate"))
+}

@@ -1,0 +1,245 @@
+//! Makes the new key of a rotation, keeps it beside the old one, and puts those of each phase in place.
+
+use quartermaster_proto::choria::authority::Authority;
+use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates};
+use quartermaster_proto::choria::token::parse_client;
+use quartermaster_runtime::clock;
+use quartermaster_runtime::text::causes;
+use rcgen::KeyPair;
+use zeroize::Zeroizing;
+
+use super::{KeyKind, KeySide, Phase, Rotation};
+use crate::commands::site::files::unusable;
+use crate::commands::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, password};
+use crate::commands::site::{LoginKind, Site, SiteError, offline};
+
+/// Where a file is kept while the rotation lasts.
+fn kept(side: KeySide, name: &str) -> String {
+    format!(".site/rotation-{side}-{name}")
+}
+
+/// The key of a root never leaves `offline/`.
+fn root_key_file(side: KeySide) -> String {
+    format!("offline/ca-{side}.key")
+}
+
+/// The signer's key, and its token or certificate.
+const fn signer_files(site: &Site) -> [&'static str; 2] {
+    if site.description.uses_tokens() { ["signer.seed", "signer.jwt"] } else { ["signer.key", "signer.pem"] }
+}
+
+fn copy(site: &mut Site, from: &str, to: String) -> Result<(), SiteError> {
+    let text = site.files.read(from)?;
+    site.files.secret(to, text);
+    Ok(())
+}
+
+/// In PEM.
+pub(super) fn root(site: &Site, side: KeySide) -> Result<String, SiteError> {
+    Ok(site.files.read(&kept(side, "ca.pem"))?.to_string())
+}
+
+/// The second token that the instances accept in this phase.
+pub(super) fn previous_token(
+    site: &Site,
+    rotation: &Rotation,
+) -> Result<Option<Zeroizing<String>>, SiteError> {
+    if rotation.kind != KeyKind::Token || rotation.phase == Phase::Retire {
+        return Ok(None);
+    }
+    site.files.read(&kept(rotation.target().other(), "token")).map(Some)
+}
+
+pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
+    if let Some(why) = why_not_ours(site, kind)? {
+        return Err(SiteError::Refused(format!(
+            "cannot rotate the {kind}, because {why}; follow docs/rotation.md#without-rotate"
+        )));
+    }
+
+    match kind {
+        KeyKind::Signer => create_signer(site),
+        KeyKind::Ca => create_root(site),
+        KeyKind::Token => {
+            site.files.secret(kept(KeySide::Old, "token"), site.shared.token.clone());
+            site.files.secret(kept(KeySide::New, "token"), password()?);
+            Ok(())
+        }
+    }
+}
+
+fn why_not_ours(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, SiteError> {
+    let description = &site.description;
+    Ok(match kind {
+        KeyKind::Token if site.shared.has_foreign_image => Some("provisioning.jwt was not made by `init`"),
+        KeyKind::Signer | KeyKind::Ca if description.vault.is_some() => Some("the signer is in Vault"),
+        KeyKind::Ca if description.joined => Some("the CA and the brokers were not made by `init`"),
+        KeyKind::Signer if description.certificates && !site.authority()?.0.may_delegate() => {
+            Some("your CA allows no CA below it, and so signs for servers itself")
+        }
+        _ => None,
+    })
+}
+
+fn keep_signer(site: &mut Site) -> Result<(), SiteError> {
+    for name in signer_files(site) {
+        copy(site, &format!("provisioner/{name}"), kept(KeySide::Old, name))?;
+    }
+    Ok(())
+}
+
+fn create_signer(site: &mut Site) -> Result<(), SiteError> {
+    if site.description.certificates {
+        site.trusted_authority()?;
+    }
+
+    keep_signer(site)?;
+    site.make_signer(&kept(KeySide::New, "signer"))
+}
+
+fn create_root(site: &mut Site) -> Result<(), SiteError> {
+    require_no_other_ca(site)?;
+    let old_key = offline(&site.files, "offline/ca.key", "")?;
+    let old_root = site.trusted_authority()?.chain();
+    site.files.secret(root_key_file(KeySide::Old), old_key);
+    site.files.secret(kept(KeySide::Old, "ca.pem"), old_root);
+
+    // A handshake only shows the names of the CAs that a broker accepts, so this one must be new.
+    let terms = certificate_terms(ROOT_VALIDITY)?;
+    let name = format!("{ROOT_NAME} {:.8}", hex::encode(terms.random));
+    let key = KeyPair::generate()?;
+    let root = Authority::root(&name, &key, terms)?;
+
+    let key = Zeroizing::new(key.serialize_pem());
+    let authority = Authority::from_pem(&root, &key)?;
+    site.files.secret(root_key_file(KeySide::New), key);
+    site.files.secret(kept(KeySide::New, "ca.pem"), root);
+
+    if site.description.certificates {
+        keep_signer(site)?;
+        let key = KeyPair::generate()?;
+        let chain = authority.delegate(SIGNER_NAME, &key, certificate_terms(site.description.validity)?)?;
+        site.files.secret(kept(KeySide::New, "signer.pem"), chain);
+        site.files.secret(kept(KeySide::New, "signer.key"), key.serialize_pem());
+    }
+    Ok(())
+}
+
+fn require_no_other_ca(site: &Site) -> Result<(), SiteError> {
+    if site.args.ca.is_some() || site.args.ca_key.is_some() {
+        let why = "a rotation of the CA makes the new root itself: put offline/ back, and leave out --ca and --ca-key";
+        return Err(SiteError::Usage(why.to_owned()));
+    }
+    Ok(())
+}
+
+/// An expired signer would strand every server that is called back.
+pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
+    let [_, credential] = signer_files(site);
+    let Some(text) = site.files.get(&kept(KeySide::Old, credential))? else { return Ok(()) };
+
+    let expires = match parse_client(text.trim()) {
+        Ok(claims) => claims.standard.exp,
+        Err(_) => expiry_dates(&text).min(),
+    };
+    if expires.is_some_and(|expires| expires <= clock::now().seconds()) {
+        let why = "cannot roll back, because the old signer has expired; finish the rotation instead";
+        return Err(SiteError::Refused(why.to_owned()));
+    }
+    Ok(())
+}
+
+/// Stages the files of the rotation's phase.
+pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), SiteError> {
+    let side = rotation.target();
+    match rotation.kind {
+        KeyKind::Signer => install_signer(site, side)?,
+        KeyKind::Token => site.shared.token = site.files.read(&kept(side, "token"))?,
+        KeyKind::Ca => {
+            require_no_other_ca(site)?;
+            install_roots(site, rotation)?;
+
+            if rotation.phase >= Phase::Reissue && site.description.certificates {
+                install_signer(site, side)?;
+            }
+            if rotation.phase >= Phase::Switch && rotation.logins != side {
+                install_authority(site, side)?;
+                discard_certificates(site);
+                rotation.logins = side;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn install_signer(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
+    let [key, credential] = signer_files(site);
+
+    // `init --renew` may have given it a later end since it was installed.
+    if site.files.get(&format!("provisioner/{key}"))? == Some(site.files.read(&kept(side, key))?) {
+        return Ok(());
+    }
+
+    for name in [key, credential] {
+        copy(site, &kept(side, name), format!("provisioner/{name}"))?;
+    }
+    Ok(())
+}
+
+/// Further roots of the site stay.
+fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> {
+    let side = rotation.target();
+    let mut roots = blocks(site.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
+
+    for wanted in blocks(&root(site, side)?, CERTIFICATE) {
+        if !roots.contains(&wanted) {
+            roots.push(wanted);
+        }
+    }
+    if rotation.phase == Phase::Retire {
+        let retired = blocks(&root(site, side.other())?, CERTIFICATE);
+        roots.retain(|root| !retired.contains(root));
+    }
+
+    site.shared.trusted = Some(roots.iter().map(|der| armour(der)).collect());
+    Ok(())
+}
+
+/// Makes this root the one that signs the site's logins.
+fn install_authority(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
+    let file = root_key_file(side);
+    let key = offline(&site.files, &file, "")?;
+    let root = root(site, side)?;
+    Authority::from_pem(&root, &key).map_err(|error| unusable(&site.files.path(&file), causes(&error)))?;
+
+    site.files.public("offline/ca.pem", root);
+    site.files.secret("offline/ca.key", key);
+    Ok(())
+}
+
+/// The commit makes them again. They get new keys, because the old ones may have leaked too.
+fn discard_certificates(site: &mut Site) {
+    for login in site.logins() {
+        let has_certificate = site.description.certificates || login.kind == LoginKind::Broker;
+        if has_certificate && login.kind != LoginKind::Signer {
+            site.files.remove(&format!("{}.pem", login.stem));
+            site.files.remove(&format!("{}.key", login.stem));
+        }
+    }
+}
+
+/// Deletes what was kept for a rotation that has ended.
+pub(super) fn discard(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> {
+    if rotation.kind == KeyKind::Ca {
+        // offline/ may be a copy from an earlier phase.
+        install_authority(site, rotation.target())?;
+        site.files.remove(&root_key_file(KeySide::Old));
+        site.files.remove(&root_key_file(KeySide::New));
+    }
+
+    for name in signer_files(site).into_iter().chain(["token", "ca.pem"]) {
+        site.files.remove(&kept(KeySide::Old, name));
+        site.files.remove(&kept(KeySide::New, name));
+    }
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! The state of a key rotation, and the order of its phases. See docs/rotation.md.
+//!
+//! The state is committed together with the files of its phase (`material.rs`), so the two always agree. A rollback
+//! takes the same phases towards the old key. `quartermaster rotate` decides when a phase has reached its goal.
+
+mod goal;
+mod material;
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use quartermaster_runtime::clock;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub(crate) use self::goal::PhaseGoal;
+use super::files::unusable;
+use super::{Site, SiteError};
+
+const STATE_FILE: &str = ".site/rotation.json";
+const FORMAT: u32 = 1;
+/// It keeps the state small enough to be read. Further servers need `--force` again in the next phase.
+const MAX_LEFT_BEHIND: usize = 2000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum KeyKind {
+    Signer,
+    Ca,
+    Token,
+}
+
+impl fmt::Display for KeyKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Signer => "signer",
+            Self::Ca => "CA",
+            Self::Token => "provisioning token",
+        })
+    }
+}
+
+/// In their order. Old and new key are both valid until `Retire`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Phase {
+    Trust,
+    Reissue,
+    Switch,
+    Retire,
+}
+
+/// One of the two keys of a rotation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum KeySide {
+    Old,
+    #[default]
+    New,
+}
+
+impl KeySide {
+    pub const fn other(self) -> Self {
+        match self {
+            Self::Old => Self::New,
+            Self::New => Self::Old,
+        }
+    }
+}
+
+impl fmt::Display for KeySide {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Old => "old",
+            Self::New => "new",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Rotation {
+    pub kind: KeyKind,
+    pub phase: Phase,
+    pub is_rollback: bool,
+    /// When the phase began, in Unix seconds.
+    since: i64,
+    /// The root that has signed the logins in the folder.
+    logins: KeySide,
+    /// The servers that `--force` has passed over. Later phases don't wait for them.
+    pub left_behind: BTreeSet<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct StoredState {
+    format: u32,
+    /// A provisioning.jwt with another token has been signed, and has to be refused from now on.
+    has_rotated_token: bool,
+    rotation: Option<Rotation>,
+}
+
+impl StoredState {
+    fn read(site: &Site) -> Result<Self, SiteError> {
+        let Some(text) = site.files.get(STATE_FILE)? else { return Ok(Self::default()) };
+        let path = site.dir.join(STATE_FILE);
+
+        let state: Self = serde_json::from_str(&text)
+            .map_err(|error| unusable(&path, format!("{error}; restore it from a backup")))?;
+        if state.format > FORMAT {
+            return Err(unusable(&path, "a later version of Quartermaster has written it; use that version"));
+        }
+        Ok(state)
+    }
+
+    fn write(site: &mut Site, rotation: Option<&Rotation>) -> Result<(), SiteError> {
+        let mut state = Self::read(site)?;
+        state.format = FORMAT;
+        state.has_rotated_token |= rotation.is_some_and(|rotation| rotation.kind == KeyKind::Token);
+        state.rotation = rotation.cloned();
+
+        site.files.secret(STATE_FILE, format!("{:#}\n", json!(state)));
+        Ok(())
+    }
+}
+
+/// The functions that take `&mut Site` only stage their changes, and the caller commits them.
+impl Rotation {
+    /// The one that is under way.
+    pub fn of(site: &Site) -> Result<Option<Self>, SiteError> {
+        Ok(StoredState::read(site)?.rotation)
+    }
+
+    pub fn begin(site: &mut Site, kind: KeyKind) -> Result<Self, SiteError> {
+        material::create(site, kind)?;
+
+        let phase = match kind {
+            KeyKind::Signer => Phase::Reissue,
+            KeyKind::Ca => Phase::Trust,
+            KeyKind::Token => Phase::Switch,
+        };
+        Self { kind, phase, is_rollback: false, since: 0, logins: KeySide::Old, left_behind: BTreeSet::new() }
+            .enter(site)
+    }
+
+    /// Returns the next phase, or `None` if the rotation ends.
+    pub fn advance(
+        &self,
+        site: &mut Site,
+        left_behind: impl Iterator<Item = String>,
+    ) -> Result<Option<Self>, SiteError> {
+        let phase = match (self.kind, self.phase) {
+            (KeyKind::Signer, _) | (_, Phase::Retire) => {
+                material::discard(site, self)?;
+                StoredState::write(site, None)?;
+                return Ok(None);
+            }
+            // With tokens, servers have nothing from the CA.
+            (_, Phase::Trust) if !site.description.uses_tokens() => Phase::Reissue,
+            (_, Phase::Trust | Phase::Reissue) => Phase::Switch,
+            (_, Phase::Switch) => Phase::Retire,
+        };
+
+        let left_behind = left_behind.take(MAX_LEFT_BEHIND).collect();
+        Self { phase, left_behind, ..*self }.enter(site).map(Some)
+    }
+
+    pub fn roll_back(&self, site: &mut Site) -> Result<Self, SiteError> {
+        let phase = match (self.kind, self.phase) {
+            (KeyKind::Signer, _) => Phase::Reissue,
+            // Some may have dropped the old root, and must trust it again before anything uses it.
+            (KeyKind::Ca, Phase::Retire) => Phase::Trust,
+            (KeyKind::Ca | KeyKind::Token, _) => Phase::Switch,
+        };
+
+        material::require_valid_old_signer(site)?;
+        Self { phase, is_rollback: true, left_behind: BTreeSet::new(), ..*self }.enter(site)
+    }
+
+    /// The key that remains at the end.
+    pub const fn target(&self) -> KeySide {
+        if self.is_rollback { KeySide::Old } else { KeySide::New }
+    }
+
+    fn enter(mut self, site: &mut Site) -> Result<Self, SiteError> {
+        self.since = clock::now().seconds();
+        material::install(site, &mut self)?;
+        StoredState::write(site, Some(&self))?;
+        Ok(self)
+    }
+}
+
+impl fmt::Display for Rotation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let direction = if self.is_rollback { "Rollback" } else { "Rotation" };
+        write!(f, "{direction} of the {}, phase ", self.kind)?;
+
+        let side = self.target();
+        match (self.kind, self.phase) {
+            (_, Phase::Trust) => write!(f, "`trust`: the {side} CA becomes trusted beside the other"),
+            (_, Phase::Reissue) => {
+                write!(f, "`reissue`: servers get credentials from the {side} {}", self.kind)
+            }
+            (KeyKind::Token, Phase::Switch) => write!(f, "`switch`: servers get the {side} provisioning.jwt"),
+            (_, Phase::Switch) => write!(f, "`switch`: all certificates come from the {side} CA"),
+            (_, Phase::Retire) => write!(f, "`retire`: the {} {} is dropped", side.other(), self.kind),
+        }
+    }
+}
+
+/// The lines that follow `token` in the provisioner's configuration.
+pub(super) fn provisioner_lines(site: &Site) -> Result<Vec<String>, SiteError> {
+    let state = StoredState::read(site)?;
+    let mut lines = Vec::new();
+
+    if let Some(rotation) = &state.rotation
+        && let Some(token) = material::previous_token(site, rotation)?
+    {
+        lines.push(format!("previous_token: {}", json!(*token)));
+    }
+    if state.has_rotated_token {
+        lines.push("jwt_verify_token: true".to_owned());
+    }
+    Ok(lines)
+}
+
+/// A line for `site show`.
+pub(super) fn summary(site: &Site) -> Result<Option<String>, SiteError> {
+    Ok(Rotation::of(site)?.map(|rotation| format!("{rotation}. See `quartermaster rotate status`.")))
+}

@@ -1,0 +1,109 @@
+//! The runbooks for what `rotate` doesn't replace, and its refusals.
+use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::require;
+
+use super::network::{Network, TOKENS};
+use crate::first_server::five_commands;
+use crate::support::folder::{Folder, block};
+
+#[track_caller]
+fn refuses(folder: &Folder, words: &str, why: &str) {
+    let files = || folder.run("find . -type f -size +0 -exec cksum {} + | sort");
+    let before = files();
+    let output = folder.attempt(&format!("quartermaster rotate {words}"));
+
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(!output.status.success() && said.contains(why), "{words}: {said}");
+    assert_eq!(files(), before);
+}
+
+#[test]
+fn refusals_change_nothing() {
+    let folder = Folder::new();
+    let init = &five_commands()[0];
+    let runbook = "docs/rotation.md#without-rotate";
+    refuses(&folder, "token", runbook);
+
+    folder.run(&format!("{init} --certificates; mv offline safe"));
+    for key in ["signer", "ca", "token"] {
+        refuses(&folder, key, "offline/");
+    }
+    refuses(&folder, "rollback", "no rotation is under way");
+    refuses(&folder, "issuer", "docs/rotation.md#the-issuer");
+
+    folder.run(&format!("{init} --dir vaulted --vault http://127.0.0.1:{}", free_port()));
+    refuses(&folder, "signer --dir vaulted", runbook);
+    refuses(&folder, "ca --dir vaulted", runbook);
+    folder.run("quartermaster rotate token --dir vaulted");
+
+    let image = "--jwt image/provisioning.jwt --jwt-cert provisioner/image.public";
+    folder.run(&format!("{init} --dir joined --ca safe/ca.pem {image}"));
+    refuses(&folder, "ca --dir joined", runbook);
+    refuses(&folder, "token --dir joined", runbook);
+    refuses(&folder, "signer --dir joined --ca vaulted/offline/ca.pem", "ca.pem");
+    folder.run("quartermaster rotate signer --dir joined --ca safe/ca.pem");
+
+    folder.run("mv safe offline; quartermaster rotate token --dry-run; quartermaster rotate ca");
+    refuses(&folder, "token", "is under way");
+    refuses(&folder, "ca", "no TLS handshake");
+    folder.change(".site/rotation.json", "\"format\": 1", "\"format\": 2");
+    refuses(&folder, "continue --force", "a later version");
+}
+
+#[test]
+fn issuer() {
+    let mut network = Network::start(TOKENS, &["web1", "web2"]);
+    network.switch_off("web2");
+    network.folder.replacements.push(("choria2.example.net", format!("localhost:{}", free_port())));
+
+    network.folder.run(&block("rotation", "init --dir new"));
+    network.wait_for_end("instance");
+    for line in block("rotation", "cp -rp").lines() {
+        network.folder.follow(line);
+    }
+
+    let move_over = |network: &mut Network, server: &str| {
+        let lines =
+            block("rotation", "scp new/").replace("ssh web1 rm /etc/choria", "rm servers/web1.example.net");
+        network.restart(server, lines.replace("web1", server).trim());
+    };
+    move_over(&mut network, "web1");
+    network.boot("web2");
+    network.answers("new/client", &["web1"]);
+    network.answers("client", &["web2"]);
+    assert!(network.rotate("status --dir new").contains("token   other"));
+
+    network.folder.run("mkdir left; cp -rp servers/web2.example.net left");
+    move_over(&mut network, "web2");
+    network.switch_off("broker");
+    network.answers("new/client", &["web1", "web2"]);
+    assert!(!network.rotate("status --dir new").contains("token   other"));
+
+    // A machine that is only pointed at the new broker.
+    network
+        .folder
+        .run("sed -i 's|choria.example.net|choria2.example.net|; s|/servers/|/left/|' left/*/server.cfg");
+    network.restart("left", "\"$LAB\" server left/web2.example.net");
+    network.logs("left", "Authorization Violation");
+}
+
+#[test]
+fn signer_in_vault() {
+    require::programs(&["openssl"]);
+    let mut folder = Folder::new();
+    let address = format!("127.0.0.1:{}", free_port());
+    folder.replacements.push(("https://vault.example.net:8200", format!("http://{address}")));
+    std::os::unix::fs::symlink(require::fetched("vault"), folder.file("bin/vault")).unwrap();
+    folder.start(&format!("vault server -dev -dev-listen-address={address}"));
+    folder.logs("Root Token");
+    folder.run(&block("certificates", "--vault"));
+
+    let mut network = Network::in_folder(folder);
+    network.restart_broker();
+    network.restart_instance();
+    network.serve(&["web1"]);
+
+    network.folder.run(&format!("export VAULT_ADDR=http://{address}\n{}", block("rotation", "set-signed")));
+    network.folder.run("cat offline/ca.pem >> signer.pem");
+    assert!(network.is_signed_by("web1", "."));
+}

@@ -1,0 +1,252 @@
+//! Replaces the keys of networks with real brokers and servers.
+mod by_hand;
+mod cluster;
+mod network;
+
+use serde_json::json;
+
+use self::network::{CERTIFICATES, Network, TOKENS};
+use crate::support::{PATIENCE, eventually_blocking_within};
+
+fn signer(kind: &str) {
+    let mut network = Network::start(kind, &["web1", "web2"]);
+    network.switch_off("web2");
+
+    network.rotate("signer");
+    network.is_held_by(&["web2"]);
+    assert!(network.is_signed_by("web1", "provisioner") && !network.is_signed_by("web1", "old/provisioner"));
+
+    network.rotate("rollback");
+    network.reaches("end");
+    assert!(network.is_signed_by("web1", "old/provisioner"));
+
+    // The command and the instance are both killed on the way.
+    network.restart("command", "quartermaster rotate signer --wait");
+    network.logs("command", "Calling back");
+    network.switch_off("command");
+    network.is_held_by(&["web2"]);
+    network.restart_instance();
+    network.boot("web2");
+    network.reaches("end");
+
+    for server in ["web1", "web2"] {
+        assert!(
+            network.is_signed_by(server, "provisioner") && !network.is_signed_by(server, "old/provisioner")
+        );
+    }
+    network.answers("client", &["web1", "web2"]);
+}
+
+#[test]
+fn signer_with_tokens() {
+    signer(TOKENS);
+}
+
+#[test]
+fn signer_with_certificates() {
+    signer(CERTIFICATES);
+}
+
+fn token(kind: &str) {
+    let mut network = Network::start(kind, &["web1", "web2"]);
+    network.switch_off("web2");
+
+    network.rotate("token");
+    network.is_held_by(&["instance", "web1", "web2"]);
+    network.restart_instance();
+
+    // web1 still runs with the old token, and web2 starts with the new one.
+    network.deliver("web1");
+    network.is_held_by(&["web2"]);
+    network.deliver("web2");
+    network.boot("web2");
+    network.reaches("retire");
+
+    network.is_held_by(&["instance"]);
+    network.restart_instance();
+    network.reaches("end");
+    network.answers("client", &["web1", "web2"]);
+
+    network.folder.run("scp old/image/provisioning.jwt web3:/etc/choria/");
+    network.boot("web3");
+    network.folder.answer("host web3.example.net", |host| host["now"]["failure"]["reason"] == "wrong_token");
+
+    // This one accepts the new token, but shows the old file.
+    network.folder.run("quartermaster pause --why test");
+    network.deliver("web4");
+    network.boot("web4");
+    network.logs("web4", "provisioning.node.web4");
+    network.folder.run("scp old/image/provisioning.jwt web4:/etc/choria/; quartermaster resume --why test");
+    network.logs("instance", "has neither `token` nor `previous_token`");
+}
+
+#[test]
+fn token_with_tokens() {
+    token(TOKENS);
+}
+
+#[test]
+fn token_with_certificates() {
+    token(CERTIFICATES);
+}
+
+#[test]
+fn token_is_forced_and_rolled_back() {
+    let mut network = Network::start(TOKENS, &["web1"]);
+    network.rotate("token");
+    network.restart_instance();
+
+    // It has the new file, and no record says so.
+    network.switch_off("web1");
+    network.deliver("web1");
+    network.is_held_by(&["web1"]);
+    let said = network.rotate("continue --force");
+    assert!(said.contains("web1.example.net") && said.contains("locked out"), "{said}");
+    network.restart_instance();
+
+    network.rotate("rollback");
+    network.restart_instance();
+    network.is_held_by(&["web1"]);
+    network.boot("web1");
+    network.answers("client", &["web1"]);
+    network.deliver("web1");
+    network.reaches("retire");
+    network.restart_instance();
+    network.reaches("end");
+
+    let token = |folder: &str| network.claims(&format!("{folder}/provisioning.jwt"))["cht"].clone();
+    assert_eq!(token("servers/web1.example.net"), token("old/image"));
+    network.folder.run("quartermaster reprovision --all --wait --why test --timeout 20s");
+}
+
+#[test]
+fn deferred_machine_is_behind() {
+    let mut network = Network::start(TOKENS, &[]);
+    network.folder.change("provisioner/rules.yaml", "*.example.net", "db*");
+    network.deliver("web1");
+    network.rotate("token");
+    network.restart_instance();
+
+    network.boot("web1");
+    network.folder.answer("host web1.example.net", |host| host["now"]["state"] == "deferred");
+    network.is_held_by(&["web1"]);
+
+    network.deliver("web1");
+    network.boot("web1");
+    network.reaches("retire");
+}
+
+#[test]
+fn ca_with_tokens() {
+    let mut network = Network::start(TOKENS, &["web1", "web2"]);
+    network.switch_off("web2");
+
+    network.rotate("ca");
+    network.reaches("switch");
+    network.is_held_by(&["broker"]);
+    network.restart_broker();
+    network.reaches("retire");
+    network.reaches("end");
+
+    network.boot("web2");
+    network.answers("client", &["web1", "web2"]);
+    assert_eq!(network.handshake("offline/ca.pem"), "accepted");
+    assert_eq!(network.handshake("old/offline/ca.pem"), "CERTIFICATE_VERIFY_FAILED");
+    network.folder.run("cmp offline/ca.pem provisioner/ca.pem; cmp offline/ca.pem client/ca.pem");
+}
+
+#[test]
+fn ca_with_certificates() {
+    let old_login = "client/ca.pem old/client/admin.pem old/client/admin.key";
+    let mut network = Network::start(CERTIFICATES, &["web1", "web2"]);
+    network.switch_off("web2");
+
+    network.rotate("ca");
+    network.is_held_by(&["broker"]);
+    network.restart_broker();
+    network.reaches("reissue");
+
+    network.is_held_by(&["web2"]);
+    network.boot("web2");
+    network.reaches("switch");
+    network.is_held_by(&["broker"]);
+    network.restart_broker();
+    network.reaches("retire");
+
+    assert_eq!(network.handshake(old_login), "accepted");
+    network.is_held_by(&["broker", "web1", "web2"]);
+    network.restart_broker();
+    network.reaches("end");
+
+    network.answers("client", &["web1", "web2"]);
+    assert_eq!(network.handshake(old_login), "TLSV1_ALERT_UNKNOWN_CA");
+    network.folder.run("cmp offline/ca.pem servers/web2.example.net/ssl/ca.pem");
+    for key in ["offline/ca.key", "provisioner/signer.key", "provisioner/provisioner.key", "client/admin.key"]
+    {
+        let found = network.folder.run(&format!("grep -rlF -e \"$(sed -n 3p old/{key})\" ."));
+        assert_eq!(found, format!("./old/{key}\n"));
+    }
+}
+
+/// Takes these phases, and restarts the broker in those that change its files.
+fn follow(network: &mut Network, phases: &[&str]) {
+    for next in phases {
+        if network.json("status")["phase"] != "reissue" {
+            network.restart_broker();
+        }
+        network.reaches(next);
+    }
+}
+
+fn has_old_ca(network: &Network, servers: &[&str]) {
+    network.answers("client", servers);
+    assert!(network.is_signed_by("web1", "old/provisioner"));
+    network.folder.run(
+        "diff -r offline old/offline; cmp offline/ca.pem broker/ca.pem
+         cmp offline/ca.pem servers/web1.example.net/ssl/ca.pem",
+    );
+}
+
+#[test]
+fn ca_is_rolled_back_early() {
+    let mut network = Network::start(CERTIFICATES, &["web1"]);
+    for phases in [&[][..], &["reissue"], &["reissue", "switch"]] {
+        network.rotate("ca");
+        follow(&mut network, phases);
+
+        network.rotate("rollback");
+        network.reaches("retire");
+        follow(&mut network, &["end"]);
+        has_old_ca(&network, &["web1"]);
+    }
+}
+
+#[test]
+fn ca_is_forced_and_rolled_back() {
+    let mut network = Network::start(CERTIFICATES, &["web1", "web2"]);
+    network.switch_off("web2");
+    network.rotate("ca");
+    follow(&mut network, &["reissue"]);
+
+    network.is_held_by(&["web2"]);
+    let said = network.rotate("continue --force");
+    assert!(
+        said.contains("web2.example.net") && said.contains("locked out") && !said.contains("web1"),
+        "{said}"
+    );
+    follow(&mut network, &["retire"]);
+
+    // Now web1 has only the new root, and web2 only the old one.
+    network.restart_broker();
+    network.answers("client", &["web1"]);
+    network.folder.answer("reprovision web1.example.net --why test", |report| report["changed"] == true);
+    eventually_blocking_within(PATIENCE, "web1 to drop the old root", || {
+        (network.json("status")["behind"] == json!([])).then_some(())
+    });
+    network.boot("web2");
+    network.logs("web2", "unknown authority");
+
+    network.rotate("rollback");
+    follow(&mut network, &["reissue", "switch", "retire", "end"]);
+    has_old_ca(&network, &["web1", "web2"]);
+}
