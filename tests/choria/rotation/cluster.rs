@@ -16,7 +16,7 @@ fn install(network: &Network, name: &str) {
          cd etc-{name}
          sed \"s|/etc/quartermaster|$PWD|\" choria.cfg > local.cfg
          echo 'identity = {name}' >> local.cfg
-         sed \"s|/etc/quartermaster|$PWD|; s|choria.cfg|local.cfg|; /^listen:/d; /^logfile:/d; /^state_dir:/d\" \
+         sed \"s|/etc/quartermaster|$PWD|; s| choria.cfg| local.cfg|; /^listen:/d; /^logfile:/d; /^state_dir:/d\" \
              provisioner.yaml > local.yaml
          printf 'state_dir: %s\\nlogfile: stderr\\nlisten: 127.0.0.1:{}\\n' $HOME/state-{name} >> local.yaml",
         free_port()
