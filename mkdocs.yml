@@ -35,6 +35,8 @@ nav:
       - helpers.md
       - certificates.md
       - admission.md
+      - removal.md
+      - backup.md
       - renewal.md
       - rescue.md
       - diff.md

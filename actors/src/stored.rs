@@ -30,13 +30,22 @@ struct Version {
 
 /// Encodes a struct with its format.
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
-    serde_json::to_vec(&Versioned { value, format: FORMAT })
+    encode_as(value, FORMAT)
+}
+
+/// The same for a kind of value that has a format of its own.
+pub fn encode_as(value: &impl Serialize, format: u64) -> Result<Vec<u8>, serde_json::Error> {
+    serde_json::to_vec(&Versioned { value, format })
 }
 
 /// Checks the format of a value and decodes it.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
+    decode_up_to(bytes, FORMAT)
+}
+
+pub fn decode_up_to<T: DeserializeOwned>(bytes: &[u8], newest: u64) -> Result<T, StoredError> {
     match serde_json::from_slice(bytes).map_err(StoredError::Invalid)? {
-        Version { format: Some(format) } if format > FORMAT => Err(StoredError::Newer(format)),
+        Version { format: Some(format) } if format > newest => Err(StoredError::Newer(format)),
         Version { .. } => serde_json::from_slice(bytes).map_err(StoredError::Invalid),
     }
 }

@@ -95,6 +95,8 @@ pub struct ChangeEffect {
     pub reprovision: Option<CallPlan>,
     pub forgotten: Option<usize>,
     pub would_forget: Option<ForgetPreview>,
+    pub removed: Option<ForgetPreview>,
+    pub would_remove: Option<ForgetPreview>,
     pub invited: Option<NewInvitation>,
     pub warning: Option<String>,
 }
@@ -127,6 +129,12 @@ pub struct ChangeReport {
     /// Result of a dry run of `forget`. Missing otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_forget: Option<ForgetPreview>,
+    /// The hosts that `remove` has removed. Missing for other changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub removed: Option<ForgetPreview>,
+    /// Result of a dry run of `remove`. Missing otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub would_remove: Option<ForgetPreview>,
     /// Result of `invite`. Missing for other changes, and if another instance makes the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invited: Option<NewInvitation>,
@@ -166,12 +174,11 @@ impl Operator {
         };
         let [host, cause] = selected_hosts(fields);
         // A record would read as if the servers had been forgotten.
-        if verb == "forget" && fields.get("dry_run") == Some(&Value::Bool(true)) {
+        if matches!(verb, "forget" | "remove") && fields.get("dry_run") == Some(&Value::Bool(true)) {
             return Ok(self.change_report(verb, host, done?));
         }
 
-        let invited = done.as_ref().ok().and_then(|effect| effect.invited.as_ref());
-        let detail = detail(fields, invited);
+        let detail = detail(fields, done.as_ref().ok());
         let (id, via) = (uuid::Uuid::new_v4().to_string(), via.as_str());
         let run_state = run_state_view(&self.control.state()).says;
         tracing::info!(
@@ -209,8 +216,17 @@ impl Operator {
     }
 
     fn change_report(&self, verb: &str, host: Option<String>, effect: ChangeEffect) -> ChangeReport {
-        let ChangeEffect { changed, retried, reprovision, forgotten, would_forget, invited, warning } =
-            effect;
+        let ChangeEffect {
+            changed,
+            retried,
+            reprovision,
+            forgotten,
+            would_forget,
+            removed,
+            would_remove,
+            invited,
+            warning,
+        } = effect;
         ChangeReport {
             instance: self.instance.clone(),
             verb: verb.to_owned(),
@@ -219,6 +235,8 @@ impl Operator {
             reprovision,
             forgotten,
             would_forget,
+            removed,
+            would_remove,
             invited,
             warning,
             changed,
@@ -238,21 +256,29 @@ fn selected_hosts(fields: &RequestFields) -> [Option<String>; 2] {
 }
 
 /// What a change has granted or cancelled.
-fn detail(fields: &RequestFields, invited: Option<&NewInvitation>) -> Option<String> {
-    if let Some(NewInvitation { invitation: InvitationView { id, uses, expires, labels, .. }, .. }) = invited
-    {
-        return Some(format!("invitation {id}, {uses} uses until {}, labels {labels:?}", rfc3339(*expires)));
-    }
+fn detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option<String> {
     let text = |name, what| Some(format!("{what} {}", fields.get(name)?.as_str()?.escape_debug()));
     let without_key =
         fields.get("without_key").filter(|flag| **flag == true).map(|_| "without key".to_owned());
-    text("key", "key").or_else(|| text("id", "invitation")).or(without_key).or_else(|| call_flags(fields))
+
+    let granted = match effect.and_then(|effect| effect.invited.as_ref()) {
+        Some(NewInvitation { invitation: InvitationView { id, uses, expires, labels, .. }, .. }) => {
+            Some(format!("invitation {id}, {uses} uses until {}, labels {labels:?}", rfc3339(*expires)))
+        }
+        None => fields.get("labels").map(|labels| format!("labels {labels}")),
+    };
+    let removed = effect.and_then(|effect| effect.removed.as_ref()).filter(|removed| removed.hosts > 0);
+    let removed = removed.map(|it| format!("removed {}", Vec::from_iter(it.names.clone()).join(" ")));
+
+    let parts = [text("key", "key"), text("id", "invitation"), without_key, granted, flags(fields), removed];
+    parts.into_iter().flatten().reduce(|all, next| format!("{all}, {next}"))
 }
 
-/// The options of `reprovision` that select servers or skip checks.
-fn call_flags(fields: &RequestFields) -> Option<String> {
+/// The options that select servers, skip checks or change the effect.
+fn flags(fields: &RequestFields) -> Option<String> {
     let is_set = |name: &&str| fields.get(*name).is_some_and(|flag| *flag == true);
-    let flags: Vec<_> = ["all", "outdated", "force"].into_iter().filter(is_set).collect();
+    let flags: Vec<_> =
+        ["all", "outdated", "force", "revoke", "ephemeral"].into_iter().filter(is_set).collect();
     (!flags.is_empty()).then(|| flags.join(" "))
 }
 
@@ -309,7 +335,7 @@ pub struct AuditRecord {
     /// Failure cause or time until expiry, if the hosts are selected by it. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The key that was accepted, the invitation that was created or cancelled, or the flags of `reprovision`. Missing for other changes.
+    /// The key, labels, invitation and flags of the change, and the names that it has removed. Missing if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// Person or program that requested the change.

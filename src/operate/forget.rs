@@ -34,7 +34,7 @@ pub(super) struct ForgetRequest {
     dry_run: bool,
 }
 
-/// The hosts that `forget` would remove.
+/// The hosts that `forget` or `remove` has selected.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ForgetPreview {
     /// Number of hosts. In a cluster, it is a lower bound if `names` is not complete.
@@ -45,7 +45,7 @@ pub struct ForgetPreview {
 }
 
 impl ForgetPreview {
-    fn add(&mut self, host: &Identity) {
+    pub(super) fn add(&mut self, host: &Identity) {
         self.hosts += 1;
         if self.names.len() < MAX_NAMED {
             self.names.insert(host.to_string());

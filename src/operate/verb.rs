@@ -79,7 +79,7 @@ pub enum ButtonPlace {
     NotServing { done: &'static str },
     /// The same, while the host is pending.
     Pending { done: &'static str },
-    /// The same, if its name is bound.
+    /// The same, on a site that binds names.
     Bound { done: &'static str },
     /// On the page of the invitations.
     Invitations,

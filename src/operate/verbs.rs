@@ -147,6 +147,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         ),
     ];
     verbs.extend(super::admission::verbs());
+    verbs.extend(super::removal::verbs());
     verbs.extend(super::diff::verbs());
     verbs.extend(super::keys::verbs());
     verbs
@@ -226,6 +227,9 @@ pub struct HostsReport {
     /// Hosts on this page.
     #[serde(flatten)]
     pub page: HostPage,
+    /// Names of the pending hosts whose machine was removed, or may have been. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<String>,
 }
 
 /// State and history of a host.
@@ -247,6 +251,9 @@ pub struct HostReport {
     /// What it would get if it were called back, as last rehearsed. Null unless it has been configured.
     #[serde(default)]
     pub rehearsal: Option<Rehearsal>,
+    /// True if the machine that is pending under this name was removed, or may have been.
+    #[serde(default)]
+    pub removed: bool,
 }
 
 impl HostReport {
@@ -315,7 +322,8 @@ async fn hosts(
         None => fleet.hosts(query).await?,
     };
     page.hosts.iter_mut().for_each(without_output);
-    Ok(HostsReport { instance: operator.instance.clone(), page })
+    let removed = operator.removed_among(&page.hosts);
+    Ok(HostsReport { instance: operator.instance.clone(), page, removed })
 }
 
 pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Identity>, OperateError> {
@@ -345,6 +353,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     Ok(HostReport {
         instance: operator.instance.clone(),
         host: name,
+        removed: now.as_ref().is_some_and(|host| operator.may_be_removed(host)),
         now,
         running,
         history,

@@ -113,6 +113,7 @@ impl ClusterRequest {
         let pages =
             join_all(self.peers.names().await.into_iter().map(|name| self.page_of(name, &query))).await;
         own.page.join(pages.into_iter().flatten().collect(), &query);
+        own.removed = self.operator.removed_among(&own.page.hosts);
         Ok(own)
     }
 
@@ -171,7 +172,12 @@ impl ClusterRequest {
                         all.undecided = all.undecided.saturating_add(other.undecided);
                         all.unfinished |= other.unfinished;
                     }
-                    if let Some((all, other)) = all.would_forget.as_mut().zip(other.would_forget) {
+                    let selections = [
+                        all.would_forget.as_mut().zip(other.would_forget),
+                        all.would_remove.as_mut().zip(other.would_remove),
+                        all.removed.as_mut().zip(other.removed),
+                    ];
+                    for (all, other) in selections.into_iter().flatten() {
                         all.join(other);
                     }
                     // Instances that share their records forget the same servers.

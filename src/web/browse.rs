@@ -143,6 +143,14 @@ pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) 
     }
 }
 
+/// `/removed`
+pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    match site.access.reader(&request).await {
+        Ok(visitor) => Visit { site: &site, visitor }.removed(None).await,
+        Err(denied) => refusal_page(&site, &denied),
+    }
+}
+
 /// `/runbook`
 pub(super) async fn runbook(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.reader(&request).await {
@@ -199,7 +207,7 @@ pub(super) async fn logout(
 }
 
 /// `/change`, with `do=VERB`, `VERB=HOST` for a change to a host, or `cause=CAUSE` to retry all hosts that fail with it.
-/// `field.NAME` is a further field of the request, for the verbs that have it.
+/// `field.NAME` is a further field of the request, for the verbs that have it, and `VERB.NAME` is one for that verb.
 pub(super) async fn change(
     site: web::Data<WebSite>,
     request: HttpRequest,
@@ -228,14 +236,18 @@ pub(super) async fn change(
         why => why,
     };
     fields.extend([("who".to_owned(), session.who.as_str().into()), ("why".to_owned(), why.into())]);
-    let further =
-        form.iter().filter_map(|(name, text)| Some((verb.field(name.strip_prefix("field.")?)?, text.trim())));
+    let further = form.iter().filter_map(|(name, text)| {
+        let (scope, name) = name.split_once('.')?;
+        let is_given = (scope == "field" || scope == verb.name) && !text.trim().is_empty();
+        is_given.then_some((verb.field(name)?, text.trim()))
+    });
     for (field, text) in further {
         fields.entry(field.name.clone()).or_insert_with(|| field.value(text));
     }
     let visit = Visit { site: &site, visitor: Visitor { session: Some(session) } };
     match site.state.ask(verb.name, &fields).await {
         Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
+        Ok(change) if verb.name == "remove" => visit.removed(Some(&change)).await,
         Ok(_) if button.place == ButtonPlace::Invitations => redirect("/invitations"),
         Ok(ChangeReport { host: Some(host), .. }) => {
             redirect(&format!("/hosts/{}?done={}", in_url(&host), verb.name))
@@ -286,6 +298,16 @@ impl Visit<'_> {
             Ok(report) => {
                 let content = pages::invitations(&report, &self.visitor, created);
                 self.page(StatusCode::OK, PageKind::Invitations, "Invitations", &content).await
+            }
+            Err(error) => self.error(&error).await,
+        }
+    }
+
+    async fn removed(&self, change: Option<&ChangeReport>) -> HttpResponse {
+        match self.site.state.ask("removed", &json!({})).await {
+            Ok(report) => {
+                let content = pages::removed(&report, &self.visitor, change);
+                self.page(StatusCode::OK, PageKind::Removed, "Removed machines", &content).await
             }
             Err(error) => self.error(&error).await,
         }

@@ -29,6 +29,7 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         .service(page("/hosts").route(web::to(browse::hosts)))
         .service(page("/hosts/{name}").route(web::to(browse::host)))
         .service(page("/outdated").route(web::to(browse::outdated)))
+        .service(page("/removed").route(web::to(browse::removed)))
         .service(page("/invitations").route(web::to(browse::invitations)))
         .service(page("/runbook").route(web::to(browse::runbook)))
         .service(

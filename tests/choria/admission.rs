@@ -7,12 +7,12 @@ use super::support::folder::Folder;
 use super::support::process::Process;
 use super::support::{PATIENCE, eventually_blocking_within};
 
-const CONFIG: &str = "provisioner/provisioner.yaml";
-const ADMISSION: &str = "admission: {new: invited, machine_keys: required}";
+pub const CONFIG: &str = "provisioner/provisioner.yaml";
+pub const ADMISSION: &str = "admission: {new: invited, machine_keys: required}";
 
 /// What a machine does besides running its Choria server.
 #[derive(Clone, Copy)]
-enum Shows<'a> {
+pub enum Shows<'a> {
     Nothing,
     Evidence,
     EvidenceFor(&'a str),
@@ -21,17 +21,17 @@ enum Shows<'a> {
 }
 
 /// A machine in the folder `PLACE/NAME.example.net`. It is switched off on drop.
-struct Machine {
-    dir: String,
+pub struct Machine {
+    pub dir: String,
     _processes: Vec<Process>,
 }
 
-struct Site {
-    folder: Folder,
+pub struct Site {
+    pub folder: Folder,
 }
 
 impl Site {
-    fn start(option: &str, admission: &str) -> Self {
+    pub fn start(option: &str, admission: &str) -> Self {
         require::programs(&["ssh-keygen"]);
         let (mut folder, commands) = (Folder::new(), five_commands());
         folder.follow(&format!("{} --admission {option}", commands[0]));
@@ -51,7 +51,7 @@ impl Site {
         Self { folder }
     }
 
-    fn restart_with(&mut self, old: &str, new: &str) {
+    pub fn restart_with(&mut self, old: &str, new: &str) {
         drop(self.folder.processes.pop());
         self.folder.change(CONFIG, old, new);
         self.folder.follow(&five_commands()[2]);
@@ -59,14 +59,14 @@ impl Site {
     }
 
     /// Repeats a command, because a busy instance may not answer in time.
-    fn order(&self, line: &str) {
+    pub fn order(&self, line: &str) {
         eventually_blocking_within(PATIENCE, line, || {
             self.folder.attempt(line).status.success().then_some(())
         });
     }
 
     /// Boots a machine. Its host key is made at its first boot.
-    fn boot(&mut self, place: &str, name: &str, shows: Shows<'_>, invitation: Option<&str>) -> Machine {
+    pub fn boot(&mut self, place: &str, name: &str, shows: Shows<'_>, invitation: Option<&str>) -> Machine {
         let (dir, own) = (format!("{place}/{name}.example.net"), format!("{name}.example.net"));
         self.folder.run(&format!("mkdir -p {dir}; cp image/provisioning.jwt {dir}; [ -e {dir}/host ] || ssh-keygen -qt ed25519 -N '' -f {dir}/host"));
         if let Some(file) = invitation {
@@ -90,11 +90,11 @@ impl Site {
         Machine { dir, _processes: self.folder.processes.split_off(first) }
     }
 
-    fn key_of(&self, machine: &Machine) -> String {
+    pub fn key_of(&self, machine: &Machine) -> String {
         self.folder.run(&format!("ssh-keygen -lf {}/host", machine.dir)).split(' ').nth(1).unwrap().to_owned()
     }
 
-    fn wait(&self, machine: &Machine, is: impl Fn(&Value) -> bool) -> Value {
+    pub fn wait(&self, machine: &Machine, is: impl Fn(&Value) -> bool) -> Value {
         let name = machine.dir.split_once('/').unwrap().1;
         // A server that is known only counts as back when it answers a discovery.
         let looks = |answer: &Value| {
@@ -103,13 +103,13 @@ impl Site {
         self.folder.answer(&format!("host {name}"), looks)["now"].take()
     }
 
-    fn is_configured(&self, machine: &Machine) -> bool {
+    pub fn is_configured(&self, machine: &Machine) -> bool {
         let config = std::fs::read_to_string(self.folder.file(&format!("{}/server.cfg", machine.dir)));
         config.is_ok_and(|config| config.contains("plugin.site.role"))
     }
 
     /// Waits until it serves, and returns the key to which its name is bound.
-    fn serves(&self, machine: &Machine) -> Value {
+    pub fn serves(&self, machine: &Machine) -> Value {
         eventually_blocking_within(PATIENCE, &format!("{} to be configured", machine.dir), || {
             self.folder.attempt("quartermaster discover --why test");
             self.is_configured(machine).then_some(())
@@ -117,7 +117,7 @@ impl Site {
         self.wait(machine, |now| now["state"] == "serving")["machine"]["key"].take()
     }
 
-    fn is_pending(&self, machine: &Machine, reason: &str) {
+    pub fn is_pending(&self, machine: &Machine, reason: &str) {
         self.wait(machine, |now| now["state"] == "pending" && now["note"].as_str().unwrap().contains(reason));
         assert!(!self.is_configured(machine), "{}", machine.dir);
         for credential in
@@ -128,7 +128,7 @@ impl Site {
     }
 
     /// Runs the command that `host` recommends.
-    fn accept(&self, machine: &Machine) {
+    pub fn accept(&self, machine: &Machine) {
         let line = eventually_blocking_within(PATIENCE, "the command", || {
             let shown = self
                 .folder
@@ -147,12 +147,12 @@ impl Site {
         self.order(&line);
     }
 
-    fn renewals(&self) -> usize {
+    pub fn renewals(&self) -> usize {
         self.folder.processes.last().unwrap().output().matches("Renewed ").count()
     }
 
     /// Switches it off, and deletes its configuration.
-    fn reset(&self, machine: Machine) {
+    pub fn reset(&self, machine: Machine) {
         let dir = machine.dir.clone();
         drop(machine);
         self.folder.run(&format!("rm {dir}/server.cfg"));
@@ -286,5 +286,6 @@ macro_rules! in_both_networks {
         }
     };
 }
+pub(crate) use in_both_networks;
 
 in_both_networks!(new_names, bound_names, known_names);

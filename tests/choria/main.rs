@@ -12,6 +12,7 @@
 )]
 
 mod admission;
+mod backup;
 mod busy;
 mod control;
 mod dropin;
@@ -25,6 +26,7 @@ mod manual;
 mod mesh;
 mod networks;
 mod rehearsal;
+mod removal;
 mod renewal;
 mod replies;
 mod rotation;

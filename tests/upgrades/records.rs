@@ -92,3 +92,27 @@ fn reasons_snapshots_and_requests_are_kept() {
     assert_eq!(progress.retired, 1);
     assert_eq!(progress.waiting + progress.stuck.len(), 1);
 }
+
+#[test]
+fn removals_and_ephemeral_names_are_kept() {
+    let sample = samples::unpack("next", "removal");
+    let seen = |name: &str| {
+        let output = std::fs::read(sample.path().join(format!("removal/seen/{name}.json"))).unwrap();
+        serde_json::from_slice::<Value>(&output).unwrap()["answers"][0].clone()
+    };
+    let removed = seen("removed")["machines"].take();
+    let now = WallClock::from_seconds(removed[0]["at"].as_i64().unwrap());
+
+    let folder = sample.path().join("removal/state");
+    let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
+    let recorder = Recorder::new("test").unwrap();
+    let admissions =
+        Admissions::new(AdmissionSettings::default(), None, journal, recorder, Arc::new(move || now));
+    assert_eq!(json!(admissions.removed()), removed);
+    assert_eq!(json!(admissions.listed_invitations()), seen("invitations")["invitations"]);
+
+    let names = [1, 2, 3].map(|number| Identity::parse(&format!("web{number}.example.net")).unwrap());
+    assert_eq!(names.each_ref().map(|name| admissions.is_removed(name)), [true, false, false]);
+    assert_eq!(names.each_ref().map(|name| admissions.is_ephemeral(name)), [false, false, true]);
+    assert_eq!(json!(admissions.binding(&names[1]).key), seen("web2")["now"]["machine"]["key"]);
+}

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
-use super::store::{AdmissionValue, BucketError, INVITATION};
+use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Vacancy, as_invitation};
+use super::store::{BucketError, INVITATION};
 use super::verdict::{Labels, NameBinding, NameInvitation};
-use super::{Admissions, MAX_ENTRIES, as_binding, as_invitation, invitation_key, name_key};
+use super::{Admissions, MAX_ENTRIES, invitation_key, name_key};
 
 /// How long a machine has to come after `accept --without-key`, in seconds.
 const OPEN_FOR: i64 = 3600;
@@ -45,6 +46,30 @@ pub struct InvitationView {
     pub by: String,
 }
 
+/// An invitation and its kind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ListedInvitation {
+    /// The invitation.
+    #[serde(flatten)]
+    pub invitation: InvitationView,
+    /// True if its machines lose their names when they stay away.
+    #[serde(default)]
+    pub ephemeral: bool,
+}
+
+/// An operator's order to give a name to a machine.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Acceptance {
+    /// `None`: the next machine that comes.
+    pub key: Option<MachineKey>,
+    /// `None`: the name keeps its labels.
+    pub labels: Option<Labels>,
+    /// A server has got credentials under the name.
+    pub is_in_use: bool,
+}
+
 impl InvitationView {
     fn new(digest: &str, invitation: &NameInvitation) -> Self {
         let NameInvitation { pattern, uses, used, expires, labels, by, .. } = invitation.clone();
@@ -66,29 +91,58 @@ impl Admissions {
         digest: &InvitationDigest,
         new: NameInvitation,
     ) -> Result<InvitationView, OrderError> {
+        self.store_invitation(digest, new, false).await
+    }
+
+    /// The same for machines that come and go.
+    pub async fn invite_ephemeral(
+        &self,
+        digest: &InvitationDigest,
+        new: NameInvitation,
+    ) -> Result<InvitationView, OrderError> {
+        self.store_invitation(digest, new, true).await
+    }
+
+    async fn store_invitation(
+        &self,
+        digest: &InvitationDigest,
+        terms: NameInvitation,
+        is_ephemeral: bool,
+    ) -> Result<InvitationView, OrderError> {
         if self.store.len() >= MAX_ENTRIES {
             return Err(OrderError::Full);
         }
+
         let key = invitation_key(digest);
+        let new = InvitationEntry { terms, created_ms: self.store.now_ms(), is_ephemeral };
         let create =
             |old: Option<&AdmissionValue>| Ok(old.is_none().then(|| AdmissionValue::Invitation(new.clone())));
         self.store.change::<OrderError>(&key, create).await?;
-        Ok(InvitationView::new(digest.as_str(), as_invitation(self.store.get(&key).as_ref()).unwrap_or(&new)))
+
+        let stored = self.store.get(&key);
+        Ok(InvitationView::new(digest.as_str(), &as_invitation(stored.as_ref()).unwrap_or(&new).terms))
     }
 
     /// The invitations that can still admit a machine. The one that expires last comes first.
     pub fn invitations(&self) -> Vec<InvitationView> {
-        let (mut valid, now) = (Vec::new(), self.store.now());
+        self.listed_invitations().into_iter().map(|listed| listed.invitation).collect()
+    }
+
+    /// The same, with their kinds.
+    pub fn listed_invitations(&self) -> Vec<ListedInvitation> {
+        let now = self.store.now();
+        let mut valid = Vec::new();
         self.store.for_each(|key, value| {
-            let invitation = as_invitation(Some(value))
-                .filter(|it| !it.is_cancelled && it.expires > now && it.used < it.uses);
-            valid.extend(
-                key.strip_prefix(INVITATION)
-                    .zip(invitation)
-                    .map(|(digest, it)| InvitationView::new(digest, it)),
-            );
+            let AdmissionValue::Invitation(InvitationEntry { terms, is_ephemeral, .. }) = value else {
+                return;
+            };
+            if !terms.is_cancelled && terms.expires > now && terms.used < terms.uses {
+                let invitation = InvitationView::new(key.trim_start_matches(INVITATION), terms);
+                valid.push(ListedInvitation { invitation, ephemeral: *is_ephemeral });
+            }
         });
-        valid.sort_by(|a, b| (b.expires, &a.id).cmp(&(a.expires, &b.id)));
+
+        valid.sort_by_cached_key(|it| (std::cmp::Reverse(it.invitation.expires), it.invitation.id.clone()));
         valid
     }
 
@@ -102,27 +156,47 @@ impl Admissions {
         });
         let Some(key) = found else { return Ok(None) };
         let cancel = |value: Option<&AdmissionValue>| {
-            Ok(as_invitation(value)
-                .map(|old| AdmissionValue::Invitation(NameInvitation { is_cancelled: true, ..old.clone() })))
+            let Some(mut invitation) = as_invitation(value).cloned() else { return Ok(None) };
+            invitation.terms.is_cancelled = true;
+            Ok(Some(AdmissionValue::Invitation(invitation)))
         };
         self.store.change(&key, cancel).await.map(Some)
     }
 
     /// Gives the name to the machine with this key, or without one to the next machine that comes. It keeps its labels.
     pub async fn accept(&self, name: &Identity, key: Option<MachineKey>) -> Result<bool, OrderError> {
-        let open_until = if key.is_some() { 0 } else { self.store.now() + OPEN_FOR };
-        let bind = |value: Option<&AdmissionValue>| {
-            let binding = NameBinding { key: key.clone(), open_until, is_called: false, ..as_binding(value) };
-            Ok(Some(AdmissionValue::Name(binding)))
-        };
-        self.store.change(&name_key(name), bind).await
+        self.accept_machine(name, Acceptance { key, ..Acceptance::default() }).await
     }
 
-    /// Frees a name. Returns false if it was free.
-    pub async fn remove(&self, name: &Identity) -> Result<bool, OrderError> {
-        let free =
-            |value: Option<&AdmissionValue>| Ok(value.map(|_| AdmissionValue::Name(NameBinding::default())));
-        self.store.change(&name_key(name), free).await
+    /// Gives the name to a machine for good, and ends the removal of its key.
+    pub async fn accept_machine(&self, name: &Identity, order: Acceptance) -> Result<bool, OrderError> {
+        let Acceptance { key, labels, is_in_use } = order;
+        let open_until = if key.is_some() { 0 } else { self.store.now() + OPEN_FOR };
+        let was_barred = match &key {
+            Some(key) => self.end_removal(key, |_| true).await?,
+            None => false,
+        };
+
+        let bind = |value: Option<&AdmissionValue>| {
+            let old = NameEntry::of(value);
+            let displaces = old.binding.key != key && (old.binding.key.is_some() || is_in_use);
+            let vacancy = match old.vacancy {
+                // The machine that has lost the name gets it back.
+                Some(vacancy) if key.is_some() && vacancy.key == key => None,
+                None if displaces => Some(Box::new(Vacancy { key: old.binding.key, removal: None })),
+                unchanged => unchanged,
+            };
+
+            let labels = labels.clone().unwrap_or(old.binding.labels);
+            let binding = NameBinding { key: key.clone(), labels, open_until, is_called: false };
+            Ok::<_, OrderError>(Some(AdmissionValue::Name(NameEntry {
+                binding,
+                vacancy,
+                ephemeral: None,
+                ..old
+            })))
+        };
+        Ok(self.store.change(&name_key(name), bind).await? || was_barred)
     }
 
     /// Waits until all changes are on disk. Returns false if a restart of this instance would lose them.

@@ -19,16 +19,17 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
-use super::as_binding;
-use super::verdict::{NameBinding, NameInvitation};
+use super::entry::{AdmissionValue, FORMAT, NameEntry};
+use super::verdict::NameBinding;
 use crate::journal::JournalHandle;
 use crate::link::{BucketSpec, CasFault, CasKey, KvSeen, LinkHandle, watch_rebuilding};
 use crate::metrics::Recorder;
-use crate::stored::{StoredError, decode, encode};
+use crate::stored::{StoredError, decode_up_to, encode_as};
 
-/// Keys in the journal and in the bucket. A name in lower case or a digest follows.
+/// Keys in the journal and in the bucket. A name in lower case, a digest or an encoded fingerprint follows.
 pub(super) const NAME: &str = "admission.name.";
 pub(super) const INVITATION: &str = "admission.invitation.";
+pub(super) const HOST_KEY: &str = "admission.key.";
 const ALL: &str = "admission.";
 /// Timeout of one request to the broker.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,17 +42,8 @@ const QUIET: Duration = Duration::from_secs(1);
 /// No watch reports a purge, so the whole bucket is read again: after this time, and for each entry a little later.
 const REREAD_EVERY: Duration = Duration::from_secs(10);
 const REREAD_PER_ENTRY: Duration = Duration::from_millis(10);
-/// How long an invitation is kept after its expiry, in seconds, so that its machines get a clear reason.
-const KEEP_EXPIRED: i64 = 7 * 86_400;
 /// The secret may be a password, and every server may read values that were authenticated with it.
 const STRETCHING: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "snake_case")]
-pub(super) enum AdmissionValue {
-    Name(NameBinding),
-    Invitation(NameInvitation),
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AdmissionEntry {
@@ -99,7 +91,7 @@ impl AdmissionBucket {
     fn verify(&self, key: &str, value: &[u8]) -> Option<Result<AdmissionEntry, StoredError>> {
         let SignedEntry { entry, mac } = serde_json::from_slice(value).ok()?;
         hmac::verify(&self.key, format!("{key}\n{entry}").as_bytes(), &hex::decode(mac).ok()?).ok()?;
-        Some(decode(entry.get().as_bytes()))
+        Some(decode_up_to(entry.get().as_bytes(), FORMAT))
     }
 
     fn place(&self, key: &str) -> CasKey {
@@ -122,7 +114,16 @@ impl AdmissionBucket {
 }
 
 fn as_json(entry: &AdmissionEntry) -> Result<Box<RawValue>, serde_json::Error> {
-    serde_json::from_slice(&encode(entry)?)
+    serde_json::from_slice(&encode_as(entry, entry.value.format())?)
+}
+
+/// A name may be bound and a host key revoked, so neither must become free.
+fn in_place_of_unreadable(key: &str) -> Option<AdmissionValue> {
+    if key.starts_with(NAME) {
+        let binding = NameBinding { key: Some(super::MachineKey::unknown()), ..NameBinding::default() };
+        return Some(AdmissionValue::Name(NameEntry { binding, ..NameEntry::default() }));
+    }
+    key.starts_with(HOST_KEY).then_some(AdmissionValue::UnreadableKey)
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -157,15 +158,13 @@ impl AdmissionStore {
     ) -> Self {
         let mut state = StoreState::default();
         for (key, text) in journal.texts(ALL) {
-            match decode::<AdmissionEntry>(text.as_bytes()) {
+            match decode_up_to::<AdmissionEntry>(text.as_bytes(), FORMAT) {
                 Ok(entry) => drop(state.entries.insert(key, entry)),
                 Err(error) => {
                     recorder.admission_unreadable(&key, &error.to_string());
-                    // The name may be bound, so it must not become free.
-                    let binding =
-                        NameBinding { key: Some(super::MachineKey::unknown()), ..NameBinding::default() };
-                    let entry = AdmissionEntry { version: 0, value: AdmissionValue::Name(binding) };
-                    state.entries.extend(key.starts_with(NAME).then_some((key, entry)));
+                    if let Some(value) = in_place_of_unreadable(&key) {
+                        state.entries.insert(key, AdmissionEntry { version: 0, value });
+                    }
                 }
             }
         }
@@ -182,6 +181,10 @@ impl AdmissionStore {
         (self.clock)().seconds()
     }
 
+    pub fn now_ms(&self) -> i64 {
+        (self.clock)().nanos() / 1_000_000
+    }
+
     pub fn len(&self) -> usize {
         self.lock().entries.len()
     }
@@ -195,18 +198,22 @@ impl AdmissionStore {
     }
 
     fn is_outdated(&self, value: &AdmissionValue) -> bool {
-        matches!(value, AdmissionValue::Invitation(invitation) if invitation.expires.saturating_add(KEEP_EXPIRED) < self.now())
+        value.is_outdated(self.now())
     }
 
     /// Takes over an entry, unless ours is newer.
     fn keep(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
         let is_news = state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
-        if let (true, Ok(json)) = (is_news && !self.is_outdated(&entry.value), as_json(&entry)) {
+        let is_of_use = !self.is_outdated(&entry.value) || state.entries.contains_key(key);
+        if is_news
+            && is_of_use
+            && let Ok(json) = as_json(&entry)
+        {
             self.journal.put(key.to_owned(), &json);
-            let new = as_binding(Some(&entry.value));
+            let new = NameEntry::of(Some(&entry.value)).binding;
             let old = state.entries.insert(key.to_owned(), entry);
 
-            let old = as_binding(old.as_ref().map(|old| &old.value));
+            let old = NameEntry::of(old.as_ref().map(|old| &old.value)).binding;
             if old.key != new.key || old.labels != new.labels {
                 state.rebound.insert(key.to_owned());
             }
@@ -240,8 +247,7 @@ impl AdmissionStore {
     ) -> Result<bool, E> {
         let mut next = |state: &StoreState| {
             let own = state.entries.get(key);
-            let version =
-                own.map_or(0, |own| own.version.saturating_add(1)).max((self.clock)().nanos() / 1_000_000);
+            let version = own.map_or(0, |own| own.version.saturating_add(1)).max(self.now_ms());
             let value =
                 edit(own.map(|own| &own.value))?.filter(|new| own.is_none_or(|own| own.value != *new));
             Ok::<_, E>(value.map(|value| AdmissionEntry { version, value }))
@@ -294,7 +300,7 @@ impl AdmissionStore {
         }
     }
 
-    /// Keeps the bucket and our copies equal, and drops old invitations. Never ends.
+    /// Keeps the bucket and our copies equal, and drops outdated entries. Never ends.
     pub async fn run(&self) {
         let read = async {
             loop {
@@ -372,7 +378,12 @@ impl AdmissionStore {
         }
         let Some(bucket) = &self.bucket else { return };
         for (key, _) in outdated {
-            let Ok((sequence, _)) = bucket.read(&key).await else { return };
+            let Ok((sequence, value)) = bucket.read(&key).await else { return };
+            let is_used_again = self.found(bucket, &key, &value).is_err() || self.get(&key).is_some();
+            if is_used_again {
+                continue;
+            }
+
             // A value that stays is ignored because of its date.
             drop(bucket.link.purge_key(&bucket.spec.name, &key, sequence, TIMEOUT).await);
         }

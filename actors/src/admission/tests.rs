@@ -43,7 +43,7 @@ fn in_memory(settings: AdmissionSettings) -> (Admissions, Arc<AtomicI64>) {
 
 async fn gets_name(admissions: &Admissions, applicant: &Applicant) -> bool {
     let Ok(labels) = admissions.examine(applicant).await else { return false };
-    admissions.admit(applicant, &labels, None).await.unwrap()
+    admissions.admit(applicant, &labels, None, None).await.unwrap()
 }
 
 async fn invite(admissions: &Admissions, uses: u32) -> InvitationDigest {
@@ -84,8 +84,8 @@ async fn the_last_use_goes_to_one_machine() {
     let [first, second] =
         ["web1", "web2"].map(|text| Applicant { invitation: invitation.clone(), ..applicant(text, Some(1)) });
     let labels = admissions.examine(&first).await.and(admissions.examine(&second).await).unwrap();
-    assert_eq!(admissions.admit(&first, &labels, None).await, Ok(true));
-    assert_eq!(admissions.admit(&second, &labels, None).await, Err(PendingReason::UsedUp.into()));
+    assert_eq!(admissions.admit(&first, &labels, None, None).await, Ok(true));
+    assert_eq!(admissions.admit(&second, &labels, None, None).await, Err(PendingReason::UsedUp.into()));
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn a_helper_cannot_rename_a_machine_to_a_bound_name() {
     let (admissions, _) =
         in_memory(AdmissionSettings { new: NewNames::Anyone, ..AdmissionSettings::default() });
     let rename = async |text, number| {
-        admissions.admit(&applicant(text, Some(number)), &Labels::new(), Some(&name("db1"))).await
+        admissions.admit(&applicant(text, Some(number)), &Labels::new(), Some(&name("db1")), None).await
     };
     assert_eq!(rename("web1", 1).await, Ok(true));
     assert_eq!(rename("web2", 2).await, Err(PendingReason::ServesAsOther(name("db1")).into()));
@@ -114,19 +114,26 @@ async fn acceptance_without_a_key_ends() {
     assert!(!gets_name(&admissions, &machine).await);
 }
 
-/// Compares with a model that only knows who owns each name, and how many uses are left.
+/// Compares with a model that only knows who owns each name, who was removed, and how many uses are left.
 #[tokio::test]
 async fn random_events_never_give_a_name_to_another_machine() {
     for seed in 0..200 {
         let mut random = rand::rngs::StdRng::seed_from_u64(seed);
         let (admissions, now) = in_memory(AdmissionSettings::default());
         let (digest, mut left, mut owners) = (invite(&admissions, 4).await, 4, [None; 3]);
+        let mut barred = std::collections::BTreeSet::new();
+        let mut removed_from = [None; 3];
         for step in 0..60 {
             let (index, number) = (random.random_range(0..3), random.random_range(0..3));
             let text = format!("{}{index}", if random.random() { "web" } else { "WEB" });
             match random.random_range(0..20) {
-                0..3 => (_, owners[index]) = (admissions.remove(&name(&text)).await.unwrap(), None),
+                0..3 => {
+                    admissions.remove(&name(&text)).await.unwrap();
+                    barred.extend(owners[index]);
+                    removed_from[index] = owners[index].take().or(removed_from[index]);
+                }
                 3..5 => {
+                    barred.remove(&number);
                     (_, owners[index]) =
                         (admissions.accept(&name(&text), Some(key(number))).await.unwrap(), Some(number));
                 }
@@ -135,7 +142,9 @@ async fn random_events_never_give_a_name_to_another_machine() {
                 _ => {
                     let (shown, is_invited) =
                         (random.random_bool(0.8).then_some(number), random.random::<bool>());
-                    let is_new = owners[index].is_none() && shown.is_some() && is_invited && left > 0;
+                    let is_removed = barred.contains(&number) || removed_from[index] == shown;
+                    let is_new =
+                        owners[index].is_none() && !is_removed && shown.is_some() && is_invited && left > 0;
                     let expected = is_new || (shown.is_some() && owners[index] == shown);
                     let machine = Applicant {
                         invitation: is_invited.then(|| digest.clone()),
@@ -176,6 +185,7 @@ async fn stored_values_open_and_unreadable_ones_keep_their_name() {
     let values = [
         ("admission.name.web1", bound.as_str()),
         ("admission.name.web2", "{"),
+        (&host_key(&key(3)), "{"),
         ("admission.name.web3", &bound.replace(r#""format":2"#, r#""format":99"#)),
         (&invitation_key(&digest), invitation),
     ];
@@ -184,8 +194,85 @@ async fn stored_values_open_and_unreadable_ones_keep_their_name() {
         admissions.examine(&applicant("web1", Some(1))).await,
         Ok([("role".to_owned(), "web".to_owned())].into())
     );
+    assert!(!gets_name(&admissions, &applicant("db1", Some(3))).await);
     for text in ["web1", "web2", "web3"] {
         assert!(!gets_name(&admissions, &applicant(text, Some(2))).await, "{text}");
     }
     assert_eq!(admissions.invitations().iter().map(|it| (it.used, it.uses)).collect::<Vec<_>>(), [(2, 3)]);
+}
+
+/// The table of docs/removal.md, for machines that claim to be called back.
+#[tokio::test]
+async fn removed_machines_need_a_newer_invitation() {
+    // The removed key, `--revoke`, the name and key that come, and the result with an older and a newer invitation.
+    for row @ (removed, revokes, text, shown, expected) in [
+        (Some(1), false, "WEB1", Some(1), [false, true]),
+        (Some(1), false, "web2", Some(1), [false, true]),
+        (Some(1), false, "web1", Some(2), [true, true]),
+        (Some(1), false, "web1", None, [false, false]),
+        (Some(1), true, "web1", Some(1), [false, false]),
+        (Some(1), true, "web2", Some(1), [false, false]),
+        (Some(1), true, "web1", Some(2), [false, true]),
+        (None, false, "web1", Some(1), [false, true]),
+        (None, true, "web1", None, [false, false]),
+    ] {
+        for new in [NewNames::Invited, NewNames::Anyone] {
+            let machine_keys = EvidenceRequirement::Optional;
+            let (admissions, now) =
+                in_memory(AdmissionSettings { new, machine_keys, ..AdmissionSettings::default() });
+            let older = invite(&admissions, 9).await;
+            admissions.accept(&name("web1"), removed.map(key)).await.unwrap();
+            admissions
+                .remove_machine(&name("web1"), RemovalOrder { revokes, ..RemovalOrder::default() })
+                .await
+                .unwrap();
+            now.fetch_add(1, Ordering::Relaxed);
+            let newer = invite(&admissions, 9).await;
+
+            for (digest, expected) in [older, newer].into_iter().zip(expected) {
+                let machine =
+                    Applicant { invitation: Some(digest), is_called: true, ..applicant(text, shown) };
+                assert_eq!(gets_name(&admissions, &machine).await, expected, "{new:?} {row:?}");
+            }
+
+            admissions.accept(&name(text), shown.map(key)).await.unwrap();
+            assert!(gets_name(&admissions, &applicant(text, shown)).await, "{new:?} {row:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn successor_without_key_is_not_called_beside_a_thief() {
+    let (admissions, now) = in_memory(AdmissionSettings::default());
+    let web1 = name("web1");
+    let order = RemovalOrder { revokes: true, expires: Some(START + 100), ..RemovalOrder::default() };
+    admissions.remove_machine(&web1, order).await.unwrap();
+    admissions.accept(&web1, None).await.unwrap();
+    assert!(gets_name(&admissions, &applicant("web1", None)).await);
+    admissions.close(&web1);
+    assert!(admissions.may_call_removed(&web1, false));
+
+    now.fetch_add(100, Ordering::Relaxed);
+    assert!(admissions.may_call_removed(&web1, true));
+    assert!(!admissions.may_call_removed(&web1, false));
+}
+
+#[tokio::test]
+async fn ephemeral_successor_does_not_end_a_removal() {
+    let (admissions, _) = in_memory(AdmissionSettings::default());
+    let web1 = name("web1");
+    admissions.accept(&web1, Some(key(1))).await.unwrap();
+    admissions.remove(&web1).await.unwrap();
+
+    let (_, digest) = new_invitation();
+    let terms =
+        NameInvitation { pattern: "*".to_owned(), uses: 9, expires: START + 60, ..NameInvitation::default() };
+    admissions.invite_ephemeral(&digest, terms).await.unwrap();
+    assert!(
+        gets_name(&admissions, &Applicant { invitation: Some(digest), ..applicant("web1", Some(2)) }).await
+    );
+    assert!(!admissions.is_removed(&web1));
+
+    assert_eq!(admissions.release(&web1, &key(2), 60).await, Ok(true));
+    assert!(admissions.is_removed(&web1));
 }

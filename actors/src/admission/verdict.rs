@@ -17,7 +17,7 @@ pub type Labels = BTreeMap<String, String>;
 pub struct NameBinding {
     /// The host key of the machine to which the name belongs.
     pub key: Option<MachineKey>,
-    /// From the invitation with which it was admitted.
+    /// From the invitation with which it was admitted, or from `accept`.
     pub labels: Labels,
     /// An operator has accepted a machine without a key. Until this time, or until it serves, any machine gets the name.
     pub open_until: i64,

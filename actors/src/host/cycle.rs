@@ -211,6 +211,11 @@ impl Cycle {
                     (self.server.key, self.decision) = (None, None);
                 }
                 result => {
+                    if let Err(stop) = &result
+                        && self.settle_contest(stop).await
+                    {
+                        continue;
+                    }
                     self.keep_input();
                     return result;
                 }

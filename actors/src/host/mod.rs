@@ -4,6 +4,7 @@
 
 mod admission;
 mod commitment;
+mod contest;
 mod cycle;
 mod decision;
 mod ports;

@@ -12,7 +12,7 @@ use quartermaster_proto::choria::agents::{
 };
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::csr::CheckedCsr;
-use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey};
+use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey, MachineMark};
 use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
@@ -61,6 +61,7 @@ pub(super) struct ServerData {
     /// What its machine has shown, and what follows from that. `None` if nothing depends on it.
     pub(super) applicant: Option<Applicant>,
     pub(super) machine: Option<VerifiedMachine>,
+    pub(super) mark: Option<MachineMark>,
 }
 
 /// The key pair that the server created in this cycle.
@@ -137,6 +138,7 @@ impl Cycle {
     }
 
     async fn configure_and_restart(&mut self, material: Material) -> Result<CycleOutcome, CycleStop> {
+        self.check_name_is_kept().await?;
         self.configure(material).await?;
         self.finish_configured(false).await
     }

@@ -5,7 +5,8 @@
 //! Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
 //! Format 4 adds the bindings of names. No row changes, but a version that would ignore them must not open the file.
 //! Format 5 stores the reason of each failure. Its records also have a snapshot, a request and a typed failure;
-//! `rollout` reads their earlier forms, because a cluster's bucket has them too.
+//! `rollout` reads their earlier forms, because a cluster's bucket has them too. Removals and ephemeral names are new
+//! members and values of `admission`, so none of its rows changes.
 //!
 //! A copy of the file is converted and then renamed, so a crash leaves either the old journal or the complete new one.
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::{Identity, discovery, envelope, subject};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -31,7 +32,8 @@ impl LinkInstance {
     pub(super) async fn discover(self: Rc<Self>, sink: IdentitySink) -> Result<Discovered, LinkError> {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
-        let (id, bytes) = self.request(&connected, discovery::AGENT, "choria_provision", ping, 0).await?;
+        let filter = Filter::for_agent("choria_provision");
+        let (id, bytes) = self.request(&connected, discovery::AGENT, filter, ping, 0).await?;
         let window =
             Window::new(Instant::now(), self.settings.discovery_window, self.settings.discovery_timeout);
         let first_reply = Rc::new(Notify::new());

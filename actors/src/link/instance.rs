@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quartermaster_kit::time::rounded;
+use quartermaster_proto::choria::evidence::MachineMark;
 use quartermaster_proto::choria::filter::Filter;
 use quartermaster_proto::choria::ksuid::Ksuid;
 use quartermaster_proto::choria::{Generation, discovery, envelope, rpc, subject};
@@ -153,7 +154,9 @@ impl LinkInstance {
             rpc::encode_request(call.agent, call.action, &call.data)
                 .map_err(|error| LinkError::Sign { reason: error.to_string() })?
         };
-        let (id, bytes) = self.request(&connected, call.agent, call.agent, payload, clock_offset).await?;
+        let mut filter = Filter::for_agent(call.agent);
+        filter.fact.extend(call.conflict.addressee().mark.as_ref().map(MachineMark::filter));
+        let (id, bytes) = self.request(&connected, call.agent, filter, payload, clock_offset).await?;
 
         let (waiter, answer) = oneshot::channel();
         let target = subject::node(&self.settings.collective, &call.identity);
@@ -193,12 +196,12 @@ impl LinkInstance {
         Ok(connected.session.publish(subject, payload).await?)
     }
 
-    /// Encodes and signs a request to `agent`, for servers that run the agent `only`. Returns its id and the bytes to publish.
+    /// Encodes and signs a request to `agent`, for the servers that match `filter`. Returns its id and the bytes to publish.
     pub(super) async fn request(
         &self,
         connected: &Connected,
         agent: &str,
-        only: &str,
+        filter: Filter,
         payload: Zeroizing<Vec<u8>>,
         clock_offset: i64,
     ) -> Result<(String, Vec<u8>), LinkError> {
@@ -216,7 +219,7 @@ impl LinkInstance {
             agent: agent.to_owned(),
             ttl: action_ttl.filter(|_| agent != discovery::AGENT).unwrap_or(*ttl),
             time,
-            filter: Filter::for_agent(only),
+            filter,
             payload,
         };
         let body = envelope::request_body(*generation, &request).map_err(|error| failed(&error))?;

@@ -10,14 +10,14 @@ use quartermaster_proto::choria::Identity;
 use tracing::Span;
 use zeroize::Zeroizing;
 
-use super::PublishFault;
+use super::{Addressee, PublishFault};
 use crate::model::LinkEvent;
 
 /// Tells a cycle about problems with its requests: two different replies to the same request, and replies that arrived
 /// after the request timed out.
 ///
 /// The cycle owns it and checks it before each step; the link holds only a `WeakConflictFlag`. It contains the
-/// cycle's tracing span, so that the link can log inside that span.
+/// cycle's tracing span, so that the link can log inside that span, and says for which machine the requests are.
 #[derive(Debug, Clone, Default)]
 pub struct ConflictFlag(Arc<ConflictState>);
 
@@ -27,6 +27,9 @@ struct ConflictState {
     /// Actions with late replies, in order of arrival.
     late: Mutex<Vec<&'static str>>,
     cycle: Option<Span>,
+    addressee: Addressee,
+    /// The payloads that differ from the accepted one, if the caller expects several machines to answer.
+    others: Option<Mutex<Vec<Vec<u8>>>>,
 }
 
 /// Maximum number of late replies to record per cycle. A cycle makes only a few more requests than that.
@@ -44,6 +47,32 @@ impl ConflictFlag {
     /// Creates a flag for the cycle with this tracing span.
     pub(crate) fn of_cycle(cycle: Span) -> Self {
         Self(Arc::new(ConflictState { cycle: Some(cycle), ..ConflictState::default() }))
+    }
+
+    /// Creates another flag of the same cycle, for requests to one machine.
+    pub(crate) fn addressed(&self, addressee: Addressee) -> Self {
+        Self(Arc::new(ConflictState { cycle: self.span(), addressee, ..ConflictState::default() }))
+    }
+
+    pub(crate) fn addressee(&self) -> &Addressee {
+        &self.0.addressee
+    }
+
+    /// Creates a flag that keeps further replies instead of being raised.
+    pub(crate) fn collecting() -> Self {
+        Self(Arc::new(ConflictState { others: Some(Mutex::default()), ..ConflictState::default() }))
+    }
+
+    /// Returns false if the flag doesn't collect replies.
+    pub(super) fn collect(&self, payload: Vec<u8>) -> bool {
+        let Some(others) = &self.0.others else { return false };
+        others.lock().unwrap_or_else(PoisonError::into_inner).push(payload);
+        true
+    }
+
+    pub(crate) fn take_collected(&self) -> Vec<Vec<u8>> {
+        let Some(others) = &self.0.others else { return Vec::new() };
+        std::mem::take(&mut others.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn span(&self) -> Option<Span> {

@@ -2,6 +2,7 @@
 //!
 //! `connecting.rs` keeps it up, `instance.rs` sends requests and handles what arrives, `pending.rs` matches replies to requests.
 
+mod addressee;
 mod broker;
 mod bucket;
 mod condition;
@@ -26,6 +27,7 @@ pub mod fake;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use addressee::Addressee;
 pub use broker::{Attempt, Broker, BrokerCredentials, BrokerCredentialsError};
 pub(crate) use broker::{PublishFault, RawMessage, Session};
 pub use bucket::BucketSpec;

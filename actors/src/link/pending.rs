@@ -44,7 +44,7 @@ pub enum ReplyVerdict<T> {
         /// What is wrong, truncated and escaped.
         reason: String,
     },
-    /// A copy of the accepted reply.
+    /// A copy of the accepted reply, or an expected one from another machine with the name.
     Repeated,
     /// Differs from the accepted reply. The cycle's flag is set.
     Conflict { identity: Identity, agent: &'static str, action: &'static str },
@@ -169,8 +169,9 @@ impl<T> PendingRequests<T> {
             return ReplyVerdict::Excess;
         }
         waiting.examined += 1;
-        let Expected { identity, agent, .. } = &waiting.expected;
+        let Expected { identity, agent, conflict, .. } = &waiting.expected;
         let reason = match check_reply(bytes, self.generation, id, identity, agent) {
+            Ok(open) if conflict.addressee().ignores(open.token.as_deref()) => return ReplyVerdict::Repeated,
             Ok(open) => return self.answer(id, open, now),
             Err(reason) => reason,
         };
@@ -293,7 +294,10 @@ impl EndedCall {
                 ReplyVerdict::Late
             }
             (Ok(open), Some(known)) if digest(&open.reply.payload) == *known => ReplyVerdict::Repeated,
-            (Ok(_), Some(_)) => {
+            (Ok(open), Some(_)) => {
+                if flag.collect(open.reply.payload) {
+                    return ReplyVerdict::Repeated;
+                }
                 flag.raise();
                 ReplyVerdict::Conflict {
                     identity: self.identity.clone(),

@@ -23,6 +23,14 @@ impl Recorder {
         log_event!(self, info, host, key; "The name {host} now belongs to the machine {key}");
     }
 
+    pub(crate) fn ephemeral_forgotten(&self, host: &str) {
+        log_event!(self, info, host; "Forgot the ephemeral machine {host}, which has stayed away");
+    }
+
+    pub(crate) fn machine_singled_out(&self, host: &str, key: &str) {
+        log_event!(self, warn, host, key; "Several machines answer as {host}; continuing with the machine {key}");
+    }
+
     pub(crate) fn pending_counted(&self, called_back: usize) {
         set(&self.metrics.admission.called_back, called_back);
     }

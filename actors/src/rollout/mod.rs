@@ -163,6 +163,19 @@ impl Rollout {
         self.records.admissions()
     }
 
+    /// Whether this instance has the login `fleet`.
+    pub fn sees_servers(&self) -> bool {
+        self.records.sees_servers()
+    }
+
+    /// The other name of a server that the helper has renamed.
+    pub fn alias(&self, name: &Identity) -> Option<Identity> {
+        let records = &self.records.lock().records;
+        [records.recorded_name(name).clone(), records.running_name(name)]
+            .into_iter()
+            .find(|other| other != name)
+    }
+
     /// Writes all records that have changed.
     pub async fn write_records(&self) -> Result<(), String> {
         self.records.write_records().await

@@ -243,6 +243,13 @@ impl Rollout {
         if self.settings.is_partial {
             advice.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
         }
+        advice.extend(state.census.ousted.first().map(|name| {
+            let count = state.census.ousted.len();
+            format!(
+                "a machine that was removed or replaced still answers as {name} ({count} names in all). It is not renewed, \
+                 but Choria cannot disconnect it: see docs/removal.md"
+            )
+        }));
         let schedule = &state.records.schedule;
         let left = schedule.signer_expires.map(|expires| expires.saturating_sub(self.records.now()));
         advice.extend(left.filter(|left| *left > 0 && Some(*left) < schedule.token_validity).map(|left| {

@@ -14,7 +14,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
 use super::records::record::ServerCredential;
-use crate::link::{AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
+use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
 use crate::vault::VaultHandle;
 
 /// Maximum size of all tokens of one discovery, in bytes: enough for 100,000 servers.
@@ -23,12 +23,13 @@ const MAX_TOKEN_BYTES: usize = 128 << 20;
 const MAX_MESSAGE: usize = 200;
 
 /// How to address a server that has answered.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct ServerRoute {
     /// A position in `fleet.collectives`.
     collective: usize,
     /// Seconds by which its clock is ahead. A call is valid so briefly that it has to carry the server's own time.
     clock_offset: i64,
+    addressee: Addressee,
 }
 
 pub enum PingResult {
@@ -47,6 +48,10 @@ pub trait RunningServers: Send + Sync {
     /// Why servers can't be reached.
     fn problem(&self) -> Option<String>;
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
+    /// Pings one of several machines with this name.
+    fn ping_only<'a>(&'a self, host: &'a Identity, _: Addressee) -> BoxFuture<'a, PingResult> {
+        self.ping(host)
+    }
     /// Tells a server to restart in provisioning mode. Fails only if it certainly won't.
     fn reprovision<'a>(&'a self, host: &'a Identity, route: ServerRoute)
     -> BoxFuture<'a, Result<(), String>>;
@@ -79,8 +84,20 @@ pub struct FleetLogin {
     pub token: SecretString,
 }
 
-fn call(host: &Identity, agent: &'static str, action: &'static str, data: Zeroizing<String>) -> AgentCall {
-    AgentCall { identity: host.clone(), agent, action, data, conflict: ConflictFlag::new() }
+fn call(
+    host: &Identity,
+    agent: &'static str,
+    action: &'static str,
+    data: Zeroizing<String>,
+    addressee: &Addressee,
+) -> AgentCall {
+    AgentCall {
+        identity: host.clone(),
+        agent,
+        action,
+        data,
+        conflict: ConflictFlag::new().addressed(addressee.clone()),
+    }
 }
 
 impl RunningServers for FleetLogin {
@@ -92,11 +109,15 @@ impl RunningServers for FleetLogin {
     }
 
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
-        Box::pin(ping(&self.links, host))
+        self.ping_only(host, Addressee::default())
+    }
+
+    fn ping_only<'a>(&'a self, host: &'a Identity, addressee: Addressee) -> BoxFuture<'a, PingResult> {
+        Box::pin(ping(&self.links, host, addressee))
     }
 
     fn ping_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult> {
-        Box::pin(ping(std::slice::from_ref(&self.provisioning), host))
+        Box::pin(ping(std::slice::from_ref(&self.provisioning), host, Addressee::default()))
     }
 
     fn reprovision<'a>(
@@ -106,12 +127,12 @@ impl RunningServers for FleetLogin {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let link = self.links.get(route.collective).ok_or("its collective is unknown")?;
-            self.order(link, host, "reprovision", route.clock_offset).await
+            self.order(link, host, "reprovision", route).await
         })
     }
 
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.order(&self.provisioning, host, "shutdown", 0))
+        Box::pin(self.order(&self.provisioning, host, "shutdown", ServerRoute::default()))
     }
 
     fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
@@ -166,7 +187,7 @@ impl FleetLogin {
         link: &LinkHandle,
         host: &Identity,
         action: &'static str,
-        clock_offset: i64,
+        route: ServerRoute,
     ) -> Result<(), String> {
         let previous = self.vault.previous_token();
         let mut refusal = String::new();
@@ -174,8 +195,8 @@ impl FleetLogin {
         // The previous token comes first, because Choria logs each token that it refuses.
         for token in previous.into_iter().chain([&self.token]) {
             let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
-            let request = call(host, "choria_provision", action, input);
-            let Ok(reply) = link.call_with_offset(request, clock_offset).await else { return Ok(()) };
+            let request = call(host, "choria_provision", action, input, &route.addressee);
+            let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else { return Ok(()) };
 
             let output =
                 rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply));
@@ -186,11 +207,13 @@ impl FleetLogin {
     }
 }
 
-async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity) -> PingResult {
+async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity, addressee: Addressee) -> PingResult {
+    let addressee = &addressee;
     // Unlike `rpcutil`, this agent needs no action policy.
     let ping = |(collective, link): (usize, &'a LinkHandle)| async move {
-        let reply = link.call(call(host, discovery::AGENT, "ping", Zeroizing::default())).await?;
-        let route = ServerRoute { collective, clock_offset: link.clock_offset(&reply) };
+        let reply = link.call(call(host, discovery::AGENT, "ping", Zeroizing::default(), addressee)).await?;
+        let route =
+            ServerRoute { collective, clock_offset: link.clock_offset(&reply), addressee: addressee.clone() };
         Ok(PingResult::Answered { route, token: reply.token })
     };
     let mut pings: FuturesUnordered<_> = links.iter().enumerate().map(ping).collect();

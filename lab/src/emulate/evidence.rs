@@ -2,6 +2,7 @@
 
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::evidence::{EVIDENCE_FACT, FreshKey, INVITATION_FACT, NAMESPACE, SSH};
+use quartermaster_proto::choria::filter::Filter;
 use rand::RngExt as _;
 use serde_json::json;
 use ssh_key::private::Ed25519Keypair;
@@ -36,8 +37,21 @@ impl EmulatedServer {
         format!("{{{}}}", members.join(","))
     }
 
-    /// The host key depends on name and seed, so a fleet with another seed consists of other machines.
-    fn evidence(&self, key: &FreshKey) -> Option<String> {
+    /// Of the facts, a filter can only search the signature of the evidence.
+    pub(super) fn matches(&self, filter: &Filter, agents: &[&str], identity: &str) -> bool {
+        if filter.fact.is_empty() {
+            return filter.matches(agents, identity);
+        }
+
+        let signed = self.disk.fresh.as_deref().and_then(|(key, _)| self.sign(key));
+        let Some((_, signature)) = signed else { return false };
+        filter.fact.iter().all(|fact| fact.finds(&format!("{EVIDENCE_FACT}.signature"), &signature))
+            && Filter { fact: Vec::new(), ..filter.clone() }.matches(agents, identity)
+    }
+
+    /// Returns the statement and its signature. The host key depends on name and seed, so a fleet with another
+    /// seed consists of other machines.
+    fn sign(&self, key: &FreshKey) -> Option<(String, String)> {
         let seed = seeded(self.settings.seed, &format!("host key of {}", self.identity)).random();
         let statement = format!("{} {}", key.as_str(), self.identity);
         let signature = PrivateKey::from(Ed25519Keypair::from_seed(&seed)).sign(
@@ -46,6 +60,11 @@ impl EmulatedServer {
             statement.as_bytes(),
         );
         let signature = signature.and_then(|signature| signature.to_pem(LineEnding::LF)).ok()?;
+        Some((statement, signature))
+    }
+
+    fn evidence(&self, key: &FreshKey) -> Option<String> {
+        let (statement, signature) = self.sign(key)?;
         Some(format!(
             "\"{EVIDENCE_FACT}\":{}",
             json!({"kind": SSH, "statement": statement, "signature": signature})

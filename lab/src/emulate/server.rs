@@ -187,7 +187,7 @@ impl EmulatedServer {
         };
         let ttl = i64::from(request.ttl);
         open.generation == self.settings.network.generation()
-            && request.filter.matches(&AGENTS, self.current_identity())
+            && self.matches(&request.filter, &AGENTS, self.current_identity())
             && (self.memory.serving.is_some() || request.collective == COLLECTIVE)
             && now.plus_seconds(-ttl) < request.time
             && request.time < now.plus_seconds(ttl)

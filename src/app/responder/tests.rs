@@ -133,6 +133,7 @@ fn every_endpoint_is_published_with_schemas_that_are_complete_in_themselves() {
             "host",
             "config",
             "invitations",
+            "removed",
             "diff",
             "snapshots",
             "progress",

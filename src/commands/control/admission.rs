@@ -1,15 +1,16 @@
 //! Formats invitations and the machines behind names.
 
+use std::cmp::Reverse;
 use std::fmt::Write as _;
 
-use quartermaster_actors::admission::{InvitationView, Labels};
+use quartermaster_actors::admission::{InvitationView, Labels, ListedInvitation, RemovedMachine};
 use quartermaster_actors::fleet::HostView;
 use quartermaster_runtime::cli::{list, table};
 use quartermaster_runtime::clock::rfc3339;
 
 use super::ask::InstanceReplies;
 use super::show::readable;
-use crate::operate::{ChangeReport, HostsReport, InvitationsReport, NewInvitation};
+use crate::operate::{ChangeReport, HostsReport, InvitationsReport, NewInvitation, RemovedReport};
 
 /// How many commands `hosts` prints below its list.
 const MAX_COMMANDS: usize = 5;
@@ -30,11 +31,31 @@ pub(super) fn file(replies: &InstanceReplies) -> String {
 pub(super) fn invitations(replies: &InstanceReplies) -> String {
     let mut all: Vec<_> =
         readable::<InvitationsReport>(replies).flat_map(|report| report.invitations).collect();
-    all.sort_by(|a, b| (b.expires, &a.id, b.used).cmp(&(a.expires, &b.id, a.used)));
-    all.dedup_by(|a, b| a.id == b.id);
+    all.sort_by_cached_key(|ListedInvitation { invitation: it, .. }| {
+        (Reverse(it.expires), it.id.clone(), Reverse(it.used))
+    });
+    all.dedup_by(|a, b| a.invitation.id == b.invitation.id);
+
     let mut table = table(&["id", "names", "used", "expires", "labels", "by"]);
-    for InvitationView { id, name, uses, used, expires, labels: given, by } in all {
-        table.add_row([id, name, format!("{used} of {uses}"), rfc3339(expires), labels(&given), by]);
+    for listed in all {
+        let InvitationView { id, name, uses, used, expires, labels: given, by } = listed.invitation;
+        let kind = if listed.ephemeral { ", ephemeral" } else { "" };
+        table.add_row([id, name, format!("{used} of {uses}{kind}"), rfc3339(expires), labels(&given), by]);
+    }
+    list(table)
+}
+
+pub(super) fn removed(replies: &InstanceReplies) -> String {
+    let mut all: Vec<_> = readable::<RemovedReport>(replies).flat_map(|report| report.machines).collect();
+    all.sort_by_cached_key(|it| (Reverse(it.at), it.name.clone(), it.key.clone()));
+    all.dedup();
+
+    let unknown = || "unknown".to_owned();
+    let mut table = table(&["name", "key", "state", "since", "credentials expire", "by", "why"]);
+    for RemovedMachine { name, key, revoked, at, by, why, expires, .. } in all {
+        let state = if revoked { "revoked" } else { "removed" };
+        let expires = expires.map_or_else(unknown, rfc3339);
+        table.add_row([name, key.unwrap_or_else(unknown), state.to_owned(), rfc3339(at), expires, by, why]);
     }
     list(table)
 }
@@ -58,8 +79,17 @@ pub(super) fn remarks(verb: &str, replies: &InstanceReplies) -> Vec<String> {
                 _ => Vec::new(),
             }
         }
+        "removed" => match readable::<RemovedReport>(replies).map(|it| (it.total, it.machines.len())).max() {
+            Some((0, _)) => vec!["no removed machine matches".to_owned()],
+            Some((total, shown)) if shown < total => {
+                vec![format!("the latest {shown} of {total} machines; a pattern shows others")]
+            }
+            _ => Vec::new(),
+        },
         "hosts" => {
-            let hosts = readable::<HostsReport>(replies).flat_map(|report| report.page.hosts);
+            let hosts = readable::<HostsReport>(replies).flat_map(|HostsReport { page, removed, .. }| {
+                page.hosts.into_iter().filter(move |host| !removed.contains(&host.identity.to_string()))
+            });
             let commands = hosts.filter_map(|host| host.accept_command()).take(MAX_COMMANDS);
             commands.map(|command| format!("if this machine is yours: {command}")).collect()
         }
@@ -68,7 +98,7 @@ pub(super) fn remarks(verb: &str, replies: &InstanceReplies) -> Vec<String> {
 }
 
 /// The lines of `host` about its machine.
-pub(super) fn machine(out: &mut String, host: &HostView) {
+pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
     let Some(machine) = &host.machine else { return };
     let _ = match &machine.key {
         Some(key) => writeln!(out, "  the name belongs to the machine {key}"),
@@ -77,7 +107,14 @@ pub(super) fn machine(out: &mut String, host: &HostView) {
     if !machine.labels.is_empty() {
         let _ = writeln!(out, "  labels: {}", labels(&machine.labels));
     }
-    if let Some(command) = host.accept_command() {
+    if is_removed {
+        let key = machine.pending_key.as_deref().unwrap_or("none");
+        let _ = writeln!(out, "  key of the pending machine: {key}");
+        let _ = writeln!(
+            out,
+            "  it may be a machine that was removed: read docs/removal.md before you accept it"
+        );
+    } else if let Some(command) = host.accept_command() {
         let _ = writeln!(out, "  if the pending machine is yours: {command}");
     }
 }

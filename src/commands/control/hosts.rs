@@ -80,7 +80,7 @@ pub(super) fn host(report: &HostReport) -> String {
     let mut out = format!("{} on {}: ", report.host, report.instance);
     match &report.now {
         None => out.push_str("not in the fleet now\n"),
-        Some(now) => now_in_fleet(&mut out, now),
+        Some(now) => now_in_fleet(&mut out, now, report.removed),
     }
     if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {
         let _ = writeln!(out, "  Choria {}; --json shows its facts and what it was sent", details.version);
@@ -104,7 +104,7 @@ pub(super) fn host(report: &HostReport) -> String {
     out
 }
 
-fn now_in_fleet(out: &mut String, now: &HostView) {
+fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     let again = now.retry_in_ms.map(|wait| format!(", again in {}", span(wait))).unwrap_or_default();
     let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
     let _ = writeln!(
@@ -119,7 +119,7 @@ fn now_in_fleet(out: &mut String, now: &HostView) {
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
     }
-    admission::machine(out, now);
+    admission::machine(out, now, is_removed);
     if let Some(credential) = &now.credential {
         let renewal =
             credential.renews.map(|at| format!(", renewal due {}", rfc3339(at))).unwrap_or_default();

@@ -13,7 +13,7 @@ use super::{admission, hosts, reprovision, status};
 use crate::operate::compat::json::with_exit;
 use crate::operate::{
     ChangeReport, ConfigReply, FleetVerdict, ForgetPreview, HostReport, HostsReport, InvitationsReport,
-    StatusReply, retry_summary, servers,
+    RemovedReport, StatusReply, retry_summary, servers,
 };
 
 /// All replies as one JSON object, for scripts.
@@ -65,6 +65,7 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
         "host" => read::<HostReport>(body).err(),
         "config" => read::<ConfigReply>(body).err(),
         "invitations" => read::<InvitationsReport>(body).err(),
+        "removed" => read::<RemovedReport>(body).err(),
         _ => read::<ChangeReport>(body).err(),
     };
     let errors = replies.replies.iter().filter_map(|reply| {
@@ -83,7 +84,12 @@ pub fn text(verb: &str, replies: &InstanceReplies) -> String {
         "config" => each(replies, |ConfigReply { instance, config }: &ConfigReply| {
             format!("{instance}:\n{config:#}\n")
         }),
-        "forget" if let Some(preview) = would_forget(replies) => preview,
+        "forget" if let Some(preview) = selection(replies, "would forget", |it| it.would_forget) => preview,
+        "remove" if let Some(preview) = selection(replies, "would remove", |it| it.would_remove) => preview,
+        "remove" => {
+            each(replies, change) + selection(replies, "removed", other_names).unwrap_or_default().as_str()
+        }
+        "removed" => admission::removed(replies),
         "invite" => admission::file(replies),
         "invitations" => admission::invitations(replies),
         _ => each(replies, change),
@@ -125,9 +131,18 @@ fn left_out(body: &Value) -> Option<String> {
     }
 }
 
-/// The result of `forget --dry-run`, with each server once.
-fn would_forget(replies: &InstanceReplies) -> Option<String> {
-    let mut previews = readable(replies).filter_map(|report: ChangeReport| report.would_forget);
+/// The servers that were removed, unless that is only the one that the command names.
+fn other_names(report: ChangeReport) -> Option<ForgetPreview> {
+    report.removed.filter(|removed| removed.names.iter().any(|name| Some(name) != report.host.as_ref()))
+}
+
+/// The servers that the instances have selected, each once.
+fn selection(
+    replies: &InstanceReplies,
+    title: &str,
+    member: fn(ChangeReport) -> Option<ForgetPreview>,
+) -> Option<String> {
+    let mut previews = readable(replies).filter_map(member);
     let mut all = previews.next()?;
     previews.for_each(|other| all.join(other));
 
@@ -135,7 +150,7 @@ fn would_forget(replies: &InstanceReplies) -> Option<String> {
     let is_cut = names.len() < hosts;
     let bound = if is_cut && replies.replies.len() > 1 { "at least " } else { "" };
 
-    let mut lines = vec![format!("would forget {bound}{}", servers(hosts))];
+    let mut lines = vec![format!("{title} {bound}{}", servers(hosts))];
     lines.extend(names);
     lines.extend(is_cut.then(|| "…".to_owned()));
     Some(lines.join("\n  ") + "\n")

@@ -1,7 +1,7 @@
 //! The invitations (`/invitations`), and the machine on the page of a host.
 
 use maud::{Markup, html};
-use quartermaster_actors::admission::Labels;
+use quartermaster_actors::admission::{Labels, ListedInvitation};
 use quartermaster_actors::fleet::BindingView;
 use quartermaster_runtime::page::{Text, clock, count};
 
@@ -12,6 +12,13 @@ use crate::web::access::Visitor;
 
 fn labels(labels: &Labels) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+}
+
+/// A choice between the absence and the presence of a request's flag.
+pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Markup {
+    html! {
+        label { (label) " " select name={ "field." (name) } { option value="" { (off) } option value="true" { (on) } } }
+    }
 }
 
 pub(super) fn machine(machine: &BindingView) -> Markup {
@@ -32,10 +39,10 @@ pub(in crate::web) fn invitations(
     let list = html! {
         table.hosts {
             (table_head(&["ID", "Names", "Machines", "Labels", "Valid"]))
-            tbody { @for invitation in &report.invitations { tr {
+            tbody { @for ListedInvitation { invitation, ephemeral, .. } in &report.invitations { tr {
                 th scope="row" { code { (Text(&invitation.id)) } }
                 td { (Text(&invitation.name)) }
-                td.whole { (invitation.used) " of " (invitation.uses) " used" }
+                td.whole { (invitation.used) " of " (invitation.uses) " used" @if *ephemeral { ", ephemeral" } }
                 td.why { (Text(&labels(&invitation.labels))) }
                 td {
                     "until " (clock(invitation.expires))
@@ -56,9 +63,10 @@ pub(in crate::web) fn invitations(
             form.filter action="/change" method="post" {
                 (csrf(session))
                 label { "Names " input name="field.name" required maxlength="255" placeholder="web*.example.net" spellcheck="false"; }
-                label { "Machines " input name="field.uses" type="number" min="1" value="1" required; }
+                label { "Machines " input name="field.uses" type="number" min="1" placeholder="1, unless ephemeral"; }
                 label { "Valid for " input name="field.valid_for" value="1h" maxlength="40" required; }
                 label { "Labels " input name="field.labels" placeholder="role=web site=london" spellcheck="false"; }
+                (flag("ephemeral", "Names are kept", ["for good", "while in use (ephemeral)"]))
                 button.primary name="do" value="invite" { "Create invitation" }
             }
         }
@@ -66,7 +74,7 @@ pub(in crate::web) fn invitations(
             @if report.invitations.is_empty() {
                 p.calm { "No invitation is valid." }
             } @else if let Some(session) = visitor.admin() {
-                form action="/change" method="post" { (csrf(session)) input type="hidden" name="do" value="uninvite"; (list) }
+                form action="/change" method="post" { (csrf(session)) input type="hidden" name="do" value="uninvite"; (list) button.danger name="field.all" value="true" { "Cancel all" } }
             } @else {
                 (list)
             }

@@ -135,7 +135,7 @@ pub(in crate::web) fn host(
             report.now.as_ref().is_some_and(|host| host.state != HostState::Serving)
         }
         ButtonPlace::Pending { .. } => is_pending,
-        ButtonPlace::Bound { .. } => machine.is_some_and(|machine| machine.key.is_some()),
+        ButtonPlace::Bound { .. } => machine.is_some(),
         ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => false,
     };
     html! {
@@ -149,7 +149,7 @@ pub(in crate::web) fn host(
                 @if is_pending {
                     @match machine.and_then(|machine| machine.pending_key.as_ref()) {
                         Some(key) => {
-                            input type="hidden" name="field.key" value=(Text(key));
+                            input type="hidden" name="accept.key" value=(Text(key));
                             p { "Accept gives the name to the machine " code { (Text(key)) } "." }
                         }
                         None => {
@@ -157,7 +157,10 @@ pub(in crate::web) fn host(
                             p { "Accept gives the name to the next machine that claims it within an hour." }
                         }
                     }
+                    @if report.removed { p.notice.bad { "This may be a machine that was removed. Accept lets it back in." } }
+                    label { "Labels " input name="field.labels" placeholder="unchanged" spellcheck="false"; }
                 }
+                @if machine.is_some() { (super::removed::revoke_choice()) }
                 (buttons(is_here, Some(&report.host)))
             }
         }

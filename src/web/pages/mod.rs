@@ -5,6 +5,7 @@ mod chart;
 mod hosts;
 mod outdated;
 mod overview;
+mod removed;
 mod verdict;
 
 pub(super) use self::admission::invitations;
@@ -13,6 +14,7 @@ pub(super) use self::hosts::{host, host_parts, hosts, list};
 pub(super) use self::outdated::outdated;
 pub(crate) use self::overview::{PageData, Part, host_link};
 pub(super) use self::overview::{overview, parts, slowest_step, title};
+pub(super) use self::removed::removed;
 pub(super) use self::verdict::runbooks;
 use maud::Markup;
 use maud::html;
@@ -32,6 +34,8 @@ pub(super) enum PageKind {
     Invitations,
     /// It has no live updates.
     Outdated,
+    /// It has no live updates.
+    Removed,
     /// Any other page. It has no live updates.
     Other,
 }
@@ -70,7 +74,10 @@ impl Shell<'_> {
         };
         document(
             &title,
-            if matches!(self.place, PageKind::Other | PageKind::Invitations | PageKind::Outdated) {
+            if matches!(
+                self.place,
+                PageKind::Other | PageKind::Invitations | PageKind::Outdated | PageKind::Removed
+            ) {
                 "still"
             } else {
                 "live"
@@ -96,6 +103,7 @@ impl Shell<'_> {
                 a href="/outdated" aria-current=(current(PageKind::Outdated)) { "Out of date" } " "
                 @if data.status.rollout.has_admission {
                     a href="/invitations" aria-current=(current(PageKind::Invitations)) { "Invitations" } " "
+                    a href="/removed" aria-current=(current(PageKind::Removed)) { "Removed" } " "
                 }
             }
             // The list of hosts has its own search field.

@@ -125,6 +125,8 @@ impl FakeDesk {
             invited: None,
             forgotten: None,
             would_forget: None,
+            removed: None,
+            would_remove: None,
             warning: None,
             reprovision: None,
             instance,
@@ -153,7 +155,11 @@ fn found(query: &HostQuery) -> HostsReport {
     let mut hosts: Vec<_> = all.into_iter().filter(after).collect();
     let next = (hosts.len() > query.most).then(|| hosts[query.most - 1].identity.clone());
     hosts.truncate(query.most);
-    HostsReport { instance: "prov1.example.net".to_owned(), page: HostPage { hosts, next, total, shared: 0 } }
+    HostsReport {
+        instance: "prov1.example.net".to_owned(),
+        page: HostPage { hosts, next, total, shared: 0 },
+        removed: Vec::new(),
+    }
 }
 
 fn host(name: &str) -> Result<Value, OperateError> {
@@ -161,6 +167,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
     let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
         rehearsal: None,
+        removed: false,
         instance: "prov1.example.net".to_owned(),
         host: name.to_owned(),
         now: Some(now),

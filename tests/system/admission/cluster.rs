@@ -24,7 +24,7 @@ async fn cluster(count: usize) -> (Site, tempfile::TempDir, Vec<Member>) {
     (site, dir, members)
 }
 
-async fn bucket(site: &Site) -> Option<Store> {
+pub async fn bucket(site: &Site) -> Option<Store> {
     async_nats::jetstream::new(client(site).await).get_key_value(BUCKET).await.ok()
 }
 

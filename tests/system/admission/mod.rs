@@ -2,4 +2,5 @@
 
 pub mod boot;
 mod cluster;
+mod removal;
 pub mod single;

@@ -10,7 +10,7 @@ use crate::rollout::staging::{FLEET_LOGIN, FLEET_PATIENCE};
 use crate::support::site::{Process, Site};
 use crate::support::{eventually, eventually_within};
 
-const TOKEN: &str = "a-token-that-only-the-test-knows";
+pub const TOKEN: &str = "a-token-that-only-the-test-knows";
 
 pub fn secret_of(file: &str) -> String {
     serde_json::from_str::<Value>(file).unwrap()["quartermaster_invitation"].as_str().unwrap().to_owned()
@@ -40,12 +40,12 @@ pub async fn is_pending(process: &Process, name: &str, reason: &str) -> Value {
     seen
 }
 
-async fn command(site: &Site, line: &str) -> Ran {
+pub async fn command(site: &Site, line: &str) -> Ran {
     let words = shell_words::split(line).unwrap();
     verb(&[words.iter().map(String::as_str).collect(), vec!["--server", &site.broker.url()]].concat()).await
 }
 
-async fn start(site: &Site, yaml: &str) -> Process {
+pub async fn start(site: &Site, yaml: &str) -> Process {
     let token = site.path("admin.token");
     std::fs::write(&token, TOKEN).unwrap();
     std::fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
@@ -60,7 +60,7 @@ async fn start(site: &Site, yaml: &str) -> Process {
     process
 }
 
-async fn serve(fleet: &Fleet) {
+pub async fn serve(fleet: &Fleet) {
     fleet.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
 }
 

@@ -88,6 +88,7 @@ async fn every_endpoint_answers_as_its_schemas_say() {
         ("uninvite", with("id", invitation["invited"]["id"].clone())),
         ("accept", named(with("without_key", json!(true)))),
         ("remove", named(ann.clone())),
+        ("removed", json!({})),
         ("drain", ann.clone()),
     ];
     // It needs the login `fleet`.

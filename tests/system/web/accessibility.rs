@@ -153,6 +153,17 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.enter("#why", "retired").await;
     browser.click("button[name=remove]").await;
     browser.until("main", "its name is free").await;
+    browser.until("table", "retired").await;
+    browser.enter("[name=remove]", "node*").await;
+    browser.enter("#why", "a theft").await;
+    browser.press_enter("#why").await;
+    browser.until("main", "would remove 1 server").await;
+    browser.enter("#why", "a theft").await;
+    browser.click("[name='field.revoke'] option[value=true]").await;
+    browser.click("main button.danger").await;
+    browser.until("main", "revoked").await;
+    assert_eq!(browser.barriers(&axe).await, [""; 0]);
+    assert_eq!(browser.value("document.documentElement.scrollWidth").await, json!(360));
 
     browser.go(&watched.page("/invitations")).await;
     browser.enter("[name='field.name']", "db*").await;

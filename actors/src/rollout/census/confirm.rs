@@ -11,10 +11,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::CensusTaker;
 use crate::discovery::SeenHost;
 use crate::model::{CycleError, CycleOutcome, RenewalResult};
-use crate::rollout::records::RolloutState;
 use crate::rollout::records::failure::RecordFailure;
 use crate::rollout::records::record::{RecordEvent, RecordPhase, ServerRecord, token_digest};
 use crate::rollout::records::table::Awaited;
+use crate::rollout::records::{Records, RolloutState};
 use crate::rollout::servers::{PingResult, RunningServers};
 
 /// Shortest time between two searches for servers that need a ping.
@@ -49,7 +49,7 @@ impl CensusTaker {
     pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
         let state = &mut *self.records.lock();
         if let CycleOutcome::Pending(machine) = outcome {
-            return self.records.machine_pending(state, host, &machine.reason);
+            return self.records.machine_pending(state, host, machine);
         }
         let is_configured = *outcome == CycleOutcome::Provisioned || may_be_configured;
         let record = state.records.get(host);
@@ -171,7 +171,7 @@ impl CensusTaker {
     fn believe_serving(&self, state: &mut RolloutState, host: &Identity) {
         match state.records.phase(host) {
             Some(RecordPhase::Serving) => {}
-            None if state.records.is_full() => {}
+            None if state.records.is_full() || self.records.is_vacant(host) => {}
             // The next census finds out whether it is true.
             None if self.records.sees_servers() => {
                 drop(self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms()))));
@@ -292,7 +292,7 @@ impl CensusTaker {
         let found = match &self.settings.servers {
             None => Whereabouts::Running(PingResult::Silent),
             _ if !self.settings.control.state().is_responsible() => Whereabouts::Running(PingResult::Unknown),
-            Some(servers) => locate(servers.as_ref(), &host, &running, phase).await,
+            Some(servers) => locate(&self.records, servers.as_ref(), &host, &running, phase).await,
         };
         let state = &mut *self.records.lock();
         let Some((record, awaited)) = state.records.get(&host).zip(state.records.awaited.get(&host)) else {
@@ -367,6 +367,7 @@ impl CensusTaker {
 
 /// A server that is expected in provisioning mode is asked for there, because discovery doesn't run during a pause.
 async fn locate(
+    records: &Records,
     servers: &dyn RunningServers,
     host: &Identity,
     running: &Identity,
@@ -381,5 +382,5 @@ async fn locate(
             }
         }
     }
-    Whereabouts::Running(servers.ping(running).await)
+    Whereabouts::Running(records.ping(servers, running).await)
 }

@@ -34,8 +34,10 @@ pub struct DuplicateCheck {
     ping: Option<JoinHandle<PingResult>>,
     /// Whether the name is known, so that an answer is likely and worth waiting for.
     is_known: bool,
-    /// For a check that began before the first census, which may still make the name known.
-    early: Option<(Arc<CensusTaker>, Identity)>,
+    /// The check began before the first census, which may still make the name known.
+    is_early: bool,
+    census: Arc<CensusTaker>,
+    host: Identity,
     policy: DuplicatePolicy,
 }
 
@@ -47,7 +49,15 @@ impl DuplicateCheck {
             DuplicatePolicy::Shutdown => DuplicateAction::ShutDown,
         };
 
-        if let (Some((census, host)), Some(ping)) = (&self.early, &self.ping) {
+        let census = &self.census;
+        let host = &self.host;
+        if census.records.is_vacant(host) {
+            return DuplicateAction::Provision;
+        }
+
+        if self.is_early
+            && let Some(ping) = &self.ping
+        {
             while !ping.is_finished() && !census.records.lock().census.was_taken {
                 sleep(CENSUS_CHECK_EVERY).await;
             }
@@ -86,10 +96,16 @@ pub enum RejectError {
 }
 
 impl CensusTaker {
+    /// Pings for a machine in provisioning mode that would keep this server from being renewed.
+    pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
+        let is_tolerated = self.records.lock().census.contested.contains(host);
+        if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
+    }
+
     /// Begins to find out whether a server in provisioning mode is a duplicate.
     pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
-        let early = (!self.records.lock().census.was_taken).then(|| (Arc::clone(self), host.clone()));
+        let is_early = !self.records.lock().census.was_taken;
         let (version, is_changing) = {
             let state = self.records.lock();
             let record = state.records.get(state.records.recorded_name(host));
@@ -104,9 +120,9 @@ impl CensusTaker {
             let (census, host) = (Arc::clone(self), host.clone());
             tokio::spawn(async move {
                 let running = census.records.lock().records.running_name(&host);
-                let mut original = servers.ping(&running).await;
+                let mut original = census.ping_owner(servers.as_ref(), &running).await;
                 if is_known && matches!(original, PingResult::Silent) {
-                    original = servers.ping(&running).await;
+                    original = census.ping_owner(servers.as_ref(), &running).await;
                 }
                 if matches!(original, PingResult::Answered { .. }) {
                     tokio::spawn(census.found_original(servers, host, version));
@@ -114,7 +130,24 @@ impl CensusTaker {
                 original
             })
         });
-        DuplicateCheck { ping, is_known, early, policy }
+        DuplicateCheck { ping, is_known, is_early, census: Arc::clone(self), host: host.clone(), policy }
+    }
+
+    /// An answer that may come from a machine that has lost the name counts as silence, so that the bound key wins.
+    async fn ping_owner(&self, servers: &dyn RunningServers, running: &Identity) -> PingResult {
+        if self.records.is_vacant(running) {
+            return PingResult::Silent;
+        }
+
+        match self.records.ping(servers, running).await {
+            PingResult::Answered { token: None, .. } if self.lacks_mark(running) => PingResult::Silent,
+            result => result,
+        }
+    }
+
+    /// Whether earlier machines with this name answer the pings that are meant for its server.
+    fn lacks_mark(&self, running: &Identity) -> bool {
+        self.records.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }
 
     /// Handles a name that has answered as a server. `version` is that of its record before the ping, because a slow broker may
@@ -145,11 +178,12 @@ impl CensusTaker {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
         let is_called = || self.records.lock().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         let running = self.records.lock().records.running_name(host);
-        let (original, duplicate) = tokio::join!(servers.ping(&running), servers.ping_waiting(host));
+        let (original, duplicate) =
+            tokio::join!(self.records.ping(servers, &running), servers.ping_waiting(host));
         match (original, duplicate) {
             _ if is_called() => Err(RejectError::CalledBack),
             (_, PingResult::Silent) => Ok(false),
-            (PingResult::Answered { .. }, _) => {
+            (PingResult::Answered { .. }, _) if !self.records.is_vacant(host) => {
                 self.settings.recorder.duplicate_rejected(host.as_str());
                 servers.shut_down_waiting(host).await.map(|()| true).map_err(RejectError::Refused)
             }
@@ -170,6 +204,21 @@ impl CensusTaker {
 
     /// Makes way for a renewal: both machines would answer every request. Returns why the duplicate is still there.
     pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), String> {
+        // The machine that waits may be the one with the bound key.
+        let is_ambiguous = self.records.is_bound(host) && self.lacks_mark(host);
+        if !is_ambiguous {
+            let result = self.shut_down_duplicate(host).await;
+            if result.is_ok() || !self.records.is_bound(host) || self.records.is_vacant(host) {
+                return result;
+            }
+        }
+
+        // The cycle finds the machine with the bound key among those that answer.
+        self.records.lock().census.contested.insert(host.clone());
+        Ok(())
+    }
+
+    async fn shut_down_duplicate(&self, host: &Identity) -> Result<(), String> {
         if self.settings.duplicates == DuplicatePolicy::Allow {
             return Err(format!(
                 "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"

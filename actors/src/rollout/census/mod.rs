@@ -1,8 +1,11 @@
 //! Compares the records with the servers that are running: at the start, after a reconnect, and periodically.
 //! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one name.
+//! `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names.
 
 mod confirm;
 pub(super) mod duplicates;
+mod ephemeral;
+mod removed;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::text::chain;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::rollout::records::Records;
 use crate::rollout::records::RolloutState;
@@ -33,6 +36,12 @@ pub struct CensusState {
     pub silent: HashMap<Identity, i64>,
     /// The names that several machines have answered to in the last census.
     pub cloned: BTreeSet<Identity>,
+    /// The names under which a machine has answered in the last census although it was removed or replaced.
+    pub ousted: BTreeSet<Identity>,
+    /// Bound names that are called back although another machine waits under them in provisioning mode.
+    pub contested: BTreeSet<Identity>,
+    /// Since when each ephemeral machine has been silent while this instance could have heard it.
+    away_since: HashMap<Identity, Instant>,
     /// Bound names that have answered in provisioning mode after their restart. That only counts once the machine has shown its key.
     pub doubted: BTreeSet<Identity>,
     /// Without the login `fleet`: a startup event has confirmed a server.
@@ -51,7 +60,12 @@ pub struct CensusTaker {
 
 impl CensusTaker {
     pub async fn run(&self) {
-        tokio::join!(self.confirm_servers(), self.take_censuses());
+        tokio::join!(
+            self.confirm_servers(),
+            self.take_censuses(),
+            self.follow_removals(),
+            self.follow_ephemeral()
+        );
     }
 
     pub async fn take_censuses(&self) {
@@ -87,7 +101,7 @@ impl CensusTaker {
         let began = self.records.now_ms();
         let missing = self.count_running(servers).await?;
 
-        let ping = async |(host, name): (Identity, Identity)| (host, servers.ping(&name).await);
+        let ping = async |(host, name): (Identity, Identity)| (host, self.records.ping(servers, &name).await);
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((host, result)) = pings.next().await {
             let state = &mut *self.records.lock();
@@ -109,6 +123,8 @@ impl CensusTaker {
     ) -> Result<Vec<(Identity, Identity)>, String> {
         let began = self.records.now_ms();
         let found = servers.census().await.map_err(|error| chain(&error))?;
+        let is_anybody_heard = !found.running.is_empty();
+        let found = self.without_ousted(servers, found).await;
         let mut running = HashSet::new();
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
@@ -123,10 +139,14 @@ impl CensusTaker {
         self.records.lock().census.was_taken = true;
         self.records.changed.send_replace(());
         // If nobody answers, it is more likely that we can't hear them.
-        if running.is_empty() {
+        if !is_anybody_heard {
             let is_serving =
                 |record: &ServerRecord| record.phase() == RecordPhase::Serving && record.since < began;
-            let is_expected = self.records.lock().records.all().values().any(is_serving);
+            let may_be_gone =
+                |host: &Identity| self.records.admissions().is_some_and(|all| all.is_ephemeral(host));
+            let state = self.records.lock();
+            let is_expected =
+                state.records.all().iter().any(|(host, record)| is_serving(record) && !may_be_gone(host));
             return if is_expected { Err("none of them answers".to_owned()) } else { Ok(Vec::new()) };
         }
         Ok(self.note_silence(&running, began))
@@ -149,6 +169,7 @@ impl CensusTaker {
         let known = state.records.get(host);
         if known.is_some_and(|known| known.phase().is_pending() || known.since > asked)
             || (known.is_none() && state.records.is_full())
+            || self.records.is_removed(host)
         {
             return;
         }
@@ -168,7 +189,7 @@ impl CensusTaker {
                     .records
                     .awaited
                     .entry(host.clone())
-                    .and_modify(|awaited| awaited.next_check = Some(tokio::time::Instant::now()));
+                    .and_modify(|awaited| awaited.next_check = Some(Instant::now()));
                 self.records.awaited_changed.notify_one();
             }
             (None, Some(_)) => state.records.note(host, Some(self.records.now_ms()), None),

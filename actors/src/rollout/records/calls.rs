@@ -76,6 +76,9 @@ impl Records {
     }
 
     pub fn request(&self, state: &mut RolloutState, host: &Identity, request: CallRequest) {
+        if self.is_removed(host) {
+            return;
+        }
         if state.records.get(host).is_none() {
             state.records.set(host, Some(ServerRecord::sighted(self.now_ms())));
         }

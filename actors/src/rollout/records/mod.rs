@@ -150,6 +150,9 @@ impl Records {
         }
         state.renewal.resting.remove(host);
         state.census.doubted.remove(host);
+        if state.records.phase(host) != Some(RecordPhase::Called) {
+            state.census.contested.remove(host);
+        }
         if old.as_ref().zip(state.records.get(host)).is_some_and(|(old, new)| new.confirms(old)) {
             self.tell_fleet(SeenHost::Confirmed(host.clone()));
         }

@@ -182,7 +182,13 @@ impl Renewal {
         host: Identity,
     ) -> Option<Identity> {
         let running = self.records.lock().records.running_name(&host);
-        match tokio::join!(servers.ping(&running), servers.ping_waiting(&host)) {
+        if let Some(why) = self.records.removal_obstacle(&running) {
+            self.records.call_failed(&mut self.records.lock(), &host, RenewalResult::Refused, &why);
+            return None;
+        }
+
+        let original = self.records.ping(servers.as_ref(), &running);
+        match tokio::join!(original, self.census.ping_duplicate(servers.as_ref(), &host)) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
                 let state = &mut *self.records.lock();
                 state.census.silent.remove(&host);
@@ -230,7 +236,7 @@ impl Renewal {
         }
 
         let running = self.records.lock().records.running_name(&host);
-        let route = match ping_original(servers.as_ref(), &host, &running).await {
+        let route = match ping_original(&self.census, servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, .. } => route,
             PingResult::Silent => {
                 self.found_silent(&host);
@@ -292,16 +298,21 @@ impl Renewal {
 }
 
 /// Pings a running server. The result is unknown if a duplicate has started since its check.
-async fn ping_original(servers: &dyn RunningServers, host: &Identity, running: &Identity) -> PingResult {
+async fn ping_original(
+    census: &CensusTaker,
+    servers: &dyn RunningServers,
+    host: &Identity,
+    running: &Identity,
+) -> PingResult {
     // A duplicate answers about as quickly as the original.
     let original = async {
         let began = Instant::now();
-        let answer = servers.ping(running).await;
+        let answer = census.records.ping(servers, running).await;
         sleep(began.elapsed().min(POLL / 10)).await;
         answer
     };
     let duplicate = async {
-        if !matches!(servers.ping_waiting(host).await, PingResult::Answered { .. }) {
+        if !matches!(census.ping_duplicate(servers, host).await, PingResult::Answered { .. }) {
             std::future::pending::<()>().await;
         }
     };

@@ -234,7 +234,7 @@ impl Renewal {
     /// A server that somebody else has provisioned has no record until the next census.
     async fn look_for(&self, name: &Identity, asked: i64) {
         let Some(servers) = &self.settings.servers else { return };
-        if matches!(servers.ping(name).await, PingResult::Answered { .. }) {
+        if matches!(self.records.ping(servers.as_ref(), name).await, PingResult::Answered { .. }) {
             self.census.found_running(&mut self.records.lock(), name, None, asked);
         }
     }

@@ -106,3 +106,45 @@ fn a_server_counts_as_called_back_until_it_serves_again() {
         );
     });
 }
+
+#[test]
+fn ephemeral_server_outlasts_an_outage() {
+    use crate::admission::{Applicant, Labels, NameInvitation, new_invitation};
+    simulate(async {
+        let site = site_with_bound(9).await;
+        let admissions = site.rollout().admissions().unwrap();
+        let (_, digest) = new_invitation();
+        let terms = NameInvitation {
+            pattern: "*".to_owned(),
+            uses: 1,
+            expires: i64::MAX,
+            ..NameInvitation::default()
+        };
+        admissions.invite_ephemeral(&digest, terms).await.unwrap();
+
+        let machine = Applicant {
+            name: host(1),
+            key: Ok(MachineKey::unknown()),
+            invitation: Some(digest),
+            is_called: false,
+        };
+        admissions.admit(&machine, &Labels::new(), None, None).await.unwrap();
+        site.knows(&host(1), credential(START));
+        let census = Arc::clone(&site.rollout().census);
+        tokio::task::spawn_local(async move { census.follow_ephemeral().await });
+
+        site.world().is_disconnected = true;
+        sleep(600 * MINUTE).await;
+        site.world().is_disconnected = false;
+        for (minutes, expected) in [
+            (9, Some(HostState::Serving)),
+            (4, Some(HostState::Absent)),
+            (46, Some(HostState::Absent)),
+            (4, None),
+        ] {
+            sleep(minutes * MINUTE).await;
+            assert_eq!(site.rollout().state(&host(1)), expected);
+        }
+        assert_eq!(admissions.binding(&host(1)).key, None);
+    });
+}

@@ -1,0 +1,144 @@
+//! What is stored of names, invitations and host keys.
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
+use serde::{Deserialize, Serialize};
+
+use super::verdict::{NameBinding, NameInvitation};
+
+/// The format of values that version 0.2.0 would misread. It neither uses nor overwrites them, so it admits no
+/// machine under a removed name.
+pub(super) const FORMAT: u64 = 3;
+/// The format of all other values. They lack the members of format 3, or can do without them.
+const SHARED_FORMAT: u64 = 2;
+/// How long an invitation is kept after its expiry, in seconds, so that its machines get a clear reason.
+const KEEP_EXPIRED: i64 = 7 * 86_400;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub(super) enum AdmissionValue {
+    Name(NameEntry),
+    Invitation(InvitationEntry),
+    /// A host key. The entry stays when its removal has ended, so that an old copy can't bring that back.
+    Key {
+        removal: Option<Removal>,
+    },
+    /// A host key whose entry in the journal can't be read. It counts as revoked.
+    #[serde(skip)]
+    UnreadableKey,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct NameEntry {
+    #[serde(flatten)]
+    pub binding: NameBinding,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vacancy: Option<Box<Vacancy>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub successor: Option<Box<Successor>>,
+    /// The machine's other name, if the helper has renamed it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alias: Option<Identity>,
+    /// The name as its machine spells it, if that came with an ephemeral invitation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ephemeral: Option<Identity>,
+    /// When the entry is deleted, in Unix seconds. Until then it tells other instances that the name is free.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept_until: Option<i64>,
+}
+
+/// A machine has lost the name, and none was admitted since. So whatever runs under the name is that machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Vacancy {
+    /// Its host key; `None` if the name was not bound.
+    pub key: Option<MachineKey>,
+    /// `None` if it has lost the name through `accept`.
+    pub removal: Option<Removal>,
+}
+
+/// The name has passed to another machine, and earlier ones may still run under it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Successor {
+    /// When it was admitted, in Unix seconds. Older tokens are those of other machines.
+    pub since: i64,
+    /// `None` unless its running server has the evidence among its facts.
+    pub mark: Option<MachineMark>,
+    /// The latest removal of an earlier machine.
+    pub removal: Option<Removal>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Removal {
+    pub name: Identity,
+    pub key: Option<MachineKey>,
+    pub at_ms: i64,
+    pub by: String,
+    pub why: String,
+    pub is_revoked: bool,
+    /// Expiry of the machine's token or certificate, in Unix seconds.
+    pub expires: Option<i64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct InvitationEntry {
+    #[serde(flatten)]
+    pub terms: NameInvitation,
+    /// 0 if an earlier release has written it. Then it counts as older than all removals.
+    pub created_ms: i64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_ephemeral: bool,
+}
+
+impl AdmissionValue {
+    pub fn format(&self) -> u64 {
+        let is_new = match self {
+            Self::Name(entry) => entry.removal().is_some() || entry.ephemeral.is_some(),
+            Self::Invitation(invitation) => invitation.is_ephemeral,
+            Self::Key { .. } | Self::UnreadableKey => true,
+        };
+        if is_new { FORMAT } else { SHARED_FORMAT }
+    }
+
+    /// Whether it is to be deleted. `now` is in Unix seconds.
+    pub fn is_outdated(&self, now: i64) -> bool {
+        match self {
+            Self::Name(entry) => entry.kept_until.is_some_and(|until| until < now),
+            Self::Invitation(invitation) => invitation.terms.expires.saturating_add(KEEP_EXPIRED) < now,
+            Self::Key { .. } | Self::UnreadableKey => false,
+        }
+    }
+}
+
+impl NameEntry {
+    /// The entry on which a change builds. A name that is used again is no longer to be deleted.
+    pub fn of(value: Option<&AdmissionValue>) -> Self {
+        match value {
+            Some(AdmissionValue::Name(entry)) => Self { kept_until: None, ..entry.clone() },
+            _ => Self::default(),
+        }
+    }
+
+    /// The removal since which no machine was admitted.
+    pub fn removal(&self) -> Option<&Removal> {
+        self.vacancy.as_ref()?.removal.as_ref()
+    }
+
+    pub fn earlier_removal(&self) -> Option<&Removal> {
+        self.successor.as_ref()?.removal.as_ref()
+    }
+
+    /// Whether the name is bound, or open after `accept --without-key`.
+    pub const fn is_given(&self, now: i64) -> bool {
+        self.binding.key.is_some() || now < self.binding.open_until
+    }
+
+    pub fn is_removed(&self, now: i64) -> bool {
+        self.removal().is_some() && !self.is_given(now)
+    }
+}
+
+pub(super) const fn as_invitation(value: Option<&AdmissionValue>) -> Option<&InvitationEntry> {
+    if let Some(AdmissionValue::Invitation(invitation)) = value { Some(invitation) } else { None }
+}

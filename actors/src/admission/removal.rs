@@ -1,0 +1,291 @@
+//! Removes machines, and keeps them out.
+//!
+//! A removal is stored twice. The name's entry keeps the census and call-backs away from the running machine,
+//! and the entry of the host key follows the machine to other names.
+
+use std::collections::BTreeMap;
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_runtime::clock::rfc3339;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, Vacancy};
+use super::store::{BucketError, HOST_KEY, NAME};
+use super::{Admissions, Applicant, NewNames, OrderError, Refusal, name_key};
+
+/// An operator's order to remove the machine that has a name.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct RemovalOrder {
+    pub by: String,
+    pub why: String,
+    /// No invitation admits the machine again.
+    pub revokes: bool,
+    /// The machine's host key, if it is known. A name that is bound to another key stays as it is.
+    pub key: Option<MachineKey>,
+    /// Expiry of its token or certificate, in Unix seconds.
+    pub expires: Option<i64>,
+}
+
+/// A machine that was removed, and has not been admitted since.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RemovedMachine {
+    /// The name that it had.
+    pub name: String,
+    /// Its host key. Null if the name was not bound.
+    pub key: Option<String>,
+    /// True if it was removed with `revoke`.
+    pub revoked: bool,
+    /// When it was removed, Unix time in seconds.
+    pub at: i64,
+    /// Who has removed it.
+    pub by: String,
+    /// The reason that was given.
+    pub why: String,
+    /// Expiry of its token or certificate, Unix time in seconds. Null if it is unknown.
+    pub expires: Option<i64>,
+}
+
+/// A fingerprint has characters that a bucket's keys can't have.
+pub(super) fn host_key(key: &MachineKey) -> String {
+    format!("{HOST_KEY}{}", hex::encode(key.to_string()))
+}
+
+impl Removal {
+    /// Whether the invitation was made later, so that the machine can't have taken it along.
+    pub(super) fn precedes(&self, invitation: Option<&InvitationEntry>) -> bool {
+        invitation.is_some_and(|invitation| self.at_ms < invitation.created_ms)
+    }
+
+    fn refusal(&self, consequence: &str) -> Refusal {
+        let Self { name, by, why, .. } = self;
+        let time = rfc3339(self.at_ms / 1000);
+        Refusal::Removed(format!("{name} was removed by {by} at {time} ({why}), and {consequence}"))
+    }
+
+    /// All instances get the same order, and an operator may repeat it. Only a stricter one changes anything.
+    fn after(&self, earlier: Option<&Self>) -> Self {
+        match earlier {
+            Some(earlier) if earlier.is_revoked || !self.is_revoked => earlier.clone(),
+            Some(earlier) => Self { expires: self.expires.or(earlier.expires), ..self.clone() },
+            None => self.clone(),
+        }
+    }
+}
+
+impl Admissions {
+    /// Refuses a host key that was removed, under any name. `invitation` is valid for the machine.
+    pub(super) fn check_key(
+        &self,
+        applicant: &Applicant,
+        entry: &NameEntry,
+        invitation: Option<&InvitationEntry>,
+    ) -> Result<(), Refusal> {
+        let Ok(key) = &applicant.key else { return Ok(()) };
+        let removal = match self.store.get(&host_key(key)) {
+            Some(AdmissionValue::Key { removal: Some(removal) }) => removal,
+            Some(AdmissionValue::UnreadableKey) => {
+                let reason = "its host key may be revoked: the entry in the journal cannot be read";
+                return Err(Refusal::Removed(reason.to_owned()));
+            }
+            _ => return Ok(()),
+        };
+        if removal.is_revoked {
+            return Err(removal.refusal("this machine's host key is revoked"));
+        }
+
+        // A machine that was renamed keeps its new name when the old one is removed.
+        let is_owner = entry.binding.key.as_ref() == Some(key);
+        if is_owner || removal.precedes(invitation) {
+            return Ok(());
+        }
+        Err(removal.refusal("this machine has its host key and no newer invitation"))
+    }
+
+    /// Refuses a machine that may be the one that was removed from this name. Doesn't lock the store.
+    pub(super) fn check_name(
+        &self,
+        applicant: &Applicant,
+        entry: &NameEntry,
+        invitation: Option<&InvitationEntry>,
+    ) -> Result<(), Refusal> {
+        let Some(removal) = entry.removal().or_else(|| entry.earlier_removal()) else { return Ok(()) };
+        if entry.is_given(self.store.now())
+            || self.is_called(applicant, entry)
+            || removal.precedes(invitation)
+        {
+            return Ok(());
+        }
+
+        let is_another =
+            matches!((&removal.key, &applicant.key), (Some(removed), Ok(shown)) if removed != shown);
+        // A thief can make a new host key, and has the machine's invitation.
+        let may_be_thief =
+            removal.is_revoked && (invitation.is_some() || self.settings.new != NewNames::Anyone);
+        if is_another && !may_be_thief {
+            return Ok(());
+        }
+        Err(removal.refusal("this may be the same machine: it needs evidence and a newer invitation"))
+    }
+
+    /// Removes the machine that has this name. Returns false if the name was free.
+    pub async fn remove(&self, name: &Identity) -> Result<bool, OrderError> {
+        self.refresh(name).await?;
+        if self.binding(name) == super::NameBinding::default() {
+            return Ok(false);
+        }
+
+        let order = RemovalOrder {
+            by: "a program".to_owned(),
+            why: "no reason".to_owned(),
+            ..RemovalOrder::default()
+        };
+        self.remove_machine(name, order).await
+    }
+
+    /// Removes a machine, even if its name is not bound. Returns false if that was done before.
+    pub async fn remove_machine(&self, name: &Identity, order: RemovalOrder) -> Result<bool, OrderError> {
+        self.refresh(name).await?;
+        let RemovalOrder { by, why, revokes, key, expires } = order;
+        let key = key.or_else(|| self.last_key(name));
+        let removal = Removal {
+            name: name.clone(),
+            key,
+            at_ms: self.store.now_ms(),
+            by,
+            why,
+            is_revoked: revokes,
+            expires,
+        };
+
+        // The key comes first: after a failure in between, the server is still listed, and is removed again.
+        let has_barred = self.bar_key(&removal).await?;
+
+        let vacate = |value: Option<&AdmissionValue>| {
+            let old = NameEntry::of(value);
+            if old.binding.key.is_some() && old.binding.key != removal.key {
+                return Ok(None);
+            }
+
+            let earlier = old.removal().filter(|earlier| earlier.is_revoked || earlier.key == removal.key);
+            let vacancy = Vacancy {
+                removal: Some(removal.after(earlier)),
+                key: old.vacancy.map_or(old.binding.key, |vacancy| vacancy.key),
+            };
+            let entry = NameEntry {
+                vacancy: Some(Box::new(vacancy)),
+                successor: old.successor,
+                alias: old.alias,
+                ..NameEntry::default()
+            };
+            Ok::<_, OrderError>(Some(AdmissionValue::Name(entry)))
+        };
+        Ok(self.store.change(&name_key(name), vacate).await? || has_barred)
+    }
+
+    async fn bar_key(&self, removal: &Removal) -> Result<bool, BucketError> {
+        let Some(key) = &removal.key else { return Ok(false) };
+        let is_owner = self.binding(&removal.name).key == removal.key;
+
+        let bar = |value: Option<&AdmissionValue>| {
+            let earlier = match value {
+                Some(AdmissionValue::Key { removal }) => removal.as_ref(),
+                _ => None,
+            };
+            // If it has kept this name since it lost another, it may have got further invitations.
+            let earlier = earlier.filter(|it| it.is_revoked || it.name == removal.name || !is_owner);
+            Ok(Some(AdmissionValue::Key { removal: Some(removal.after(earlier)) }))
+        };
+        self.store.change(&host_key(key), bar).await
+    }
+
+    pub(super) async fn end_removal(
+        &self,
+        key: &MachineKey,
+        may_end: impl Fn(&Removal) -> bool + Sync,
+    ) -> Result<bool, BucketError> {
+        let end = |value: Option<&AdmissionValue>| {
+            let ends = match value {
+                Some(AdmissionValue::Key { removal }) => removal.as_ref().is_some_and(&may_end),
+                other => other.is_some(),
+            };
+            Ok(ends.then_some(AdmissionValue::Key { removal: None }))
+        };
+        self.store.change(&host_key(key), end).await
+    }
+
+    /// The key to which the name is bound, or else that of the machine that was removed from it.
+    pub fn last_key(&self, name: &Identity) -> Option<MachineKey> {
+        let entry = self.entry(name);
+        entry.binding.key.clone().or_else(|| entry.removal()?.key.clone())
+    }
+
+    /// The other name of a machine that the helper has renamed.
+    pub fn alias(&self, name: &Identity) -> Option<Identity> {
+        self.entry(name).alias
+    }
+
+    /// Whether the name's machine was removed, and the name has not been given to any since.
+    pub fn is_removed(&self, name: &Identity) -> bool {
+        self.entry(name).is_removed(self.store.now())
+    }
+
+    /// Whether the machine with this key was removed, and has not been admitted since.
+    pub fn is_barred(&self, key: &MachineKey) -> bool {
+        !matches!(self.store.get(&host_key(key)), None | Some(AdmissionValue::Key { removal: None }))
+    }
+
+    /// The names that have or had a machine, in lower case, each with the key to which it is bound.
+    pub fn names(&self) -> Vec<(Identity, Option<MachineKey>)> {
+        let mut names = Vec::new();
+        self.store.for_each(|key, value| {
+            if let AdmissionValue::Name(NameEntry { binding, kept_until: None, .. }) = value
+                && let Some(Ok(name)) = key.strip_prefix(NAME).map(Identity::parse)
+            {
+                names.push((name, binding.key.clone()));
+            }
+        });
+        names
+    }
+
+    /// The names for which [`Self::is_removed`] holds, as their machines spell them.
+    pub(crate) fn removed_names(&self) -> Vec<Identity> {
+        let now = self.store.now();
+        let mut names = Vec::new();
+        self.store.for_each(|_, value| {
+            if let AdmissionValue::Name(entry) = value
+                && entry.is_removed(now)
+            {
+                names.extend(entry.removal().map(|removal| removal.name.clone()));
+            }
+        });
+        names
+    }
+
+    /// The latest removal comes first.
+    pub fn removed(&self) -> Vec<RemovedMachine> {
+        let mut all = BTreeMap::new();
+        self.store.for_each(|_, value| {
+            let removal = match value {
+                AdmissionValue::Name(entry) => entry.removal().filter(|removal| removal.key.is_none()),
+                AdmissionValue::Key { removal } => removal.as_ref(),
+                AdmissionValue::Invitation(_) | AdmissionValue::UnreadableKey => None,
+            };
+            let Some(Removal { name, key, at_ms, by, why, is_revoked, expires }) = removal.cloned() else {
+                return;
+            };
+
+            let key = key.map(|key| key.to_string());
+            let order = (std::cmp::Reverse(at_ms), name.clone(), key.clone());
+            let name = name.to_string();
+            all.insert(
+                order,
+                RemovedMachine { name, key, revoked: is_revoked, at: at_ms / 1000, by, why, expires },
+            );
+        });
+        all.into_values().collect()
+    }
+}

@@ -1,0 +1,124 @@
+//! Lets a cycle go on with the right machine when several wait in provisioning mode under one name.
+//!
+//! All of them hear every request, but Choria drops those whose filter doesn't match its facts. So the cycle
+//! starts again with a filter on the evidence of one machine. Admission verifies that evidence as always, and
+//! a machine that ignores the filter only causes another conflict.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quartermaster_proto::choria::agents::{CsrInput, Gen25519Input, InventoryReply, decode_output};
+use quartermaster_proto::choria::evidence::{AdmissionFacts, MachineKey, MachineMark};
+use quartermaster_proto::choria::rpc;
+use secrecy::ExposeSecret as _;
+use tokio::time::{Instant, sleep};
+use zeroize::Zeroizing;
+
+use super::cycle::{Cycle, CycleStop};
+use super::provision::ServerData;
+use crate::admission::Admissions;
+use crate::link::{Addressee, AgentCall, ConflictFlag};
+use crate::model::{CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
+
+/// How long the other machines have for their replies after the first one.
+const OTHERS_WITHIN: Duration = Duration::from_millis(500);
+
+impl Cycle {
+    /// Returns true if the cycle has stopped because of another machine, and can start again without it.
+    pub(super) async fn settle_contest(&mut self, stop: &CycleStop) -> bool {
+        let Some(admissions) = self.context.rollout.admissions() else { return false };
+        let is_claimed =
+            admissions.binding(&self.identity).key.is_some() || admissions.is_vacant(&self.identity);
+        let can_restart =
+            !self.is_committed() && !self.steps_open && self.conflict.addressee().mark.is_none();
+        if !is_claimed || !can_restart {
+            return false;
+        }
+
+        match stop {
+            CycleStop::Failed(CycleError::Conflict) | CycleStop::End(CycleOutcome::Pending(_)) => {}
+            // A machine with an old provisioning.jwt ends the cycle with its first reply.
+            CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_)) => sleep(OTHERS_WITHIN).await,
+            _ => return false,
+        }
+        if !self.conflict.is_raised() || self.has_lost_authority() {
+            return false;
+        }
+
+        let Ok(Some((key, mark))) = self.unless_stopped(self.choose_machine(admissions)).await else {
+            return false;
+        };
+        self.context.recorder.machine_singled_out(self.identity.as_str(), &key.to_string());
+        self.conflict = self.conflict.addressed(Addressee { mark: Some(mark), issued_since: None });
+        self.server = ServerData::default();
+        self.decision = None;
+        true
+    }
+
+    /// The machine with the bound key, or else the only one with evidence that was not removed.
+    async fn choose_machine(&self, admissions: &Admissions) -> Option<(MachineKey, MachineMark)> {
+        let bound = admissions.binding(&self.identity).key;
+        self.ask_for_keys().await;
+
+        let end = Instant::now() + admissions.settings.evidence_within;
+        let replies = ConflictFlag::collecting();
+        let mut others = BTreeMap::new();
+        loop {
+            let is_last = end <= Instant::now();
+            let first = self.ask_all(INVENTORY, "{}".to_owned().into(), &replies).await?;
+
+            for payload in std::iter::once(first).chain(replies.take_collected()) {
+                let Some((key, mark)) = claim(&payload) else { continue };
+                if bound.as_ref() == Some(&key) {
+                    return Some((key, mark));
+                }
+                if !admissions.is_barred(&key) {
+                    others.insert(key.to_string(), (key, mark));
+                }
+            }
+            if is_last {
+                return if others.len() == 1 { others.into_values().next() } else { None };
+            }
+        }
+    }
+
+    /// A new machine has no evidence until its server has made a key.
+    async fn ask_for_keys(&self) {
+        let settings = &self.context.settings;
+        if let Some(previous) = settings.previous() {
+            self.ask_for_keys_with(previous).await;
+        }
+        self.ask_for_keys_with(settings.token.expose_secret()).await;
+    }
+
+    async fn ask_for_keys_with(&self, token: &str) {
+        let token = token.into();
+        let (action, input) = if self.context.settings.features.ed25519 {
+            (GEN25519, Gen25519Input { token, nonce: self.nonce.as_str().into() }.to_json())
+        } else {
+            (GENCSR, CsrInput { token, cn: self.identity.as_str().into(), ..CsrInput::default() }.to_json())
+        };
+        self.ask_all(action, input, &ConflictFlag::collecting()).await;
+    }
+
+    /// Returns the first reply. `others` gets the rest.
+    async fn ask_all(
+        &self,
+        action: RemoteAction,
+        data: Zeroizing<String>,
+        others: &ConflictFlag,
+    ) -> Option<Vec<u8>> {
+        let identity = self.identity.clone();
+        let call =
+            AgentCall { identity, agent: action.agent, action: action.name, data, conflict: others.clone() };
+        let first = self.context.link.call(call).await.ok()?;
+
+        sleep(OTHERS_WITHIN).await;
+        Some(first)
+    }
+}
+
+fn claim(payload: &[u8]) -> Option<(MachineKey, MachineMark)> {
+    let mut inventory: InventoryReply = decode_output(&rpc::decode_reply(payload).ok()?).ok()?;
+    AdmissionFacts::take_from(&mut inventory.raw).claim()
+}

@@ -1,0 +1,297 @@
+//! The verbs `remove` and `removed`. See docs/removal.md.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use futures::future::join_all;
+use quartermaster_actors::admission::{Admissions, RemovalOrder, RemovedMachine};
+use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery, HostView};
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::MachineKey;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::admission::{check_pattern, machine_key, saved};
+use super::change::{ChangeEffect, Reason};
+use super::verb::{Button, ButtonPlace, Verb, bad};
+use super::verbs::identity;
+use super::{ForgetPreview, OperateError, Operator};
+
+/// Few enough for the default message size limit of brokers.
+const MAX_LISTED: usize = 1000;
+/// So many characters of the reason are stored with each name. The audit log has all of it.
+const MAX_WHY: usize = 100;
+/// Number of servers that are removed concurrently.
+const BATCH: usize = 64;
+const WITHOUT_ADMISSION: &str = "without a section `admission`, so nothing would keep the machine out. Add \
+    `admission: {new: anyone, machine_keys: optional}` to its configuration and restart it; the servers need no \
+    change, see docs/removal.md. For a machine that no longer exists, `forget` is enough";
+
+pub(super) fn verbs() -> [Verb; 2] {
+    let place =
+        ButtonPlace::Bound { done: "The server was removed, and its name is free for another machine." };
+    [
+        Verb::change(
+            "remove",
+            "Forget servers, keep their machines out, and free their names for others",
+            &["/hosts/{name}/remove"],
+            Some(Button { place, label: "Remove", class: "danger", needs_reason: true }),
+            remove,
+        ),
+        Verb::query("removed", "Show the machines that were removed", &["/removed"], removed),
+    ]
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RemoveRequest {
+    /// Name of the server. `*` stands for any text.
+    name: String,
+    /// Also bar the machine's host key under all names, until `accept`.
+    #[serde(default)]
+    revoke: bool,
+    /// Remove the machine with this host key, even if it is unknown. If the name belongs to another, that one stays.
+    #[schema(max_length = 255)]
+    key: Option<String>,
+    /// Only show which servers would be removed.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RemovedRequest {
+    /// Only machines that had this name. `*` stands for any text.
+    #[schema(max_length = 255)]
+    name: Option<String>,
+}
+
+/// The removed machines that an instance knows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RemovedReport {
+    /// Identity of the instance.
+    pub instance: String,
+    /// The 1,000 that were removed last.
+    pub machines: Vec<RemovedMachine>,
+    /// Number of all that match.
+    pub total: usize,
+}
+
+/// A machine that is to lose a name.
+struct Target {
+    name: Identity,
+    key: Option<MachineKey>,
+    expires: Option<i64>,
+}
+
+impl Operator {
+    /// Whether the machine that is pending under this name is one that was removed, or may be.
+    pub(super) fn may_be_removed(&self, host: &HostView) -> bool {
+        let Some(admissions) = self.rollout.admissions() else { return false };
+        pending_key(host).is_some_and(|key| admissions.is_barred(&key))
+            || admissions.is_removed(&host.identity)
+    }
+
+    pub(super) fn removed_among(&self, hosts: &[HostView]) -> Vec<String> {
+        hosts.iter().filter(|host| self.may_be_removed(host)).map(|host| host.identity.to_string()).collect()
+    }
+}
+
+fn pending_key(host: &HostView) -> Option<MachineKey> {
+    MachineKey::parse(host.machine.as_ref()?.pending_key.as_ref()?)
+}
+
+async fn removed(operator: Arc<Operator>, request: RemovedRequest) -> Result<RemovedReport, OperateError> {
+    let mut machines = operator.rollout.admissions().map(Admissions::removed).unwrap_or_default();
+    if let Some(pattern) = &request.name {
+        check_pattern(pattern)?;
+        machines.retain(|machine| Identity::parse(&machine.name).is_ok_and(|name| name.matches(pattern)));
+    }
+
+    let total = machines.len();
+    machines.truncate(MAX_LISTED);
+    Ok(RemovedReport { instance: operator.instance.clone(), machines, total })
+}
+
+async fn remove(
+    operator: Arc<Operator>,
+    request: RemoveRequest,
+    reason: Reason,
+) -> Result<ChangeEffect, OperateError> {
+    let is_pattern = request.name.contains('*');
+    check_pattern(&request.name)?;
+    let key = request.key.as_deref().map(machine_key).transpose()?;
+    if is_pattern && key.is_some() {
+        return bad("/key", "it stands for one machine, so give its name instead of a pattern");
+    }
+    let Some(admissions) = operator.rollout.admissions() else {
+        return Err(OperateError::NotNow { state: WITHOUT_ADMISSION.to_owned() });
+    };
+
+    let targets = select(&operator, admissions, &request, key).await?;
+    if targets.is_empty() && !is_pattern {
+        return Err(OperateError::UnknownHost { name: request.name });
+    }
+
+    let mut names = ForgetPreview::default();
+    if request.dry_run {
+        for target in &targets {
+            names.add(&target.name);
+        }
+        return Ok(ChangeEffect { would_remove: Some(names), ..ChangeEffect::default() });
+    }
+
+    let mut order = RemovalOrder::default();
+    order.by = reason.who;
+    order.why = reason.why.chars().take(MAX_WHY).collect();
+    order.revokes = request.revoke;
+    for batch in targets.chunks(BATCH) {
+        let removals: Vec<_> =
+            batch.iter().map(|it| remove_one(&operator, admissions, it, order.clone())).collect();
+        for (target, has_changed) in batch.iter().zip(join_all(removals).await) {
+            if has_changed? {
+                names.add(&target.name);
+            }
+        }
+    }
+
+    let effect = saved(admissions, names.hosts > 0).await;
+    let mut warnings = Vec::from_iter(effect.warning.clone());
+    let committed = operator.fleet.committed().await?;
+    if let Some(Target { name, .. }) = targets.iter().find(|target| committed.contains(&target.name)) {
+        warnings.push(format!("{name} was being configured, and may just have got new credentials"));
+    }
+    if request.revoke {
+        warnings.extend(ways_back(admissions, &targets));
+    }
+
+    let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+    Ok(ChangeEffect { removed: Some(names), warning, ..effect })
+}
+
+/// The names that match, and the other names of their machines.
+async fn select(
+    operator: &Operator,
+    admissions: &Admissions,
+    request: &RemoveRequest,
+    key: Option<MachineKey>,
+) -> Result<Vec<Target>, OperateError> {
+    let stored = admissions.names();
+    let mut names = listed(operator, &request.name).await?;
+    let matching = stored.iter().map(|(name, _)| name).filter(|name| name.matches(&request.name));
+    names.extend(matching.filter(|name| request.revoke || !admissions.is_removed(name)).cloned());
+    if key.is_some() {
+        names.push(identity(&request.name)?);
+    }
+
+    let mut targets = BTreeMap::new();
+    for name in names {
+        let own = admissions.last_key(&name);
+        let alias = operator.rollout.alias(&name).or_else(|| admissions.alias(&name));
+        add_target(&mut targets, operator, name, key.clone().or_else(|| own.clone())).await?;
+
+        let is_own = key.is_none() || key == own;
+        if let Some(alias) = alias.filter(|alias| is_own && admissions.last_key(alias) == own) {
+            add_target(&mut targets, operator, alias, own).await?;
+        }
+    }
+
+    if request.revoke {
+        let keys: HashSet<_> =
+            targets.values().filter_map(|it| it.key.as_ref()).map(ToString::to_string).collect();
+        for (name, key) in stored {
+            let is_revoked = key.as_ref().is_some_and(|key| keys.contains(&key.to_string()));
+            if is_revoked && !targets.contains_key(name.as_str()) {
+                let spelling = listed(operator, name.as_str()).await?.pop();
+                add_target(&mut targets, operator, spelling.unwrap_or(name), key).await?;
+            }
+        }
+    }
+    Ok(targets.into_values().collect())
+}
+
+/// The servers that match. Those with a record come first, because an impostor may spell a name differently.
+async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, OperateError> {
+    let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: 1000, ..HostQuery::default() };
+    let mut names = Vec::new();
+    loop {
+        let HostPage { hosts, next, .. } = operator.fleet.hosts(query.clone()).await?;
+        names.extend(hosts.into_iter().map(|host| host.identity));
+
+        let Some(next) = next else { break };
+        query.after = Some(next.to_string());
+    }
+
+    // A server that is no longer listed can still be named.
+    let is_known = |name: &Identity| {
+        operator.rollout.state(name).is_some()
+            || operator.rollout.alias(name).is_some()
+            || !operator.journal.history(name).is_empty()
+    };
+    names.extend(Identity::parse(pattern).ok().filter(is_known));
+    names.sort_by_cached_key(|name| operator.rollout.state(name).is_none());
+    Ok(names)
+}
+
+/// Adds a name, unless `targets` has it in any spelling.
+async fn add_target(
+    targets: &mut BTreeMap<String, Target>,
+    operator: &Operator,
+    name: Identity,
+    mut key: Option<MachineKey>,
+) -> Result<(), OperateError> {
+    let host = operator.fleet.host(name.clone()).await?;
+
+    // If no other machine has had the name, the pending one is meant.
+    if let Some(host) = &host
+        && key.is_none()
+        && operator.rollout.state(&name).is_none()
+        && !operator.may_be_removed(host)
+    {
+        key = pending_key(host);
+    }
+
+    let expires = host.and_then(|host| host.credential).map(|credential| credential.expires);
+    targets.entry(name.as_str().to_ascii_lowercase()).or_insert(Target { name, key, expires });
+    Ok(())
+}
+
+/// Stores the removal first, so that no census adopts the server once it is forgotten.
+async fn remove_one(
+    operator: &Operator,
+    admissions: &Admissions,
+    Target { name, key, expires }: &Target,
+    mut order: RemovalOrder,
+) -> Result<bool, OperateError> {
+    let has_other_owner = admissions.binding(name).key.is_some_and(|bound| Some(&bound) != key.as_ref());
+    order.key.clone_from(key);
+    order.expires = if has_other_owner { None } else { *expires };
+    let has_changed = admissions.remove_machine(name, order).await?;
+    if !admissions.is_removed(name) {
+        return Ok(has_changed);
+    }
+
+    // The first time may only remove a pending machine with this name.
+    let forgotten = operator.fleet.forget(name.clone()).await?;
+    operator.fleet.forget(name.clone()).await?;
+    Ok(has_changed || forgotten == ForgetOutcome::Forgotten)
+}
+
+/// How a thief can still get in under another name.
+fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
+    let mut ways = Vec::new();
+    if let Some(Target { name, .. }) = targets.iter().find(|target| target.key.is_none()) {
+        ways.push(format!("the host key of {name} is unknown, so only its name is barred"));
+    }
+
+    let invitations = admissions.invitations();
+    let mut fitting =
+        invitations.iter().filter(|it| targets.iter().any(|target| target.name.matches(&it.name)));
+    if let Some(invitation) = fitting.next() {
+        let which = if fitting.next().is_some() { "--all" } else { &invitation.id };
+        ways.push(format!(
+            "the machine may have an invitation that is still valid: run `quartermaster uninvite {which} --why stolen`"
+        ));
+    }
+    ways
+}

@@ -1,0 +1,84 @@
+//! The removed machines (`/removed`), with a form that removes servers by a pattern.
+
+use maud::{Markup, html};
+use quartermaster_runtime::page::{Text, clock, count};
+
+use super::admission::flag;
+use super::{csrf, table_head};
+use crate::operate::{ChangeReport, ForgetPreview, RemovedReport, servers};
+use crate::web::access::Visitor;
+
+pub(super) fn revoke_choice() -> Markup {
+    flag("revoke", "Remove as", ["retired", "stolen: revoke its key"])
+}
+
+fn names(selected: &ForgetPreview) -> Markup {
+    html! {
+        @for name in &selected.names { " " code { (Text(name)) } }
+        @if selected.names.len() < selected.hosts { " …" }
+    }
+}
+
+fn result(change: &ChangeReport) -> Markup {
+    html! {
+        @if let Some(selected) = &change.would_remove {
+            p.notice role="status" { "This would remove " (servers(selected.hosts)) "." (names(selected)) }
+        }
+        @if let Some(removed) = &change.removed {
+            p.notice.good role="status" {
+                @match removed.hosts {
+                    0 => "No server was removed.",
+                    1 => "The server was removed, and its name is free for another machine:",
+                    many => { (servers(many)) " were removed, and their names are free for other machines:" }
+                }
+                (names(removed))
+            }
+        }
+        @if let Some(warning) = &change.warning { p.notice.bad role="alert" { "Warning: " (Text(warning)) } }
+    }
+}
+
+/// `change` is the removal that the visitor has just requested.
+pub(in crate::web) fn removed(
+    report: &RemovedReport,
+    visitor: &Visitor,
+    change: Option<&ChangeReport>,
+) -> Markup {
+    let previewed = change.filter(|change| change.would_remove.is_some()).and_then(|it| it.host.as_deref());
+    html! {
+        h1 { "Removed machines" }
+        @if let Some(change) = change { (result(change)) }
+        @if let Some(session) = visitor.admin() {
+            form.filter action="/change" method="post" {
+                (csrf(session))
+                label {
+                    "Names "
+                    input name="remove" value=(Text(previewed.unwrap_or_default())) required maxlength="255"
+                        placeholder="rack7-*" spellcheck="false";
+                }
+                (revoke_choice())
+                label { "Reason " input id="why" name="why" required maxlength="400" autocomplete="off"; }
+                // Enter presses the first button.
+                button name="field.dry_run" value="true" { "Preview" }
+                button.danger { "Remove" }
+            }
+        }
+        section aria-label="Removed machines" {
+            @if report.machines.is_empty() {
+                p.calm { "No machine is removed." }
+            } @else {
+                table.hosts {
+                    (table_head(&["Name", "State", "Host key", "Reason", "Credentials"]))
+                    tbody { @for machine in &report.machines { tr {
+                        th scope="row" { (Text(&machine.name)) }
+                        td { @if machine.revoked { "revoked " } @else { "removed " } (clock(machine.at)) }
+                        td.why { (Text(machine.key.as_deref().unwrap_or("key unknown"))) }
+                        td.why { (Text(&machine.by)) ": " (Text(&machine.why)) }
+                        td { @if let Some(at) = machine.expires { "valid until " (clock(at)) } @else { "expiry unknown" } }
+                    } } }
+                }
+            }
+            @if report.total > report.machines.len() { p.calm { (count(report.total)) " are removed; these are the latest." } }
+        }
+    }
+}
