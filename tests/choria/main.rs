@@ -15,6 +15,7 @@ mod admission;
 mod backup;
 mod busy;
 mod control;
+mod decade;
 mod dropin;
 mod elected;
 mod emulated;
