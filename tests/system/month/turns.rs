@@ -48,6 +48,10 @@ impl Month {
         let scaled_out =
             machines.all.values().filter(|machine| machine.group == Group::Spot && machine.serves());
         let is_under_way = |kind| self.under_way.iter().any(|event| event.card.kind == kind);
+        // The records of a cluster are in JetStream and in memory. Losing both at once calls for a restore.
+        let restarts_all = [Kind::OtherToken, Kind::AddressRetired]
+            .into_iter()
+            .any(|kind| is_under_way(kind) || self.world.outages.iter().any(|outage| outage.kind == kind));
         let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
         // A server that is called just before its fault begins can't be protected.
         let has_victim =
@@ -66,6 +70,7 @@ impl Month {
             (card.kind.is_latent() && !has_victim, "its servers are about to be called back"),
             (is_fault && is_under_way(Kind::OtherHostKey), "the operator still has to accept a key"),
             (card.kind == Kind::LoseDisk && has_hazard, "the instances need their records"),
+            (card.kind == Kind::BrokerLosesDisk && restarts_all, "it has the only copy of the records"),
             (card.kind == Kind::Reprovision && has_hazard, "the call would fail"),
             (card.kind == Kind::ScaleIn && machines.coming_due().next().is_none(), "no server is due"),
             (card.kind == Kind::ScaleIn && scaled_out.count() < SPOT / 3, "too few of its machines serve"),
