@@ -6,7 +6,7 @@ use super::account::NOT_DURABLE;
 use super::deck::{Card, Kind, Subject};
 use super::events::Event;
 use super::files::DUE_FROM;
-use super::machines::{Group, SPOT};
+use super::machines::{Group, Machine, SPOT};
 use super::{Month, hazards};
 use crate::support::proxy::now_ms;
 
@@ -52,6 +52,7 @@ impl Month {
         let restarts_all = [Kind::OtherToken, Kind::AddressRetired]
             .into_iter()
             .any(|kind| is_under_way(kind) || self.world.outages.iter().any(|outage| outage.kind == kind));
+        let has_harmed = machines.all.values().any(Machine::is_harmed);
         let has_hazard = self.under_way.iter().any(|event| event.card.kind.knowable_reason().is_some());
         // A server that is called just before its fault begins can't be protected.
         let has_victim =
@@ -71,6 +72,7 @@ impl Month {
             (is_fault && is_under_way(Kind::OtherHostKey), "the operator still has to accept a key"),
             (card.kind == Kind::LoseDisk && has_hazard, "the instances need their records"),
             (card.kind == Kind::BrokerLosesDisk && restarts_all, "it has the only copy of the records"),
+            (card.kind.is_harmful() && has_harmed, "the victims of the last fault would count as its own"),
             (card.kind == Kind::Reprovision && has_hazard, "the call would fail"),
             (card.kind == Kind::ScaleIn && machines.coming_due().next().is_none(), "no server is due"),
             (card.kind == Kind::ScaleIn && scaled_out.count() < SPOT / 3, "too few of its machines serve"),
