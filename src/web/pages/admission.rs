@@ -55,6 +55,7 @@ pub(in crate::web) fn invitations(
     };
     html! {
         h1 { "Invitations" }
+        p { a href="/removed" { "Removed machines" } }
         @if let Some(file) = created.and_then(|created| created.file.as_ref()) {
             p.notice.good role="status" { "Give this to its machines as /etc/choria/invitation.json. It is a secret, and is not shown again." }
             pre id="invitation" { (Text(file)) }

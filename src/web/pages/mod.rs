@@ -90,6 +90,7 @@ impl Shell<'_> {
         let current = |place| match self.place {
             own if own == place => "page",
             PageKind::Host if place == PageKind::Hosts => "true",
+            PageKind::Removed if place == PageKind::Invitations => "true",
             _ => "false",
         };
         let site = &data.status.site;
@@ -103,7 +104,6 @@ impl Shell<'_> {
                 a href="/outdated" aria-current=(current(PageKind::Outdated)) { "Out of date" } " "
                 @if data.status.rollout.has_admission {
                     a href="/invitations" aria-current=(current(PageKind::Invitations)) { "Invitations" } " "
-                    a href="/removed" aria-current=(current(PageKind::Removed)) { "Removed" } " "
                 }
             }
             // The list of hosts has its own search field.

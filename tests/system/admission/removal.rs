@@ -83,6 +83,24 @@ async fn no_command_brings_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn renamed_server_loses_both_names() {
+    let site = Site::new();
+    site.helper_also("identity=db1.example.net");
+    let process = start(&site, &format!("{FLEET_LOGIN}\nadmission: {{new: anyone}}")).await;
+    let _stolen = site.servers("web", 1, showing(1, None)).await;
+    serves(&process, "web1").await;
+
+    order(&site, &format!("forget {WEB1} --why test")).await;
+    let removed = order(&site, &format!("remove {WEB1} --why stolen")).await;
+    assert!(removed.ends_with("removed 2 servers\n  db1.example.net\n  web1.example.net\n"), "{removed}");
+
+    drop(process);
+    let process = start(&site, "").await;
+    hears_removed(&process).await;
+    assert_eq!(order(&site, "hosts").await, "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn patterns_and_keys_select_machines() {
     let site = Site::new();
     let process = start(&site, "admission: {new: invited}").await;
