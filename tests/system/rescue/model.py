@@ -26,6 +26,7 @@ for program in PROGRAMS.split():
 FAILED = "ActiveState=failed ExecMainExitTimestampMonotonic=20"
 UNITS = {
     "running": "ActiveState=active",
+    "unprivileged": "ActiveState=active User=choria",
     "stopped": "ActiveState=inactive",
     "stopped with an error": f"{FAILED} ActiveExitTimestampMonotonic=19",
     "crashed": f"{FAILED} ActiveExitTimestampMonotonic=21",

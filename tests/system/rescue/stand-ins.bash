@@ -22,11 +22,15 @@ systemctl() {
     ;;
   start)
     step
+    [[ -e $QM_RESCUE_CONFIG || ! -e $MACHINE/needs-config ]] || return 1
     echo ActiveState=active >"$MACHINE/unit"
     echo start >>"$MACHINE/starts"
     ;;
   esac
 }
+
+# No other user may write here.
+runuser() { false; }
 
 timedatectl() { echo "$SYNCHRONIZED"; }
 

@@ -234,7 +234,7 @@ fn outage_of_its_own_broker() {
 
 fn crash(unit: &str) {
     let site = Site::new("", unit);
-    // Choria connects, writes its status once, and panics.
+    // Choria panics as soon as it has connected.
     site.set(INTERVAL, "0");
     site.start();
     site.is_lost(1);

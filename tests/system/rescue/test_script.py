@@ -7,6 +7,8 @@ import unittest
 
 from model import BROKER, CLOSED, DAY, DOWN, NOW, UP, Broker, Machine
 
+NO_STATUS = "plugin.choria.status_file_path=status"
+
 RESCUED = {
     "never connected": {"own": DOWN},
     "status of the last configuration": {"link": "with the last configuration"},
@@ -14,6 +16,8 @@ RESCUED = {
     "extensions like claims": {"image": {"extensions": {"exp": 1, "chpd": False}}},
     "crash": {"unit": "crashed"},
     "crashes after connecting": {"unit": "restarting", "link": "brief"},
+    "crash without a status": {"unit": "crashed", "extra": NO_STATUS},
+    "expired without a status": {"day": 91, "extra": NO_STATUS, "SYNCHRONIZED": "yes"},
     "token expired": {"link": "down", "day": 91},
     "signer expired": {"link": "down", "token": {"issexp": NOW - 1}},
     "certificate expired": {"link": "down", "days": 30, "day": 31},
@@ -40,7 +44,9 @@ LEFT_ALONE = {
     "status is written seldom": {"extra": "plugin.choria.status_update_interval=600"},
 }
 ERRORS = {
-    "Set plugin.choria.status_file_path": {"extra": "plugin.choria.status_file_path=status"},
+    "Set plugin.choria.status_file_path": {"extra": NO_STATUS},
+    "Cannot tell whether Choria connects": {"day": 91, "extra": NO_STATUS},
+    "status.json writable": {"unit": "unprivileged"},
     "Make /nonexistent/status writable": {"extra": "plugin.choria.status_file_path=/nonexistent/status"},
     "lacks --default": {"image": {"chpd": False}},
     "provisioning.jwt has expired": {"image": {"exp": NOW - 1}},
@@ -148,6 +154,13 @@ class Sequences(unittest.TestCase):
         machine.write(machine.config, "")
         machine.run()
         self.assertEqual(machine.files(), before)
+
+    def test_unit_needs_its_configuration(self):
+        machine = Machine(QM_RESCUE_WAIT=30)
+        (machine.root / "needs-config").touch()
+
+        assert machine.run() == 1 and "Cannot start" in machine.log
+        assert machine.run() == 0 and machine.config.exists() and machine.is_running()
 
     def test_full_disk(self):
         machine = Machine()

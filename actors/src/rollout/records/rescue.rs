@@ -10,6 +10,10 @@ use super::record::{RecordPhase, ServerRecord};
 
 /// A server that is back sooner, and was not missed meanwhile, has never left. In milliseconds.
 const AWAY_FOR: i64 = 5 * 60_000;
+/// A server that was last seen this soon after its change began may have crashed on its configuration.
+const CRASHES_WITHIN: i64 = 2 * 60_000;
+/// The script has rescued such a server by then, even with its longest backoff.
+const RETURNS_WITHIN: i64 = 3 * 3_600_000;
 
 named_enum! {
     #[derive(Serialize, Deserialize)]
@@ -23,7 +27,7 @@ named_enum! {
 impl RescueCause {
     pub const fn note(self) -> &'static str {
         match self {
-            Self::Configuration => "it was rescued from a configuration with which it never answered",
+            Self::Configuration => "it was rescued from a configuration with which it did not serve",
             Self::Expired => "it was rescued after its credentials had expired",
         }
     }
@@ -41,7 +45,8 @@ pub struct ServerRescue {
 
 impl ServerRecord {
     /// What the server was rescued from, given that it is in provisioning mode at this Unix time in milliseconds.
-    pub fn rescue_cause(&self, now: i64) -> Option<RescueCause> {
+    /// `is_silent`: it has missed the latest census.
+    pub fn rescue_cause(&self, is_silent: bool, now: i64) -> Option<RescueCause> {
         if self.called_back || self.is_retired() {
             return None;
         }
@@ -53,6 +58,8 @@ impl ServerRecord {
             (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
                 self.since.saturating_sub(self.seen) >= AWAY_FOR
             }
+            (RecordPhase::Serving, _) => is_silent && self.has_served_briefly(now),
+            (RecordPhase::Absent, _) => self.has_served_briefly(now),
             _ => false,
         };
         if was_missed && self.change.is_some() {
@@ -61,6 +68,15 @@ impl ServerRecord {
 
         let has_expired = self.credential.expires.is_some_and(|expires| expires <= now / 1000);
         has_expired.then_some(RescueCause::Expired)
+    }
+
+    fn has_served_briefly(&self, now: i64) -> bool {
+        let Some(change) = &self.change else { return false };
+
+        let has_expired = self.credential.expires.is_some_and(|expires| expires <= now / 1000);
+        let ended_at_once = self.seen.saturating_sub(change.started) < CRASHES_WITHIN;
+        let away_for = now.saturating_sub(self.seen);
+        ended_at_once && !has_expired && (AWAY_FOR..RETURNS_WITHIN).contains(&away_for)
     }
 
     /// The rescue that has led to its latest change.

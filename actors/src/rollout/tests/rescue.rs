@@ -120,6 +120,23 @@ fn rescues_do_not_release_renewal() {
 }
 
 #[test]
+fn crash_after_confirmation_counts() {
+    for (served_for, rescues) in [(SECOND * 10, 1), (MINUTE * 30, 0)] {
+        simulate(async {
+            let site = Site::start(|_| ());
+            site.world().has_rescue = true;
+            site.count_servers();
+            site.provision(0..2, served_for).await;
+
+            site.world().serving.remove(&host(0));
+            sleep(LOCKED_OUT).await;
+            assert_eq!(site.rescue(0, 1).await, 1);
+            assert_eq!(site.rescues("configuration"), rescues);
+        });
+    }
+}
+
+#[test]
 fn expiry_is_no_fault_of_the_revision() {
     simulate(async {
         let site = Site::start(|_| ());
