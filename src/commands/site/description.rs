@@ -147,7 +147,7 @@ impl Description {
         }
         let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
             return Err(
-                "write `key: value` lines, or delete the file to get the last description back".to_owned()
+                "write `key: value` lines, or move the file away to get the last description back".to_owned()
             );
         };
 

@@ -146,7 +146,7 @@ impl Installation {
             let base = earlier.remove(&name);
 
             let result = match &found {
-                Some(found) if *found != new && !is_credential(&name) && !is_of_package(found) => {
+                Some(found) if *found != new && !is_credential(&name) && !is_of_package(&name, found) => {
                     let mut file = InstalledFile { name: &name, path: &path, base, found: found.clone() };
                     if name == "rules.yaml" {
                         file.follow_operators(&operators(target), &operators(source));
@@ -257,11 +257,12 @@ fn is_credential(name: &str) -> bool {
 }
 
 /// Whether it is a configuration that sets no more than that of the package.
-fn is_of_package(bytes: &[u8]) -> bool {
+fn is_of_package(name: &str, bytes: &[u8]) -> bool {
     const PACKAGED: &str = include_str!("../../../packaging/provisioner.yaml");
     let sets_nothing =
         |line: &str| line.starts_with('#') || PACKAGED.lines().any(|packaged| packaged == line);
-    str::from_utf8(bytes).is_ok_and(|text| text.lines().all(sets_nothing))
+    ["provisioner.yaml", "choria.cfg"].contains(&name)
+        && str::from_utf8(bytes).is_ok_and(|text| text.lines().all(sets_nothing))
 }
 
 fn version(name: &str, bytes: &[u8]) -> SecretText {

@@ -166,7 +166,8 @@ fn renamed_broker_keeps_its_old_name() {
     folder.run("quartermaster site remove broker a.example.net --force");
     fails(&folder, &verify("hostname a.example.net"));
 
-    folder.run("quartermaster site remove broker b c");
+    refuses(&folder, "remove broker b c", "only know a.example.net:4222, b:4222, c:4222");
+    folder.run("quartermaster site remove broker b c --force");
     has(&folder.text("broker/broker.conf"), "# ours");
     lacks(&folder.text("broker/broker.conf"), "peer");
 }
@@ -225,6 +226,9 @@ fn handed_over_logins_stay_valid() {
     folder.run("quartermaster site add admin x && mv clients/x laptop");
     has(&folder.run("quartermaster site apply"), "All files match");
     has(&folder.run("quartermaster init --renew"), "Not renewed:\n  clients/x/admin.jwt");
+
+    fs::write(folder.file("bin/choria"), "#!/bin/sh\necho ${PWD##*/} $MCOLLECTIVE_CERTNAME $*").unwrap();
+    assert_eq!(folder.run("laptop/choria ping"), "laptop x ping --config client.conf\n");
 
     folder.run("quartermaster site apply --missing");
     assert_eq!(
