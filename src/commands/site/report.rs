@@ -260,7 +260,8 @@ impl Steps<'_> {
                 "quartermaster diff",
                 "quartermaster reprovision --outdated --wait --why \"the site has changed\"",
             ];
-            self.run("Bring the change to running servers:", commands.map(str::to_owned).to_vec());
+            let sentence = "Bring the change to running servers. If `diff` calls some unknown, write '*' for --outdated:";
+            self.run(sentence, commands.map(str::to_owned).to_vec());
         }
 
         for operator in after.operators() {
