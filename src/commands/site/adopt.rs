@@ -62,6 +62,13 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     adopt_brokers(site, &origin)?;
     adopt_image(site)?;
 
+    if !site.files.get(RULES)?.is_some_and(|rules| rules.contains("plugin.choria.status_file_path")) {
+        let note = "For quartermaster-rescue and for filters by facts, add these to `all.configuration` in rules.yaml:
+  plugin.choria.status_file_path: /var/log/choria-status.json
+  plugin.yaml: /etc/choria/facts.json:/etc/choria/evidence.json";
+        site.notes.push(note.to_owned());
+    }
+
     site.applied = site.description.clone();
     reconstruct_generated(site, origin)?;
     site.notes.push("site.yaml describes this folder as it was found. Check its `instances`.".to_owned());

@@ -35,9 +35,31 @@ pub(super) fn default_policy(site: &Description) -> String {
 
 /// A line that names all admins, or all readers, also gets the new ones. Who has lost a role is taken out of
 /// every line that allows something. The first readers get a line wherever the admins may do everything.
-pub(super) fn update(rules: &str, before: &Description, after: &Description) -> String {
-    let Ok(line) = Regex::new(LINE) else { return rules.to_owned() };
-    line.replace_all(rules, |found: &Captures<'_>| update_line(found, before, after)).into_owned()
+/// A renamed operator keeps all lines.
+pub(super) fn update(
+    rules: &str,
+    before: &Description,
+    after: &Description,
+    renames: &[(String, String)],
+) -> String {
+    let (Ok(line), Ok(caller)) = (Regex::new(LINE), Regex::new("choria=([A-Za-z0-9._-]+)")) else {
+        return rules.to_owned();
+    };
+
+    let mut rules = rules.to_owned();
+    let mut before = before.clone();
+    for (old, new) in renames {
+        let rename = |found: &Captures<'_>| {
+            let (whole, [name]) = found.extract();
+            if name == after.caller(old) { format!("choria={}", after.caller(new)) } else { whole.to_owned() }
+        };
+        rules = caller.replace_all(&rules, rename).into_owned();
+
+        let names = before.admins.iter_mut().chain(&mut before.readers);
+        names.filter(|name| name.as_str() == old.as_str()).for_each(|name| name.clone_from(new));
+    }
+
+    line.replace_all(&rules, |found: &Captures<'_>| update_line(found, &before, after)).into_owned()
 }
 
 fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -> String {

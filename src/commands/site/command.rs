@@ -1,5 +1,7 @@
 //! `quartermaster site`: shows and changes the description.
 
+use std::path::PathBuf;
+
 use clap::{Subcommand, ValueEnum};
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_runtime::cli::out::Out;
@@ -29,9 +31,9 @@ enum SiteCommand {
     Show,
     /// Make the files match site.yaml and the place of the folder
     Apply {
-        /// Also make missing files again; a missing login gets a new key
-        #[arg(long)]
-        missing: bool,
+        /// Also make this missing file or folder of the site again; a login gets new keys
+        #[arg(long, value_name = "PATH")]
+        missing: Vec<PathBuf>,
     },
     /// Change keys of the description
     Set {
@@ -80,9 +82,9 @@ enum MemberKind {
 pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
     let result = match &args.command {
         SiteCommand::Show => show(&args.folder),
-        SiteCommand::Install(options) => install(options, &args.folder),
+        SiteCommand::Install(options) => install(options, &args.folder, args.force),
         SiteCommand::Apply { missing } => change(args, |site| {
-            site.makes_missing = *missing;
+            site.missing.clone_from(missing);
             Ok(())
         }),
         SiteCommand::Set { settings } => {
@@ -94,9 +96,12 @@ pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
         SiteCommand::Remove(MemberArgs { kind, names }) => change(args, |site| {
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
         }),
-        SiteCommand::Rename { kind, old, new } => {
-            change(args, |site| replace(&mut site.description, *kind, Some(old), Some(new)))
-        }
+        SiteCommand::Rename { kind, old, new } => change(args, |site| {
+            if matches!(kind, MemberKind::Admin | MemberKind::Reader) {
+                site.renames.push((old.to_ascii_lowercase(), new.clone()));
+            }
+            replace(&mut site.description, *kind, Some(old), Some(new))
+        }),
     };
     finish(result, out)
 }

@@ -238,6 +238,13 @@ impl Description {
             return refuse("admins", &format!("{name} is listed twice among admins and readers"));
         }
 
+        if self.kubernetes && self.provisioner_folder.is_some() {
+            return refuse(
+                "provisioner_folder",
+                "leave it empty, because pods have their files in /etc/quartermaster",
+            );
+        }
+
         let has_peers = self.brokers.len() > 1 && !self.joined;
         if has_peers && self.brokers.len() == 2 {
             return refuse("brokers", "list one broker or three; of two, JetStream needs both");

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use quartermaster_runtime::file::{SMALL_FILE, decode_any, read_bytes};
 use zeroize::Zeroizing;
 
+use super::changes::{CHANGES, ChangeLog};
 use super::files::{Access, create_parents, digest, read, replace, unreadable, unusable, unwritable};
 use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
 use super::merge::{Conflicts, join, settings, yaml};
@@ -67,8 +68,13 @@ pub(crate) fn control_file(configuration: PathBuf) -> PathBuf {
         return configuration;
     }
 
-    let first_admin = configuration.ancestors().nth(2).map(|site| site.join("client/control.yaml"));
-    first_admin.filter(|file| file.exists()).unwrap_or(configuration)
+    let site = Files::view(configuration.ancestors().nth(2).unwrap_or(&configuration));
+    let others = site.folders("clients").into_iter().map(|name| format!("clients/{name}"));
+    let admin = std::iter::once("client".to_owned()).chain(others).find(|folder| {
+        let has = |name: &str| site.has(&format!("{folder}/{name}"));
+        has("control.yaml") && (has("admin.seed") || has("admin.key"))
+    });
+    admin.map_or(configuration, |folder| site.path(&folder).join("control.yaml"))
 }
 
 /// The group that the provisioner's files can be given to.
@@ -79,7 +85,11 @@ pub(super) fn service_group() -> Option<u32> {
     uzers::get_group_by_name(SERVICE_ACCOUNT).map(|group| group.gid())
 }
 
-pub(super) fn install(args: &InstallArgs, options: &FolderArgs) -> Result<String, SiteError> {
+pub(super) fn install(
+    args: &InstallArgs,
+    options: &FolderArgs,
+    is_forced: bool,
+) -> Result<String, SiteError> {
     let absolute = |path: &Path| std::path::absolute(path).map_err(unreadable(path));
     let source = absolute(&args.source.clone().unwrap_or_else(|| options.dir.join("provisioner")))?;
     let _site = args.source.is_none().then(|| Files::lock(&options.dir, options.dry_run)).transpose()?;
@@ -101,7 +111,7 @@ pub(super) fn install(args: &InstallArgs, options: &FolderArgs) -> Result<String
 
     let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
     let state = StateMove::prepare(source.join("state"), state_dir)?;
-    let copy = Installation::prepare(&source, &target, options)?;
+    let copy = Installation::prepare(&source, &target, options, is_forced)?;
 
     let mut lines: Vec<_> =
         copy.writes.iter().map(|(path, ..)| format!("  written  {}", path.display())).collect();
@@ -127,14 +137,29 @@ struct Installation {
     /// Each with its content, and whether it is a program.
     writes: Vec<(PathBuf, Bytes, bool)>,
     versions: Versions,
+    log: ChangeLog,
 }
 
 impl Installation {
-    fn prepare(source: &Path, target: &Path, options: &FolderArgs) -> Result<Self, SiteError> {
+    fn prepare(
+        source: &Path,
+        target: &Path,
+        options: &FolderArgs,
+        is_forced: bool,
+    ) -> Result<Self, SiteError> {
         let installed: Option<Versions> = state::load(&Files::view(target), INSTALLED)?;
         let origin: Versions = state::load(&Files::view(source), ORIGIN)?.unwrap_or_default();
         let is_of_this_site = content(&target.join("admin.token"))? == content(&source.join("admin.token"))?;
         let mut earlier = installed.or(is_of_this_site.then_some(origin)).unwrap_or_default();
+
+        let log: ChangeLog = state::load(&Files::view(source), CHANGES)?.unwrap_or_default();
+        let installed_log: ChangeLog = state::load(&Files::view(target), CHANGES)?.unwrap_or_default();
+        if is_of_this_site && log.count < installed_log.count && !is_forced {
+            let why = "it is older than the installed files, and could bring back a removed admin or a retired key. \
+                       Use the site's present files, or add --force";
+            return Err(unusable(source, why));
+        }
+        let renames = log.renames.get(installed_log.renames.len()..).unwrap_or_default();
 
         let mut conflicts = Conflicts::new(&options.conflicts);
         let mut installation = Self::default();
@@ -146,10 +171,21 @@ impl Installation {
             let base = earlier.remove(&name);
 
             let result = match &found {
-                Some(found) if *found != new && !is_credential(&name) && !is_of_package(&name, found) => {
+                Some(found) if *found != new && is_credential(&name) => {
+                    let is_replaced =
+                        base.is_some_and(|base| base.0.starts_with(DIGEST) && base != version(&name, found));
+                    if is_replaced {
+                        let why =
+                            "it was replaced here; to go on using it, copy it to the site's provisioner/";
+                        conflicts.add(&path.display().to_string(), why).choose(found, &new).clone()
+                    } else {
+                        new.clone()
+                    }
+                }
+                Some(found) if *found != new && !is_of_package(&name, found) => {
                     let mut file = InstalledFile { name: &name, path: &path, base, found: found.clone() };
                     if name == "rules.yaml" {
-                        file.follow_operators(&operators(target), &operators(source));
+                        file.follow_operators(&operators(target), &operators(source), renames);
                     }
                     file.merge(&new, &mut conflicts)
                 }
@@ -163,21 +199,40 @@ impl Installation {
             installation.versions.insert(name.clone(), version(&name, &new));
         }
         conflicts.refuse()?;
-        Ok(installation)
+        Ok(Self { log, ..installation })
     }
 
     fn run(&self, target: &Path, group: Option<u32>) -> Result<(), SiteError> {
-        let mask = if group.is_some() { 0o750 } else { 0o700 };
-        let access = |mode: u32| Access { mode: mode & mask, user: None, group };
+        // New files are for those who may read the installed configuration, or else for the folder's owner.
+        let of = |meta: fs::Metadata| Access {
+            mode: meta.mode() & 0o777,
+            user: Some(meta.uid()),
+            group: Some(meta.gid()),
+        };
+        let usual = match (target.join("admin.token").metadata(), target.metadata()) {
+            (Ok(meta), _) => of(meta),
+            _ if group.is_some() => Access { mode: 0o640, user: None, group },
+            (_, Ok(meta)) => Access { mode: 0o600, ..of(meta) },
+            _ => Access { mode: 0o600, user: None, group: None },
+        };
+        let mask = if usual.mode & 0o040 == 0 { 0o700 } else { 0o750 };
+        let access = |mode: u32| Access { mode: mode & mask, ..usual };
 
         for (path, bytes, is_program) in &self.writes {
+            // A file that everybody may read, such as a placeholder, may get secrets now.
+            let existing = path.metadata().ok().map(of).filter(|found| found.mode & 0o004 == 0);
+            let wanted = existing.unwrap_or_else(|| access(if *is_program { 0o750 } else { 0o640 }));
+
             create_parents(path, access(0o750), &mut Vec::new()).map_err(unwritable(path))?;
-            replace(path, bytes, access(if *is_program { 0o750 } else { 0o640 }))
-                .map_err(unwritable(path))?;
+            replace(path, bytes, wanted).map_err(unwritable(path))?;
         }
 
-        let record = target.join(INSTALLED);
-        replace(&record, state::encode(&self.versions).as_bytes(), access(0o600)).map_err(unwritable(&record))
+        for (name, text) in [(INSTALLED, state::encode(&self.versions)), (CHANGES, state::encode(&self.log))]
+        {
+            let path = target.join(name);
+            replace(&path, text.as_bytes(), access(0o600)).map_err(unwritable(&path))?;
+        }
+        Ok(())
     }
 }
 
@@ -192,16 +247,16 @@ struct InstalledFile<'a> {
 
 impl InstalledFile<'_> {
     /// A removed admin must also leave the policies that exist only here.
-    fn follow_operators(&mut self, before: &Description, after: &Description) {
+    fn follow_operators(&mut self, before: &Description, after: &Description, renames: &[(String, String)]) {
         let is_edited = self.base != Some(version(self.name, &self.found));
         if !is_edited || before == after {
             return;
         }
 
-        let rules = callers::update(&decode_any(&self.found), before, after);
+        let rules = callers::update(&decode_any(&self.found), before, after, renames);
         self.found = rules.into_bytes().into();
         if let Some(SecretText(base)) = &mut self.base {
-            *base = callers::update(base, before, after).into();
+            *base = callers::update(base, before, after, renames).into();
         }
     }
 

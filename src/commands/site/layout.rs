@@ -90,6 +90,13 @@ impl Description {
         if resets == 0 { folder } else { format!("{folder}-{}", resets.saturating_add(1)) }
     }
 
+    pub(super) fn has_colliding_brokers(&self, dir: &Path) -> bool {
+        let mut stores = std::collections::BTreeSet::new();
+        self.own_brokers()
+            .iter()
+            .any(|broker| !stores.insert((broker.host(), self.broker_store(dir, broker, 0))))
+    }
+
     /// The brokers whose files the site has.
     pub(super) fn own_brokers(&self) -> &[ServerAddress] {
         if self.joined { &[] } else { &self.brokers }

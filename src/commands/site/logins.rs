@@ -87,8 +87,11 @@ impl Site {
                 continue;
             }
             match login.kind {
-                LoginKind::Signer => self.make_signer(&login.stem)?,
                 _ if self.description.uses_tokens() => self.make_token(login)?,
+                LoginKind::Signer => {
+                    self.trusted_authority()?;
+                    self.make_signer(&login.stem)?;
+                }
                 _ => self.make_certificate(login)?,
             }
         }
@@ -105,7 +108,7 @@ impl Site {
     /// Whether one of these files is missing and has to be made.
     fn lacks<const N: usize>(&self, stem: &str, endings: [&str; N]) -> bool {
         let mut names = endings.iter().map(|ending| format!("{stem}.{ending}"));
-        names.any(|name| self.files.is_removed(&name) || (self.makes_missing && !self.files.has(&name)))
+        names.any(|name| self.files.is_removed(&name) || self.is_wanted(&name))
     }
 
     /// The CA, if the network would accept what it signs.
@@ -275,7 +278,14 @@ impl Site {
         }
 
         let claims = self.files.get(IMAGE_TOKEN)?.and_then(|text| parse_provisioning(text.trim()).ok());
-        let has_token = claims.is_some_and(|claims| claims.cht == *self.shared.token);
+        let has_token = claims.as_ref().is_some_and(|claims| claims.cht == *self.shared.token);
+        if claims.is_some() && !has_token && self.shared.token == self.applied_token {
+            let note = "Warning: `token` in provisioner.yaml is not that of the provisioning.jwt which servers have. \
+                        Unless `previous_token` has theirs, they can't be renewed. Set it back, and use \
+                        `quartermaster rotate token`.";
+            self.notes.push(note.to_owned());
+        }
+
         let needs_token = self.shared.token != self.applied_token && !has_token;
         if needs_token || self.has_other_targets() || self.lacks("image/provisioning", ["jwt"]) {
             self.make_image_token()?;

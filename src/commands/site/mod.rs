@@ -7,6 +7,7 @@
 mod adopt;
 mod brokers;
 mod callers;
+mod changes;
 mod command;
 mod description;
 pub(crate) mod files;
@@ -181,8 +182,10 @@ pub(crate) struct Site {
     applied_token: Zeroizing<String>,
     history: History,
     args: FolderArgs,
-    /// Make files that are missing. Otherwise they are assumed to have been moved to where they are used.
-    makes_missing: bool,
+    /// Missing files below these paths are made. Others are assumed to have been moved to where they are used.
+    missing: Vec<PathBuf>,
+    /// The old and the new name of each operator that this change renames.
+    renames: Vec<(String, String)>,
     /// Accept a change that can lock servers out, or lose state.
     is_forced: bool,
     /// For the end of the report.
@@ -202,7 +205,8 @@ impl Site {
             shared: Shared::default(),
             history: History::default(),
             args: args.clone(),
-            makes_missing: true,
+            missing: vec![PathBuf::new()],
+            renames: Vec::new(),
             is_forced: false,
             notes: Vec::new(),
         })
@@ -216,7 +220,7 @@ impl Site {
             return Err(unusable(&site.dir, why));
         }
         site.files = Files::lock(&site.dir, args.dry_run)?;
-        site.makes_missing = false;
+        site.missing.clear();
 
         if let Some(stored) = StoredSite::read(&site.files)? {
             site.applied = stored.description(&site.files)?;
@@ -249,9 +253,20 @@ impl Site {
         let report = Report::new(&self, &edited)?;
 
         if !self.args.dry_run {
+            changes::record(&mut self.files, &self.renames)?;
             self.files.commit(&report.to_string())?;
         }
         Ok(report)
+    }
+
+    /// Whether this file is missing and was asked for.
+    fn is_wanted(&self, name: &str) -> bool {
+        // Naming its folder is not enough to replace the signer.
+        let is_signer = name.starts_with("provisioner/signer.");
+        let covers = |path: &PathBuf| {
+            Path::new(name).starts_with(path) && !(is_signer && path == Path::new("provisioner"))
+        };
+        self.missing.iter().any(covers) && !self.files.has(name)
     }
 
     pub(crate) fn issuer(&self) -> Result<SigningKey, SiteError> {

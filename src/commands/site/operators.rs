@@ -33,7 +33,10 @@ impl Site {
                      removed. Choose another name, or add --force if that login has expired or is in safe hands"
                 )));
             }
-            if !self.history.control_keys.contains_key(name) {
+
+            let ending = if self.description.uses_tokens() { "seed" } else { "key" };
+            let is_lost = self.is_wanted(&format!("{}.{ending}", operator.stem()));
+            if is_lost || !self.history.control_keys.contains_key(name) {
                 self.history.control_keys.insert(name.clone(), SecretText(keys::control_key()?));
             }
         }
@@ -43,19 +46,20 @@ impl Site {
 
     /// Most sites write their own rules, so the callers are changed wherever they are, and not by a merge.
     fn update_policies(&mut self) -> Result<(), SiteError> {
+        self.require_editable(RULES)?;
+
         if let Some(generated) = self.history.generated.get_mut(RULES) {
-            generated.0 = callers::update(&generated.0, &self.applied, &self.description).into();
+            generated.0 =
+                callers::update(&generated.0, &self.applied, &self.description, &self.renames).into();
         }
 
         if let Some(rules) = self.files.get(RULES)? {
-            let rules = callers::update(&rules, &self.applied, &self.description);
+            let rules = callers::update(&rules, &self.applied, &self.description, &self.renames);
             self.notes.extend(callers::advice(&rules, &self.applied, &self.description));
             self.files.secret(RULES, rules);
         }
 
-        let configuration = self.files.get(crate::config::INITIALISED_FILE)?;
-        let values = configuration.and_then(|text| super::merge::yaml::values(&text).ok());
-        if values.is_some_and(|values| values.get("rules").is_none_or(|file| file != "rules.yaml")) {
+        if !self.uses_rules()? {
             self.notes.push(format!(
                 "The configuration doesn't name rules.yaml, so change the policies of servers yourself. \
                  This one admits the operators:\n  \"{}\"",

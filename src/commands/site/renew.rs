@@ -83,6 +83,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     report.push("Quartermaster reads them by itself; restart the brokers one by one.".to_owned());
 
     let report = join(report);
+    super::changes::record(&mut files, &[])?;
     files.commit(&report)?;
     Ok(report)
 }
@@ -150,7 +151,7 @@ fn token(file: &Path, issuer: &SigningKey, validity: Duration) -> Result<String,
     let (text, public) = (read(file)?, issuer.ed25519_public());
     let (jwt, key) = (text.trim(), VerifyKey::Ed25519(public.unwrap_or_default()));
     let terms = token_terms(Some(validity))?;
-    let foreign = || unusable(file, "it was not signed by this issuer");
+    let foreign = || unusable(file, "it was not signed by this issuer; move it away to renew the others");
     if let Ok(claims) = parse_client(jwt) {
         if !has_signed(issuer, jwt) {
             return Err(foreign());
@@ -178,7 +179,8 @@ fn certificate(file: &Path, authority: &Authority, validity: Duration) -> Result
         .first()
         .and_then(|der| CertificateFacts::of(der))
         .filter(|_| leads_to(old, own, clock::now().seconds()));
-    let facts = facts.ok_or_else(|| unusable(file, "it was not signed by this CA"))?;
+    let facts = facts
+        .ok_or_else(|| unusable(file, "it was not signed by this CA; move it away to renew the others"))?;
     let terms = certificate_terms(validity)?;
     if facts.is_authority {
         let key_file = file.with_extension("key");

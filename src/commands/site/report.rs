@@ -202,9 +202,15 @@ impl Steps<'_> {
 
         if after.kubernetes {
             if !before.kubernetes {
-                let sentence =
-                    "Install the chart as docs/kubernetes.md says, and then stop the other instances:";
-                self.run(sentence, vec![CREATE_SECRET.to_owned()]);
+                let home = before.provisioner_home(dir);
+                if !Path::new(&home).starts_with(dir) {
+                    self.say(format!("Repeat in provisioner/ all edits that you have made only in {home}."));
+                }
+                self.run("Install the chart as docs/kubernetes.md says:", vec![CREATE_SECRET.to_owned()]);
+                self.say(
+                    "Compare `quartermaster hosts` and `quartermaster removed` with --instance for a pod and for an old \
+                     instance. Stop the old ones only when they agree, and keep their state.",
+                );
             } else if has_changed {
                 let replace = format!("{CREATE_SECRET} --dry-run=client -o yaml | kubectl replace -f -");
                 let restart = "kubectl rollout restart statefulset quartermaster".to_owned();

@@ -1,7 +1,5 @@
 //! The files that are generated from a site's description.
 
-use std::net::{Ipv4Addr, SocketAddr};
-
 use quartermaster_actors::link::ServerAddress;
 use quartermaster_proto::choria::network::BrokerFile;
 use serde_json::{Map, Value, json};
@@ -15,6 +13,8 @@ use super::{Site, SiteError, callers, rotation};
 
 /// The mount of the PKI in Vault.
 pub(super) const PKI: &str = "choria-pki";
+/// Where the probes of the Helm chart expect the web page.
+const POD_ADDRESS: &str = "0.0.0.0:8322";
 
 const SECRET: u32 = 0o600;
 const PUBLIC: u32 = 0o644;
@@ -146,11 +146,7 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         description.admission.then(|| "admission: {new: invited, machine_keys: required}\n".to_owned()),
     );
 
-    // The probes of a pod come from outside.
-    let mut listen = description.listen;
-    if description.kubernetes && listen.ip().is_loopback() {
-        listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, listen.port()));
-    }
+    let listen = if description.kubernetes { POD_ADDRESS.to_owned() } else { description.listen.to_string() };
     text.push(format!("listen: \"{listen}\"\nweb:\n  admin_token_file: {}", path("admin.token")));
 
     text.push(if description.kubernetes {

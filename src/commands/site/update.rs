@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::install::ORIGIN;
 use super::merge::{self, Conflicts, Side};
+use super::operators::RULES;
 use super::state::{self, STATE, SecretText, StoredSite};
 use super::{DESCRIPTION, Description, Site, SiteError, texts};
+use crate::config::INITIALISED_FILE;
 
 impl Site {
     /// Returns the generated files that have edits of the operator.
@@ -48,6 +50,12 @@ impl Site {
             return Ok(());
         }
 
+        if after.has_colliding_brokers(&self.dir) && !before.has_colliding_brokers(&self.dir) {
+            return Err(
+                "brokers on one host would share their files or their data. Give each a host of its own, or \
+                        first run `quartermaster site set broker_folder=here broker_data=`",
+            );
+        }
         if before.cluster && !after.cluster {
             return Err(
                 "a cluster keeps the records of servers in JetStream, and they would be lost. A single \
@@ -67,6 +75,24 @@ impl Site {
         self.files.has("provisioner/state/journal.redb")
     }
 
+    /// False if the configuration is known to name a helper or other rules.
+    pub(super) fn uses_rules(&self) -> Result<bool, SiteError> {
+        let values = self.files.get(INITIALISED_FILE)?.and_then(|text| merge::yaml::values(&text).ok());
+        Ok(values.is_none_or(|values| values.get("rules").is_some_and(|file| file == "rules.yaml")))
+    }
+
+    /// Refuses to change a configuration of the provisioner that is elsewhere. A new one would lack its edits.
+    pub(super) fn require_editable(&self, name: &str) -> Result<(), SiteError> {
+        let is_needed = [INITIALISED_FILE, "provisioner/choria.cfg"].contains(&name)
+            || (name == RULES && self.uses_rules()?);
+        if is_needed && !self.files.has(name) && !self.is_wanted(name) {
+            return Err(SiteError::Refused(format!(
+                "nothing was written, because {name} has to change and is not here. Copy it back"
+            )));
+        }
+        Ok(())
+    }
+
     fn update_generated(&mut self) -> Result<BTreeSet<String>, SiteError> {
         let files = texts::generate(self)?;
         let mut earlier = std::mem::take(&mut self.history.generated);
@@ -78,8 +104,11 @@ impl Site {
             let is_unchanged = base.as_ref() == Some(&file.text);
 
             match self.files.get(&file.name)? {
-                None if is_unchanged && !self.makes_missing => {}
-                None => self.files.put(&file.name, file.text.clone(), file.mode),
+                None if is_unchanged && !self.is_wanted(&file.name) => {}
+                None => {
+                    self.require_editable(&file.name)?;
+                    self.files.put(&file.name, file.text.clone(), file.mode);
+                }
                 Some(found) => {
                     let text = conflicts.merge(&file.name, &base.unwrap_or_default(), &found, &file.text);
                     if text != file.text {

@@ -95,6 +95,8 @@ fn wrong_changes_write_nothing() {
         ("add reader quartermaster", "reserved"),
         ("add admin x --issuer other/offline/issuer.seed", "not the issuer of this network"),
         ("add broker b c --ca other/offline/ca.pem", "not the CA of this network"),
+        ("add broker a.example.net:1 a.example.net:2", "broker_folder=here"),
+        ("set kubernetes=true provisioner_folder=/srv/q", "leave it empty"),
         ("set certificates=true", "can't be changed"),
         ("set cluster=false", "would be lost"),
         ("set servce=true", "`service`"),
@@ -105,6 +107,9 @@ fn wrong_changes_write_nothing() {
 
     folder.run("rm -r offline");
     refuses(&folder, "add admin x", "offline/issuer.seed is not here");
+    folder.run(&format!("rm {RULES}"));
+    refuses(&folder, "set names=web1", "Copy it back");
+    refuses(&folder, "add reader r", "Copy it back");
     folder.change("site.yaml", "readers: []", "");
     refuses(&folder, "apply", "`readers` is missing");
     folder.change(".site/state.json", "\"format\": 1", "\"format\": 2");
@@ -230,11 +235,69 @@ fn handed_over_logins_stay_valid() {
     fs::write(folder.file("bin/choria"), "#!/bin/sh\necho ${PWD##*/} $MCOLLECTIVE_CERTNAME $*").unwrap();
     assert_eq!(folder.run("laptop/choria ping"), "laptop x ping --config client.conf\n");
 
-    folder.run("quartermaster site apply --missing");
-    assert_eq!(
-        folder.run("ls clients/x; cat clients/x/control.key"),
-        folder.run("ls laptop; cat laptop/control.key")
+    folder.run(
+        "rm provisioner/signer.seed; quartermaster site apply --missing clients/x --missing provisioner",
     );
+    assert_eq!(folder.run("ls clients/x"), folder.run("ls laptop"));
+    lacks(&folder.text("provisioner/operators.json"), &folder.text("laptop/control.key"));
+    has(&folder.text("provisioner/operators.json"), &folder.text("clients/x/control.key"));
+    assert!(!folder.file("provisioner/signer.seed").exists());
+}
+
+#[test]
+fn missing_signer_needs_the_networks_ca() {
+    let folder = site("--certificates");
+    folder.run(&format!("{INIT} --dir other; rm provisioner/signer.*"));
+    refuses(
+        &folder,
+        "apply --missing provisioner/signer.key --ca other/offline/ca.pem",
+        "not the CA of this",
+    );
+}
+
+#[test]
+fn edited_token_is_reported() {
+    let folder = site("");
+    folder.change(CONFIG, "\ntoken: \"", "\ntoken: \"x");
+    has(&folder.run("quartermaster site apply"), "rotate token");
+}
+
+#[test]
+fn renamed_admin_keeps_own_lines() {
+    let folder = site("");
+    folder.run(
+        "quartermaster site set provisioner_folder=$PWD/etc admins=admin,x && quartermaster site install",
+    );
+    folder.change(RULES, "deny\\n", "deny\\ndeny\\tchoria=admin\\tstop\\t*\\t*\\n");
+    folder.change(
+        "etc/rules.yaml",
+        "    default.policy",
+        "    a.policy: \"allow\\tchoria=admin\\tgo\\t*\\t*\\n\"\n    default.policy",
+    );
+
+    folder.run("quartermaster site rename admin admin boss && quartermaster site install");
+    for words in ["deny\\tchoria=boss\\tstop", "allow\\tchoria=boss\\tgo", "choria=boss choria=x"] {
+        has(&folder.text("etc/rules.yaml"), words);
+    }
+
+    // Without the provisioner's key, commands use that admin's login.
+    has(
+        &fails(&folder, "rm -r etc clients/boss/control.key; quartermaster status"),
+        "clients/boss/control.key",
+    );
+}
+
+#[test]
+fn install_undoes_nothing() {
+    let folder = site("--service");
+    folder
+        .run("quartermaster site add admin x; cp -r provisioner stale; quartermaster site install --to etc");
+    folder.run("chmod 660 etc/*; quartermaster site remove admin x; quartermaster site install --to etc");
+    assert_eq!(folder.run("stat -c %a etc/operators.json"), "660\n");
+    refuses(&folder, "install stale --to etc", "older than the installed files");
+
+    folder.run("cp etc/fleet.seed etc/signer.seed");
+    refuses(&folder, "install --to etc", "signer.seed: it was replaced here");
 }
 
 #[test]
@@ -274,7 +337,7 @@ fn install_keeps_edits_and_state() {
 fn kubernetes_needs_no_edits() {
     let folder = site("--kubernetes");
     for words in
-        ["cluster: {mode: shared, connection: fleet}", "\"0.0.0.0:", "state_dir: /var/lib/quartermaster"]
+        ["cluster: {mode: shared, connection: fleet}", "\"0.0.0.0:8322", "state_dir: /var/lib/quartermaster"]
     {
         has(&folder.text(CONFIG), words);
     }
