@@ -72,7 +72,7 @@ impl Site {
         {
             return Err(SiteError::Refused(format!(
                 "nothing was written, because servers that only know {} would find no broker. Keep that port, and use \
-                 `quartermaster site rename broker`, which keeps the old name working. If every server and image has \
+                 `quartermaster site rename broker OLD NEW`, which keeps the old name working. If every server and image has \
                  a newer provisioning.jwt and `quartermaster diff` shows no outdated server, add --force",
                 list.join(", ")
             )));

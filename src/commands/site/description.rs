@@ -156,7 +156,7 @@ impl Description {
         for (key, node) in &entries {
             let line = key.place.line;
             if !seen.insert(key.text.as_str()) {
-                return Err(format!("line {line}: `{}` is there twice; keep one", key.text));
+                return Err(format!("line {line}: `{}` is listed twice; keep one", key.text));
             }
             description
                 .set(&key.text, &as_argument(node))
