@@ -35,7 +35,15 @@ impl Survey {
     }
 
     async fn ask_instances(&mut self, instances: &Instances<'_>) -> Result<(), String> {
-        let replies = instances.ask("keys", RequestFields::new()).await.map_err(|fault| fault.to_string())?;
+        let replies = match instances.ask("keys", RequestFields::new()).await {
+            Ok(replies) => replies,
+            // Instances of earlier releases don't listen for this request.
+            Err(_) if instances.ask("ping", RequestFields::new()).await.is_ok() => {
+                return Err("no instance reports its keys; they may need an upgrade".to_owned());
+            }
+            Err(fault) => return Err(fault.to_string()),
+        };
+
         for name in replies.silent {
             self.failed.push((name, "does not report its keys; it may need an upgrade".to_owned()));
         }
