@@ -191,17 +191,25 @@ impl FleetLogin {
     ) -> Result<(), String> {
         let previous = self.vault.previous_token();
         let mut refusal = String::new();
+        let mut may_have_obeyed = false;
 
         // The previous token comes first, because Choria logs each token that it refuses.
         for token in previous.into_iter().chain([&self.token]) {
             let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
             let request = call(host, "choria_provision", action, input, &route.addressee);
-            let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else { return Ok(()) };
+            let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else {
+                may_have_obeyed = true;
+                continue;
+            };
 
             let output =
                 rpc::decode_reply(&reply.payload).and_then(|reply| decode_output::<MessageReply>(&reply));
             let Err(RpcError::Refused { message, .. }) = output else { return Ok(()) };
             refusal = escape_bounded(&message, MAX_MESSAGE);
+        }
+
+        if may_have_obeyed {
+            return Ok(());
         }
         Err(format!("it refused `{action}`: {refusal}; check its action policy and `token`"))
     }

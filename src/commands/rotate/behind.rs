@@ -13,7 +13,7 @@ use super::survey::Survey;
 use crate::commands::site::rotation::PhaseGoal;
 
 /// Stands for the name where no list could be made.
-pub(super) const UNLISTED: &str = "(unknown)";
+const UNLISTED: &str = "(unknown)";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -35,6 +35,10 @@ pub(super) struct Behind {
 }
 
 impl Behind {
+    pub fn is_named_server(&self) -> bool {
+        self.kind == MemberKind::Server && self.name != UNLISTED
+    }
+
     fn new(kind: MemberKind, name: &str, why: &str) -> Self {
         Self { kind, name: plain_text(name, false), why: plain_text(why, false), needs_call: false }
     }
@@ -61,7 +65,7 @@ pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handsha
     behind(format!("{lack}; copy its files and restart it"))
 }
 
-/// `described` are the instances that the site names. Without any, those count that the cluster misses.
+/// `described` are the instances that the site names. Those that the cluster misses count too.
 pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String]) -> Vec<Behind> {
     let mut behind = Vec::new();
     let mut add = |name: &str, why: &str| behind.push(Behind::new(MemberKind::Instance, name, why));
@@ -71,9 +75,8 @@ pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String])
     if survey.instances.len() + survey.failed.len() < described.len() {
         unheard.extend(described);
     }
-    if described.is_empty() {
-        unheard.extend(survey.instances.iter().flat_map(|report| &report.missing));
-    }
+    let missed = survey.instances.iter().flat_map(|report| &report.missing);
+    unheard.extend(missed.filter(|name| !goal.removed_instances.contains(*name)));
 
     for report in &survey.instances {
         unheard.remove(&report.instance);
@@ -225,7 +228,10 @@ mod tests {
         report.own.keys.signer = goal().signer;
         survey.instances.push(report);
         assert_eq!(instances(&goal(), &survey, &[])[0].name, "b");
-        assert_eq!(instances(&goal(), &survey, &["a".into(), "c".into()])[0].name, "c");
-        assert!(instances(&goal(), &survey, &["a".into()]).is_empty());
+        assert_eq!(instances(&goal(), &survey, &["a".into()])[0].name, "b");
+
+        let without_b = PhaseGoal { removed_instances: ["b".to_owned()].into(), ..goal() };
+        assert_eq!(instances(&without_b, &survey, &["a".into(), "c".into()])[0].name, "c");
+        assert!(instances(&without_b, &survey, &["a".into()]).is_empty());
     }
 }

@@ -17,7 +17,7 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::text::causes;
 use serde_json::json;
 
-use self::behind::{MemberKind, UNLISTED};
+use self::behind::Behind;
 use self::outcome::Outcome;
 use self::survey::Survey;
 use self::watch::PhaseWatch;
@@ -28,7 +28,7 @@ use crate::operate::compat::json::with_exit;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "It succeeds if a phase has begun or ended, and fails while any part of the network is behind."
+    after_help = "`continue` fails while any part of the network is behind. `status` only reports that."
 )]
 pub struct RotateArgs {
     /// The key to replace, or what to do with the rotation that is under way
@@ -38,9 +38,10 @@ pub struct RotateArgs {
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "30m", value_parser = parse_duration)]
     wait: Option<Duration>,
-    /// End the phase although some are behind, and name them. They may be locked out
-    #[arg(long)]
-    force: bool,
+    /// End the phase although servers are behind, and name them. They may be locked out
+    #[arg(long, value_name = "WHOM", num_args = 0..=1, require_equals = true)]
+    #[arg(value_enum, default_missing_value = "servers")]
+    force: Option<ForceScope>,
     #[command(flatten)]
     folder: FolderArgs,
     #[command(flatten)]
@@ -63,6 +64,14 @@ enum RotateAction {
     Rollback,
     #[value(hide = true)]
     Issuer,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum ForceScope {
+    /// Only servers that can be named
+    Servers,
+    /// Also brokers, instances, and servers that could not be listed
+    All,
 }
 
 pub fn run(args: &RotateArgs, out: &mut Out) -> Exit {
@@ -95,7 +104,7 @@ impl RotateArgs {
             return usage("a rotation has to see all instances: leave out --instance");
         }
         let can_end_phase = !matches!(self.action, RotateAction::Status | RotateAction::Rollback);
-        if !can_end_phase && (self.force || self.wait.is_some()) {
+        if !can_end_phase && (self.force.is_some() || self.wait.is_some()) {
             return usage("use --force and --wait with `quartermaster rotate continue`");
         }
 
@@ -121,7 +130,10 @@ impl RotateArgs {
                 self.folder.dir.display()
             ));
         }
-        Site::open(&self.folder)
+
+        let mut folder = self.folder.clone();
+        folder.dry_run |= self.action == RotateAction::Status;
+        Site::open(&folder)
     }
 
     fn access_to(&self, site: &Site) -> AccessArgs {
@@ -152,7 +164,7 @@ impl RotateArgs {
             return self.proceed(outcome);
         }
 
-        if self.force {
+        if self.force.is_some() {
             return usage("--force ends a phase, and no rotation is under way: leave it out");
         }
         if kind == KeyKind::Token && self.wait.is_some() {
@@ -184,11 +196,19 @@ impl RotateArgs {
 
         let seen =
             if self.folder.dry_run { watch.look() } else { watch.catch_up(self.wait.unwrap_or_default()) };
-        if !seen.behind.is_empty() && !self.force {
+        let may_end = match self.force {
+            None => seen.behind.is_empty(),
+            Some(ForceScope::Servers) => seen.behind.iter().all(Behind::is_named_server),
+            Some(ForceScope::All) => true,
+        };
+        if !may_end {
             outcome.ok = false;
             outcome.show_phase(rotation);
             outcome.show_behind(seen.behind);
             outcome.show_left_behind(seen.left_behind, rotation);
+            if self.force.is_some() {
+                outcome.say("--force only passes over named servers. --force=all can lock out every server.");
+            }
             outcome.say(
                 "Run `quartermaster rotate continue --wait`. If calls stall, see `quartermaster status`.",
             );
@@ -203,8 +223,7 @@ impl RotateArgs {
         }
 
         let left = [seen.behind, seen.left_behind].concat();
-        let servers =
-            left.iter().filter(|member| member.kind == MemberKind::Server && member.name != UNLISTED);
+        let servers = left.iter().filter(|member| member.is_named_server());
         let next = rotation.advance(&mut site, servers.map(|server| server.name.clone()))?;
         outcome.show_left_behind(left, rotation);
 
@@ -284,6 +303,9 @@ fn commit_phase(site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Resul
     outcome.show_phase(rotation);
     outcome.say(report.to_string());
 
+    if rotation.phase == Phase::Trust && !rotation.is_rollback {
+        outcome.say("Store offline/ again now: it has the only copy of the new root's key.");
+    }
     match (rotation.kind, rotation.phase) {
         (KeyKind::Token, Phase::Switch) => outcome.say(
             "Once the instances have restarted, copy image/provisioning.jwt to /etc/choria of every server.",

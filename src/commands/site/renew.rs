@@ -19,6 +19,7 @@ use super::files::{read, unusable};
 use super::keys::{self, SIGNER_NAME, certificate_terms, token_terms};
 use super::logins::has_signed;
 use super::merge::{join, settings};
+use super::rotation::has_moved_signer;
 use super::state::StoredSite;
 use super::{Description, Files, FolderArgs, LoginKind, Site, SiteError};
 use crate::account::how_to_read;
@@ -58,6 +59,11 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         }
 
         let (authority, _) = args.load_authority(&files)?;
+        if name == "provisioner/signer.pem" && has_moved_signer(&files, &authority)? {
+            skipped.push(format!("{name}: it belongs to the other root until the rotation's phase `switch`"));
+            continue;
+        }
+
         let left =
             Duration::from_secs(authority.expires().saturating_sub(clock::now().seconds()).unsigned_abs());
         if left < validity {

@@ -54,6 +54,9 @@ pub(super) struct History {
     pub control_keys: BTreeMap<String, SecretText>,
     /// Their logins can't be revoked, so their names are not used again.
     pub removed_operators: BTreeSet<String>,
+    /// A rotation doesn't wait for them, although the cluster misses them for a day.
+    #[serde(default)]
+    pub removed_instances: BTreeSet<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,6 +22,10 @@ impl Site {
             self.record_origin();
         }
 
+        let removed = &mut self.history.removed_instances;
+        removed.extend(self.applied.instances.iter().cloned());
+        removed.retain(|name| !self.description.instances.contains(name));
+
         self.update_brokers()?;
         self.update_operators()?;
         self.update_logins()?;

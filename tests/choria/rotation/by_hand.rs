@@ -46,8 +46,39 @@ fn refusals_change_nothing() {
     folder.run("mv safe offline; quartermaster rotate token --dry-run; quartermaster rotate ca");
     refuses(&folder, "token", "is under way");
     refuses(&folder, "ca", "no TLS handshake");
+    refuses(&folder, "continue --force", "--force=all");
     folder.change(".site/rotation.json", "\"format\": 1", "\"format\": 2");
     refuses(&folder, "continue --force", "a later version");
+}
+
+#[test]
+fn lost_root_key_is_rolled_back() {
+    let folder = Folder::new();
+    let next = "quartermaster rotate continue --force=all";
+    folder.run(&format!("{} --certificates; cp -rp offline safe", five_commands()[0]));
+    assert!(folder.run("quartermaster rotate ca").contains("Store offline/"));
+
+    folder.run("mv offline lost; cp -rp safe offline");
+    refuses(&folder, "continue --force=all", "ca-new.key");
+    folder.run(&format!("quartermaster rotate rollback; {next}; {next}; diff -r safe offline"));
+    folder.run("cmp safe/ca.pem broker/ca.pem");
+}
+
+#[test]
+fn logins_are_renewed_then_replaced() {
+    let folder = Folder::new();
+    let next = "quartermaster rotate continue --force=all";
+    folder.run(&format!("{} --certificates; quartermaster rotate ca; {next}", five_commands()[0]));
+
+    let said = folder.run("quartermaster init --renew");
+    let (renewed, skipped) = said.split_once("Not renewed").unwrap();
+    assert!(renewed.contains("broker.pem") && skipped.contains("signer.pem"), "{said}");
+
+    let key = folder.text("client/control.key");
+    let is_accepted = || folder.text("provisioner/operators.json").contains(key.trim());
+    assert!(is_accepted());
+    folder.run(next);
+    assert!(!is_accepted());
 }
 
 #[test]
@@ -55,29 +86,30 @@ fn issuer() {
     let mut network = Network::start(TOKENS, &["web1", "web2"]);
     network.switch_off("web2");
     network.folder.replacements.push(("choria2.example.net", format!("localhost:{}", free_port())));
+    network.folder.replacements.push(("../new", "new".to_owned()));
 
-    network.folder.run(&block("rotation", "init --dir new"));
+    network.folder.run(&block("rotation", "init --dir ../new"));
     network.wait_for_end("instance");
     for line in block("rotation", "cp -rp").lines() {
         network.folder.follow(line);
     }
 
     let move_over = |network: &mut Network, server: &str| {
-        let lines =
-            block("rotation", "scp new/").replace("ssh web1 rm /etc/choria", "rm servers/web1.example.net");
+        let lines = block("rotation", "scp ../new/")
+            .replace("ssh web1 rm /etc/choria", "rm servers/web1.example.net");
         network.restart(server, lines.replace("web1", server).trim());
     };
     move_over(&mut network, "web1");
     network.boot("web2");
     network.answers("new/client", &["web1"]);
     network.answers("client", &["web2"]);
-    assert!(network.rotate("status --dir new").contains("token   other"));
+    assert!(network.rotate("status --dir ../new").contains("token   other"));
 
     network.folder.run("mkdir left; cp -rp servers/web2.example.net left");
     move_over(&mut network, "web2");
     network.switch_off("broker");
     network.answers("new/client", &["web1", "web2"]);
-    assert!(!network.rotate("status --dir new").contains("token   other"));
+    assert!(!network.rotate("status --dir ../new").contains("token   other"));
 
     // A machine that is only pointed at the new broker.
     network

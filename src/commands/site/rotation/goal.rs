@@ -1,5 +1,7 @@
 //! What has to be observed in the running network before a phase may end.
 
+use std::collections::BTreeSet;
+
 use quartermaster_actors::snapshot::{key_fingerprint, signer_fingerprint, token_fingerprint};
 use quartermaster_proto::choria::authority::Authority;
 use quartermaster_proto::choria::token::parse_client;
@@ -13,6 +15,8 @@ use crate::commands::site::{Site, SiteError};
 #[derive(Default)]
 pub(crate) struct PhaseGoal {
     pub side: KeySide,
+    /// The goal doesn't hold for these, unless they still answer.
+    pub removed_instances: BTreeSet<String>,
     pub signer: Option<String>,
     pub token: Option<String>,
     /// It matters whenever `token` does.
@@ -36,7 +40,11 @@ pub(crate) struct PhaseGoal {
 impl Rotation {
     pub fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
         let side = self.target();
-        let mut goal = PhaseGoal { side, ..PhaseGoal::default() };
+        let mut goal = PhaseGoal {
+            side,
+            removed_instances: site.history.removed_instances.clone(),
+            ..PhaseGoal::default()
+        };
 
         match self.kind {
             KeyKind::Signer => {

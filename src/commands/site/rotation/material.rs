@@ -1,17 +1,15 @@
 //! Makes the new key of a rotation, keeps it beside the old one, and puts those of each phase in place.
 
 use quartermaster_proto::choria::authority::Authority;
-use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates};
+use quartermaster_proto::choria::certificate::{CERTIFICATE, armour, blocks, expiry_dates, leads_to};
 use quartermaster_proto::choria::token::parse_client;
 use quartermaster_runtime::clock;
-use quartermaster_runtime::text::causes;
 use rcgen::KeyPair;
 use zeroize::Zeroizing;
 
 use super::{KeyKind, KeySide, Phase, Rotation};
-use crate::commands::site::files::unusable;
 use crate::commands::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certificate_terms, password};
-use crate::commands::site::{LoginKind, Site, SiteError, offline};
+use crate::commands::site::{Files, LoginKind, Site, SiteError, offline};
 
 /// Where a file is kept while the rotation lasts.
 fn kept(side: KeySide, name: &str) -> String {
@@ -48,6 +46,16 @@ pub(super) fn previous_token(
         return Ok(None);
     }
     site.files.read(&kept(rotation.target().other(), "token")).map(Some)
+}
+
+/// Whether a rotation of the CA has moved the signer to another root than this one.
+pub(crate) fn has_moved_signer(files: &Files, authority: &Authority) -> Result<bool, SiteError> {
+    if !files.has(&kept(KeySide::New, "ca.pem")) {
+        return Ok(false);
+    }
+
+    let chain = blocks(&files.read("provisioner/signer.pem")?, CERTIFICATE);
+    Ok(!leads_to(&chain, &blocks(&authority.chain(), CERTIFICATE), clock::now().seconds()))
 }
 
 pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
@@ -157,6 +165,8 @@ pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), Si
         KeyKind::Token => site.shared.token = site.files.read(&kept(side, "token"))?,
         KeyKind::Ca => {
             require_no_other_ca(site)?;
+            // Nothing may move to a root whose key is lost.
+            root_key(site, side)?;
             install_roots(site, rotation)?;
 
             if rotation.phase >= Phase::Reissue && site.description.certificates {
@@ -205,12 +215,28 @@ fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> 
     Ok(())
 }
 
+/// A copy of offline/ from before the rotation still has the old key as ca.key.
+fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> {
+    let root = root(site, side)?;
+    let file = root_key_file(side);
+
+    for name in [file.as_str(), "offline/ca.key"] {
+        if let Some(key) = site.files.get(name)?
+            && Authority::from_pem(&root, &key).is_ok()
+        {
+            return Ok(key);
+        }
+    }
+
+    let way_out =
+        if side == KeySide::New { ". If it is lost, run `quartermaster rotate rollback`" } else { "" };
+    Err(SiteError::Refused(format!("the key of the {side} root is not here: put {file} back{way_out}")))
+}
+
 /// Makes this root the one that signs the site's logins.
 fn install_authority(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
-    let file = root_key_file(side);
-    let key = offline(&site.files, &file, "")?;
+    let key = root_key(site, side)?;
     let root = root(site, side)?;
-    Authority::from_pem(&root, &key).map_err(|error| unusable(&site.files.path(&file), causes(&error)))?;
 
     site.files.public("offline/ca.pem", root);
     site.files.secret("offline/ca.key", key);
@@ -219,6 +245,10 @@ fn install_authority(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
 
 /// The commit makes them again. They get new keys, because the old ones may have leaked too.
 fn discard_certificates(site: &mut Site) {
+    if site.description.certificates {
+        site.history.control_keys.clear();
+    }
+
     for login in site.logins() {
         let has_certificate = site.description.certificates || login.kind == LoginKind::Broker;
         if has_certificate && login.kind != LoginKind::Signer {

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub(crate) use self::goal::PhaseGoal;
+pub(super) use self::material::has_moved_signer;
 use super::files::unusable;
 use super::{Site, SiteError};
 
