@@ -135,7 +135,7 @@ fn create_root(site: &mut Site) -> Result<(), SiteError> {
 
 fn require_no_other_ca(site: &Site) -> Result<(), SiteError> {
     if site.args.ca.is_some() || site.args.ca_key.is_some() {
-        let why = "a rotation of the CA makes the new root itself: put offline/ back, and leave out --ca and --ca-key";
+        let why = "a rotation of the CA makes the new root itself: bring offline/ back, and leave out --ca and --ca-key";
         return Err(SiteError::Usage(why.to_owned()));
     }
     Ok(())
