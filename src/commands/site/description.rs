@@ -147,7 +147,7 @@ impl Description {
         }
         let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
             return Err(
-                "write `key: value` lines, or delete the file to get the last description back".to_owned()
+                "write `key: value` lines, or move the file away to get the last description back".to_owned()
             );
         };
 
@@ -156,7 +156,7 @@ impl Description {
         for (key, node) in &entries {
             let line = key.place.line;
             if !seen.insert(key.text.as_str()) {
-                return Err(format!("line {line}: `{}` is there twice; keep one", key.text));
+                return Err(format!("line {line}: `{}` is listed twice; keep one", key.text));
             }
             description
                 .set(&key.text, &as_argument(node))
@@ -236,6 +236,13 @@ impl Description {
         }
         if let Some(name) = repeated(self.admins.iter().chain(&self.readers)) {
             return refuse("admins", &format!("{name} is listed twice among admins and readers"));
+        }
+
+        if self.kubernetes && self.provisioner_folder.is_some() {
+            return refuse(
+                "provisioner_folder",
+                "leave it empty, because pods have their files in /etc/quartermaster",
+            );
         }
 
         let has_peers = self.brokers.len() > 1 && !self.joined;
