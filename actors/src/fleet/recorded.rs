@@ -32,7 +32,7 @@ impl Recount {
         let restarting = restarting + own.restarting.saturating_sub(self.own.restarting);
         let retired = self.own.deferred.saturating_sub(self.all.deferred);
         let deferred = own.deferred.saturating_sub(retired);
-        Counts { restarting, serving, unconfirmed, absent, deferred, ..own }
+        Counts { restarting, serving, unconfirmed, deferred, absent, ..own }
     }
 }
 
