@@ -181,9 +181,9 @@ pub(crate) fn missing_policy(reply: &HelperReply, callers: &[String]) -> Option<
         .find_map(|name| reply.action_policies.get(*name));
     let is_needed = !reply.configuration.is_empty() && reply.uses_action_policies();
 
-    let denies = |caller| policy.is_none_or(|policy| denies_call_back(policy, caller));
-    let denied: Vec<_> = callers.iter().map(String::as_str).filter(|caller| denies(Some(*caller))).collect();
-    let is_missing = if callers.is_empty() { denies(None) } else { !denied.is_empty() };
+    let refuses = |caller| policy.is_none_or(|policy| denies_call_back(policy, caller));
+    let denied: Vec<_> = callers.iter().map(String::as_str).filter(|caller| refuses(Some(*caller))).collect();
+    let is_missing = if callers.is_empty() { refuses(None) } else { !denied.is_empty() };
 
     (is_needed && is_missing).then(|| {
         let whom = if denied.is_empty() { String::new() } else { format!(" for {}", denied.join(" and ")) };

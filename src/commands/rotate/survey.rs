@@ -52,7 +52,7 @@ impl Survey {
             match reply.body.map(serde_json::from_value) {
                 Ok(Ok(report)) => self.instances.push(report),
                 Ok(Err(error)) => {
-                    self.failed.push((reply.instance, format!("its reply cannot be read: {error}")))
+                    self.failed.push((reply.instance, format!("its reply cannot be read: {error}")));
                 }
                 Err(error) => self.failed.push((reply.instance, error.message)),
             }

@@ -41,15 +41,15 @@ pub(crate) struct Report {
 
 impl Report {
     pub(super) fn new(site: &Site, edited: &BTreeSet<String>) -> Result<Self, SiteError> {
-        let mut changes = site.files.changes()?;
-        changes.retain(|change| !change.name.split('/').any(|part| part.starts_with('.')));
+        let mut differences = site.files.changes()?;
+        differences.retain(|change| !change.name.split('/').any(|part| part.starts_with('.')));
 
-        let files = changes.iter().map(|change| {
+        let files = differences.iter().map(|change| {
             let remark = if edited.contains(&change.name) { " (your edits are kept)" } else { "" };
             format!("{:<9}{}{remark}", change.verb(), change.name)
         });
 
-        let changed = changes.iter().map(|change| change.name.as_str()).collect();
+        let changed = differences.iter().map(|change| change.name.as_str()).collect();
         let mut steps = Steps { site, changed, list: Vec::new() };
         steps.prepare();
         steps.brokers();

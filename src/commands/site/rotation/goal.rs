@@ -39,9 +39,9 @@ pub(crate) struct PhaseGoal {
 
 impl Rotation {
     pub fn goal(&self, site: &Site) -> Result<PhaseGoal, SiteError> {
-        let side = self.target();
+        let key_set = self.target();
         let mut goal = PhaseGoal {
-            side,
+            side: key_set,
             removed_instances: site.history.removed_instances.clone(),
             ..PhaseGoal::default()
         };
@@ -64,7 +64,7 @@ impl Rotation {
             }
             KeyKind::Ca => {
                 let uses_certificates = !site.description.uses_tokens();
-                goal.root = Some(material::root(site, side)?);
+                goal.root = Some(material::root(site, key_set)?);
                 goal.brokers_verify = uses_certificates;
                 goal.brokers_present = self.phase >= Phase::Switch;
 
@@ -76,7 +76,7 @@ impl Rotation {
                     goal.login_signer = Some(signer_of(site, "provisioner/provisioner.pem")?);
                 }
                 if self.phase == Phase::Retire {
-                    goal.retired_root = Some(material::root(site, side.other())?);
+                    goal.retired_root = Some(material::root(site, key_set.other())?);
                 }
             }
         }

@@ -12,13 +12,13 @@ use crate::commands::site::keys::{ROOT_NAME, ROOT_VALIDITY, SIGNER_NAME, certifi
 use crate::commands::site::{Files, LoginKind, Site, SiteError, offline};
 
 /// Where a file is kept while the rotation lasts.
-fn kept(side: KeySide, name: &str) -> String {
-    format!(".site/rotation-{side}-{name}")
+fn kept(key_set: KeySide, name: &str) -> String {
+    format!(".site/rotation-{key_set}-{name}")
 }
 
 /// The key of a root never leaves `offline/`.
-fn root_key_file(side: KeySide) -> String {
-    format!("offline/ca-{side}.key")
+fn root_key_file(key_set: KeySide) -> String {
+    format!("offline/ca-{key_set}.key")
 }
 
 /// The signer's key, and its token or certificate.
@@ -33,8 +33,8 @@ fn copy(site: &mut Site, from: &str, to: String) -> Result<(), SiteError> {
 }
 
 /// In PEM.
-pub(super) fn root(site: &Site, side: KeySide) -> Result<String, SiteError> {
-    Ok(site.files.read(&kept(side, "ca.pem"))?.to_string())
+pub(super) fn root(site: &Site, key_set: KeySide) -> Result<String, SiteError> {
+    Ok(site.files.read(&kept(key_set, "ca.pem"))?.to_string())
 }
 
 /// The second token that the instances accept in this phase.
@@ -159,55 +159,55 @@ pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
 
 /// Stages the files of the rotation's phase.
 pub(super) fn install(site: &mut Site, rotation: &mut Rotation) -> Result<(), SiteError> {
-    let side = rotation.target();
+    let key_set = rotation.target();
     match rotation.kind {
-        KeyKind::Signer => install_signer(site, side)?,
-        KeyKind::Token => site.shared.token = site.files.read(&kept(side, "token"))?,
+        KeyKind::Signer => install_signer(site, key_set)?,
+        KeyKind::Token => site.shared.token = site.files.read(&kept(key_set, "token"))?,
         KeyKind::Ca => {
             require_no_other_ca(site)?;
             // Nothing may move to a root whose key is lost.
-            root_key(site, side)?;
+            root_key(site, key_set)?;
             install_roots(site, rotation)?;
 
             if rotation.phase >= Phase::Reissue && site.description.certificates {
-                install_signer(site, side)?;
+                install_signer(site, key_set)?;
             }
-            if rotation.phase >= Phase::Switch && rotation.logins != side {
-                install_authority(site, side)?;
+            if rotation.phase >= Phase::Switch && rotation.logins != key_set {
+                install_authority(site, key_set)?;
                 discard_certificates(site);
-                rotation.logins = side;
+                rotation.logins = key_set;
             }
         }
     }
     Ok(())
 }
 
-fn install_signer(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
+fn install_signer(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
     let [key, credential] = signer_files(site);
 
     // `init --renew` may have given it a later end since it was installed.
-    if site.files.get(&format!("provisioner/{key}"))? == Some(site.files.read(&kept(side, key))?) {
+    if site.files.get(&format!("provisioner/{key}"))? == Some(site.files.read(&kept(key_set, key))?) {
         return Ok(());
     }
 
     for name in [key, credential] {
-        copy(site, &kept(side, name), format!("provisioner/{name}"))?;
+        copy(site, &kept(key_set, name), format!("provisioner/{name}"))?;
     }
     Ok(())
 }
 
 /// Further roots of the site stay.
 fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> {
-    let side = rotation.target();
+    let key_set = rotation.target();
     let mut roots = blocks(site.shared.trusted.as_deref().unwrap_or_default(), CERTIFICATE);
 
-    for wanted in blocks(&root(site, side)?, CERTIFICATE) {
+    for wanted in blocks(&root(site, key_set)?, CERTIFICATE) {
         if !roots.contains(&wanted) {
             roots.push(wanted);
         }
     }
     if rotation.phase == Phase::Retire {
-        let retired = blocks(&root(site, side.other())?, CERTIFICATE);
+        let retired = blocks(&root(site, key_set.other())?, CERTIFICATE);
         roots.retain(|root| !retired.contains(root));
     }
 
@@ -216,9 +216,9 @@ fn install_roots(site: &mut Site, rotation: &Rotation) -> Result<(), SiteError> 
 }
 
 /// A copy of offline/ from before the rotation still has the old key as ca.key.
-fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> {
-    let root = root(site, side)?;
-    let file = root_key_file(side);
+fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteError> {
+    let root = root(site, key_set)?;
+    let file = root_key_file(key_set);
 
     for name in [file.as_str(), "offline/ca.key"] {
         if let Some(key) = site.files.get(name)?
@@ -229,14 +229,14 @@ fn root_key(site: &Site, side: KeySide) -> Result<Zeroizing<String>, SiteError> 
     }
 
     let way_out =
-        if side == KeySide::New { ". If it is lost, run `quartermaster rotate rollback`" } else { "" };
-    Err(SiteError::Refused(format!("the key of the {side} root is not here: put {file} back{way_out}")))
+        if key_set == KeySide::New { ". If it is lost, run `quartermaster rotate rollback`" } else { "" };
+    Err(SiteError::Refused(format!("the key of the {key_set} root is not here: put {file} back{way_out}")))
 }
 
 /// Makes this root the one that signs the site's logins.
-fn install_authority(site: &mut Site, side: KeySide) -> Result<(), SiteError> {
-    let key = root_key(site, side)?;
-    let root = root(site, side)?;
+fn install_authority(site: &mut Site, key_set: KeySide) -> Result<(), SiteError> {
+    let key = root_key(site, key_set)?;
+    let root = root(site, key_set)?;
 
     site.files.public("offline/ca.pem", root);
     site.files.secret("offline/ca.key", key);
