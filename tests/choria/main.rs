@@ -22,6 +22,7 @@ mod endings;
 mod first_server;
 mod instances;
 mod joining;
+mod kubernetes;
 mod manual;
 mod mesh;
 mod networks;
