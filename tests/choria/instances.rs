@@ -17,7 +17,11 @@ const SECOND: &str = "second/provisioner.yaml";
 fn two_instances(options: &str) -> Folder {
     let folder = Folder::new();
     folder.run(&format!("{} {options}", five_commands()[0]));
-    folder.change(FIRST, "strict: true", "strict: true\ncluster: {mode: shared, connection: fleet}");
+    folder.change(
+        FIRST,
+        "strict: true",
+        "strict: true\ncluster: {mode: shared, connection: fleet, ttl: 20s}",
+    );
     folder.run(&format!(
         "sed -i /^identity/d provisioner/choria.cfg
          cp -r provisioner second
