@@ -11,7 +11,9 @@ use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
 use quartermaster_actors::rules::{Rules, RulesSite};
-use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings};
+use quartermaster_actors::vault::{
+    KnownNetwork, PROVISIONER_USER, Security, TlsMode, VaultSettings, own_certificate,
+};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
@@ -19,7 +21,7 @@ use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, Provider
 
 use quartermaster_runtime::config::Faults;
 
-use crate::config::{Brokers, Config, ControlConfig, FleetConfig};
+use crate::config::{Brokers, ClusterMode, Config, ControlConfig, FleetConfig};
 
 /// A helper's provider process exits after being idle for this long.
 const IDLE_STOP: Duration = Duration::from_mins(5);
@@ -171,7 +173,9 @@ pub fn link(config: &Config) -> LinkSettings {
     settings.discovery_timeout = broker.discovery_timeout;
     settings.max_pending = max_cycles(config).saturating_mul(2);
     settings.reserved_names = ReservedNames::except(&config.allow_reserved_names);
-    settings.reserved_names.add(&config.identity);
+    if !identity_only_names_member(config) {
+        settings.reserved_names.add(&config.identity);
+    }
     settings.reserved_names.add(&config.certname);
 
     // A server with the certificate of another instance could call all servers back.
@@ -180,6 +184,14 @@ pub fn link(config: &Config) -> LinkSettings {
         settings.reserved_names.add(name);
     }
     settings
+}
+
+/// Whether the identity only tells the members of a cluster apart, and is not in their login. It is then usually
+/// the host name, which the Choria server on the same machine needs for its certificate.
+fn identity_only_names_member(config: &Config) -> bool {
+    let Security::File { certificate, .. } = &config.security else { return false };
+    config.cluster.mode != ClusterMode::Off
+        && own_certificate(certificate).is_some_and(|own| !own.has_name(&config.identity))
 }
 
 /// The connection to the running servers of one collective, without its event subscriptions.

@@ -106,6 +106,9 @@ fn introduce_second(folder: &mut Folder, callers: [&str; 2]) {
 #[test]
 fn shared_certificate_renews() {
     let mut folder = two_instances("--certificates");
+    // The second instance runs on the server's machine.
+    folder.change("second/choria.cfg", "identity = second", "identity = web1.example.net");
+
     serve(&mut folder);
     second_renews(&mut folder, "ssl/certificate.pem");
 }
