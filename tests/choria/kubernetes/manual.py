@@ -188,6 +188,10 @@ def upgrade_during_batch():
     quartermaster("reprovision --why test " + " ".join(earlier))
     upgrade = start("upgrade.log", "sh", "-ec", manual("helm upgrade"))
 
+    wait_for("the first pod to stop", lambda: get("statefulset quartermaster")["status"].get("currentReplicas") != 3)
+    awaited = [server for server in servers if len(server.provisioned_by()) == earlier.get(server.name)]
+    assert awaited, "the upgrade did not overlap the renewals"
+
     # Servers come in bursts whenever a pod stops, starts or becomes ready, however fast this machine is.
     seen = set()
 
