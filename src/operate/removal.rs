@@ -267,7 +267,7 @@ async fn remove_one(
     order.key.clone_from(key);
     order.expires = if has_other_owner { None } else { *expires };
     let has_changed = admissions.remove_machine(name, order).await?;
-    if !admissions.is_removed(name) {
+    if !admissions.awaits_replacement(name) {
         return Ok(has_changed);
     }
 

@@ -165,9 +165,13 @@ impl Admissions {
         let has_barred = self.bar_key(&removal).await?;
 
         let vacate = |value: Option<&AdmissionValue>| {
-            let old = NameEntry::of(value);
+            let mut old = NameEntry::of(value);
             if old.binding.key.is_some() && old.binding.key != removal.key {
-                return Ok(None);
+                // The name stays with its replacement, which may not have come yet.
+                if let Some(vacancy) = old.vacancy.as_mut().filter(|vacancy| vacancy.key == removal.key) {
+                    vacancy.removal = Some(removal.after(vacancy.removal.as_ref()));
+                }
+                return Ok(Some(AdmissionValue::Name(old)));
             }
 
             let earlier = old.removal().filter(|earlier| earlier.is_revoked || earlier.key == removal.key);
@@ -231,6 +235,11 @@ impl Admissions {
     /// Whether the name's machine was removed, and the name has not been given to any since.
     pub fn is_removed(&self, name: &Identity) -> bool {
         self.entry(name).is_removed(self.store.now())
+    }
+
+    /// Whether the last machine that was admitted under the name was removed.
+    pub fn awaits_replacement(&self, name: &Identity) -> bool {
+        self.entry(name).removal().is_some()
     }
 
     /// Whether the machine with this key was removed, and has not been admitted since.

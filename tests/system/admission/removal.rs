@@ -1,6 +1,7 @@
 //! Tests removal and ephemeral names with emulated machines.
 
 use std::process::Command;
+use std::time::Duration;
 
 use quartermaster_testkit::wait::eventually_equals;
 use quartermaster_testkit::{repository, require};
@@ -29,6 +30,21 @@ async fn until(what: &str, is: impl FnMut() -> bool) {
 
 async fn serves(process: &Process, name: &str) {
     until(&format!("{name} serves"), || host(process, name)["state"] == "serving").await;
+}
+
+/// A machine with the name of a known server is only noticed by a discovery.
+async fn discovering<T>(site: &Site, wait: impl Future<Output = T>) -> T {
+    tokio::pin!(wait);
+    loop {
+        if let Ok(result) = tokio::time::timeout(Duration::from_secs(3), &mut wait).await {
+            return result;
+        }
+        command(site, "discover --why test").await;
+    }
+}
+
+async fn pending(site: &Site, process: &Process, name: &str, reason: &str) -> Value {
+    discovering(site, is_pending(process, name, reason)).await
 }
 
 async fn hears_removed(process: &Process) {
@@ -70,7 +86,7 @@ async fn no_command_brings_it_back() {
     assert_eq!(stolen.stats().configures, 1);
 
     let reset = site.servers("web", 1, showing(1, Some(&secret))).await;
-    is_pending(&process, "web1", "no newer invitation").await;
+    pending(&site, &process, "web1", "no newer invitation").await;
     for line in ["hosts", &format!("host {WEB1}")] {
         let shown = format!("{:?}", command(&site, line).await);
         assert!(shown.contains(WEB1) && !shown.contains("quartermaster accept"), "{shown}");
@@ -98,6 +114,23 @@ async fn renamed_server_loses_both_names() {
     let process = start(&site, "").await;
     hears_removed(&process).await;
     assert_eq!(order(&site, "hosts").await, "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn replaced_machine_is_removed_by_its_key() {
+    let site = Site::new();
+    let process = start(&site, &format!("{FLEET_LOGIN}\nadmission: {{new: anyone}}")).await;
+    let _stolen = site.servers("web", 1, showing(1, None)).await;
+    serves(&process, "web1").await;
+    let key = host(&process, "web1")["machine"]["key"].take();
+
+    let next = format!("SHA256:{}", "A".repeat(43));
+    order(&site, &format!("accept {WEB1} --key {next} --why replaced")).await;
+    order(&site, &format!("remove {WEB1} --key {key} --revoke --why stolen")).await;
+    assert_eq!(host(&process, "web1"), Value::Null);
+
+    let _reset = site.servers("web", 1, showing(1, None)).await;
+    assert_eq!(pending(&site, &process, "web1", "revoked").await["machine"]["key"], next);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -143,8 +176,8 @@ async fn accepted_key_wins_against_a_running_server() {
 
     // The old machine answers every ping first.
     let new = site.servers("web", 1, showing(2, None)).await;
-    new.alter(|settings| settings.reply_delay = std::time::Duration::from_millis(100));
-    let key = is_pending(&process, "web1", "another host key").await["machine"]["pending_key"].take();
+    new.alter(|settings| settings.reply_delay = Duration::from_millis(100));
+    let key = pending(&site, &process, "web1", "another host key").await["machine"]["pending_key"].take();
     order(&site, &format!("accept {WEB1} --key {key} --why replaced")).await;
     serve(&new).await;
     serves(&process, "web1").await;
@@ -161,7 +194,7 @@ async fn impostor_does_not_hold_up_renewal() {
     let owner = site.servers("web", 1, showing(1, None)).await;
     serves(&process, "web1").await;
     let impostor = site.servers("web", 1, showing(2, None)).await;
-    is_pending(&process, "web1", "another host key").await;
+    pending(&site, &process, "web1", "another host key").await;
 
     order(&site, &format!("reprovision {WEB1} --why test")).await;
     until("it is renewed", || owner.stats().configures == 2).await;
@@ -180,14 +213,14 @@ async fn removal_ends_the_cycle_of_another_instance() {
     share(&mut members).await;
     let machine = site.servers("web", 1, showing(1, None)).await;
     let key =
-        is_pending(members[0].process(), "web1", "no invitation").await["machine"]["pending_key"].take();
+        pending(&site, members[0].process(), "web1", "no invitation").await["machine"]["pending_key"].take();
     order(&site, &format!("accept {WEB1} --key {key} --why test")).await;
     until("the helper runs", || entered.exists()).await;
 
     let idle = usize::from(members[0].process().status()["fleet"]["own"]["provisioning"] == 1);
     order(&site, &format!("remove {WEB1} --revoke --why stolen --instance {}", members[idle].identity)).await;
     std::fs::write(gate, "").unwrap();
-    is_pending(members[0].process(), "web1", "revoked").await;
+    pending(&site, members[0].process(), "web1", "revoked").await;
     assert_eq!(machine.stats().configures, 0);
 }
 
@@ -234,9 +267,9 @@ async fn autoscaling_leaves_no_records() {
     order(&site, "accept web3.example.net --label stays=yes --why test").await;
 
     let next = site.servers("web", 1, showing(2, Some(&secret))).await;
-    is_pending(members[0].process(), "web1", "another host key").await;
+    pending(&site, members[0].process(), "web1", "another host key").await;
     first.stop().await;
-    serve(&next).await;
+    discovering(&site, serve(&next)).await;
     next.stop().await;
 
     let store = bucket(&site).await.unwrap();
