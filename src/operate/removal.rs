@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use quartermaster_actors::admission::{Admissions, RemovalOrder, RemovedMachine};
 use quartermaster_actors::fleet::{ForgetOutcome, HostPage, HostQuery, HostView};
+use quartermaster_actors::model::HostState;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,8 @@ const MAX_LISTED: usize = 1000;
 const MAX_WHY: usize = 100;
 /// Number of servers that are removed concurrently.
 const BATCH: usize = 64;
+/// Stands for the key of a machine whose name was not bound.
+const UNKNOWN_KEY: &str = "unknown";
 const WITHOUT_ADMISSION: &str = "without a section `admission`, so nothing would keep the machine out. Add \
     `admission: {new: anyone, machine_keys: optional}` to its configuration and restart it; the servers need no \
     change, see docs/removal.md. For a machine that no longer exists, `forget` is enough";
@@ -50,7 +53,8 @@ struct RemoveRequest {
     /// Also bar the machine's host key under all names, until `accept`.
     #[serde(default)]
     revoke: bool,
-    /// Remove the machine with this host key, even if it is unknown. If the name belongs to another, that one stays.
+    /// Remove the machine with this host key, or `unknown` for one that was not bound, even if it is not listed.
+    /// If the name is bound to another key, that machine stays.
     #[schema(max_length = 255)]
     key: Option<String>,
     /// Only show which servers would be removed.
@@ -120,13 +124,18 @@ async fn remove(
 ) -> Result<ChangeEffect, OperateError> {
     let is_pattern = request.name.contains('*');
     check_pattern(&request.name)?;
-    let key = request.key.as_deref().map(machine_key).transpose()?;
-    if is_pattern && key.is_some() {
+    let key = request.key.as_deref().filter(|key| *key != UNKNOWN_KEY).map(machine_key).transpose()?;
+    if is_pattern && request.key.is_some() {
         return bad("/key", "it stands for one machine, so give its name instead of a pattern");
     }
     let Some(admissions) = operator.rollout.admissions() else {
         return Err(OperateError::NotNow { state: WITHOUT_ADMISSION.to_owned() });
     };
+
+    let is_for_unbound = request.key.as_deref() == Some(UNKNOWN_KEY);
+    if is_for_unbound && admissions.binding(&identity(&request.name)?).key.is_some() {
+        return Ok(false.into());
+    }
 
     let targets = select(&operator, admissions, &request, key).await?;
     if targets.is_empty() && !is_pattern {
@@ -145,11 +154,16 @@ async fn remove(
     order.by = reason.who;
     order.why = reason.why.chars().take(MAX_WHY).collect();
     order.revokes = request.revoke;
+    let mut configured = None;
     for batch in targets.chunks(BATCH) {
         let removals: Vec<_> =
             batch.iter().map(|it| remove_one(&operator, admissions, it, order.clone())).collect();
-        for (target, has_changed) in batch.iter().zip(join_all(removals).await) {
-            if has_changed? {
+        for (target, result) in batch.iter().zip(join_all(removals).await) {
+            let (has_changed, forgotten) = result?;
+            if forgotten == ForgetOutcome::Committed {
+                configured = Some(&target.name);
+            }
+            if has_changed || forgotten == ForgetOutcome::Forgotten {
                 names.add(&target.name);
             }
         }
@@ -157,8 +171,7 @@ async fn remove(
 
     let effect = saved(admissions, names.hosts > 0).await;
     let mut warnings = Vec::from_iter(effect.warning.clone());
-    let committed = operator.fleet.committed().await?;
-    if let Some(Target { name, .. }) = targets.iter().find(|target| committed.contains(&target.name)) {
+    if let Some(name) = configured {
         warnings.push(format!("{name} was being configured, and may just have got new credentials"));
     }
     if request.revoke {
@@ -180,7 +193,7 @@ async fn select(
     let mut names = listed(operator, &request.name).await?;
     let matching = stored.iter().map(|(name, _)| name).filter(|name| name.matches(&request.name));
     names.extend(matching.filter(|name| request.revoke || !admissions.is_removed(name)).cloned());
-    if key.is_some() {
+    if request.key.is_some() {
         names.push(identity(&request.name)?);
     }
 
@@ -251,30 +264,34 @@ async fn add_target(
         key = pending_key(host);
     }
 
-    let expires = host.and_then(|host| host.credential).map(|credential| credential.expires);
+    // A server that is being changed may get other credentials at any moment.
+    let is_changing = operator.rollout.state(&name) == Some(HostState::Restarting);
+    let settled = host.filter(|host| !is_changing && host.state != HostState::Provisioning);
+    let expires = settled.and_then(|host| host.credential).map(|credential| credential.expires);
     targets.entry(name.as_str().to_ascii_lowercase()).or_insert(Target { name, key, expires });
     Ok(())
 }
 
-/// Stores the removal first, so that no census adopts the server once it is forgotten.
+/// Stores the removal first, so that no census adopts the server once it is forgotten. Returns whether the removal
+/// is new, and what has become of the server.
 async fn remove_one(
     operator: &Operator,
     admissions: &Admissions,
     Target { name, key, expires }: &Target,
     mut order: RemovalOrder,
-) -> Result<bool, OperateError> {
+) -> Result<(bool, ForgetOutcome), OperateError> {
     let has_other_owner = admissions.binding(name).key.is_some_and(|bound| Some(&bound) != key.as_ref());
     order.key.clone_from(key);
     order.expires = if has_other_owner { None } else { *expires };
     let has_changed = admissions.remove_machine(name, order).await?;
     if !admissions.awaits_replacement(name) {
-        return Ok(has_changed);
+        return Ok((has_changed, ForgetOutcome::Unknown));
     }
 
     // The first time may only remove a pending machine with this name.
     let forgotten = operator.fleet.forget(name.clone()).await?;
     operator.fleet.forget(name.clone()).await?;
-    Ok(has_changed || forgotten == ForgetOutcome::Forgotten)
+    Ok((has_changed, forgotten))
 }
 
 /// How a thief can still get in under another name.

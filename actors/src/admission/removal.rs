@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, Vacancy};
 use super::store::{BucketError, HOST_KEY, NAME};
-use super::{Admissions, Applicant, NewNames, OrderError, Refusal, name_key};
+use super::{Admissions, Applicant, OrderError, Refusal, name_key};
 
 /// An operator's order to remove the machine that has a name.
 #[derive(Debug, Clone, Default)]
@@ -123,9 +123,7 @@ impl Admissions {
         let is_another =
             matches!((&removal.key, &applicant.key), (Some(removed), Ok(shown)) if removed != shown);
         // A thief can make a new host key, and has the machine's invitation.
-        let may_be_thief =
-            removal.is_revoked && (invitation.is_some() || self.settings.new != NewNames::Anyone);
-        if is_another && !may_be_thief {
+        if is_another && !removal.is_revoked {
             return Ok(());
         }
         Err(removal.refusal("this may be the same machine: it needs evidence and a newer invitation"))
@@ -276,25 +274,36 @@ impl Admissions {
 
     /// The latest removal comes first.
     pub fn removed(&self) -> Vec<RemovedMachine> {
-        let mut all = BTreeMap::new();
-        self.store.for_each(|_, value| {
-            let removal = match value {
-                AdmissionValue::Name(entry) => entry.removal().filter(|removal| removal.key.is_none()),
-                AdmissionValue::Key { removal } => removal.as_ref(),
-                AdmissionValue::Invitation(_) | AdmissionValue::UnreadableKey => None,
-            };
-            let Some(Removal { name, key, at_ms, by, why, is_revoked, expires }) = removal.cloned() else {
-                return;
-            };
-
-            let key = key.map(|key| key.to_string());
-            let order = (std::cmp::Reverse(at_ms), name.clone(), key.clone());
-            let name = name.to_string();
-            all.insert(
-                order,
-                RemovedMachine { name, key, revoked: is_revoked, at: at_ms / 1000, by, why, expires },
-            );
+        let mut of_keys = Vec::new();
+        let mut of_names = Vec::new();
+        self.store.for_each(|_, value| match value {
+            AdmissionValue::Name(entry) => {
+                of_names.extend(entry.removal().into_iter().chain(entry.earlier_removal()).cloned());
+            }
+            AdmissionValue::Key { removal } => of_keys.extend(removal.clone()),
+            AdmissionValue::Invitation(_) | AdmissionValue::UnreadableKey => {}
         });
-        all.into_values().collect()
+        of_names.retain(|removal| removal.key.as_ref().is_none_or(|key| self.is_barred(key)));
+
+        let mut unique = BTreeMap::new();
+        for Removal { name, key, at_ms, by, why, is_revoked, expires } in of_keys.into_iter().chain(of_names)
+        {
+            let key = key.map(|key| key.to_string());
+            let place = unique.entry((name.as_str().to_ascii_lowercase(), key.clone()));
+            let name = name.to_string();
+            place.or_insert(RemovedMachine {
+                name,
+                key,
+                revoked: is_revoked,
+                at: at_ms / 1000,
+                by,
+                why,
+                expires,
+            });
+        }
+
+        let mut all: Vec<_> = unique.into_values().collect();
+        all.sort_by_key(|machine| std::cmp::Reverse(machine.at));
+        all
     }
 }

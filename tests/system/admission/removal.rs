@@ -134,6 +134,17 @@ async fn replaced_machine_is_removed_by_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn revoked_name_is_closed_to_a_new_key() {
+    let site = Site::new();
+    let process = start(&site, "admission: {new: anyone}").await;
+    order(&site, &format!("remove {WEB1} --key SHA256:{} --revoke --why stolen", "A".repeat(43))).await;
+
+    let thief = site.servers("web", 1, showing(2, None)).await;
+    pending(&site, &process, "web1", "newer invitation").await;
+    assert_eq!(thief.stats().configures, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn patterns_and_keys_select_machines() {
     let site = Site::new();
     let process = start(&site, "admission: {new: invited}").await;
@@ -160,6 +171,13 @@ async fn patterns_and_keys_select_machines() {
     {
         assert_eq!(command(&site, &format!("{wrong} --why test")).await.code, Some(1), "{wrong}");
     }
+
+    for name in ["db1", "db9"] {
+        order(&site, &format!("remove {name} --key unknown --why restored")).await;
+    }
+    let listed = order(&site, "removed").await;
+    assert!(listed.contains("db9\tunknown") && !listed.contains("db1\tunknown"), "{listed}");
+    assert!(listed.contains("other-name\t") && listed.contains("web2\t"), "{listed}");
 
     let audit = std::fs::read_to_string(site.path("state/audit.log")).unwrap();
     assert!(audit.contains("revoke, removed other-name web1 web2") && audit.contains("role=db"), "{audit}");
