@@ -17,7 +17,11 @@ const SECOND: &str = "second/provisioner.yaml";
 fn two_instances(options: &str) -> Folder {
     let folder = Folder::new();
     folder.run(&format!("{} {options}", five_commands()[0]));
-    folder.change(FIRST, "strict: true", "strict: true\ncluster: {mode: shared, connection: fleet}");
+    folder.change(
+        FIRST,
+        "strict: true",
+        "strict: true\ncluster: {mode: shared, connection: fleet, ttl: 20s}",
+    );
     folder.run(&format!(
         "sed -i /^identity/d provisioner/choria.cfg
          cp -r provisioner second
@@ -102,6 +106,9 @@ fn introduce_second(folder: &mut Folder, callers: [&str; 2]) {
 #[test]
 fn shared_certificate_renews() {
     let mut folder = two_instances("--certificates");
+    // The second instance runs on the server's machine.
+    folder.change("second/choria.cfg", "identity = second", "identity = web1.example.net");
+
     serve(&mut folder);
     second_renews(&mut folder, "ssl/certificate.pem");
 }
