@@ -169,6 +169,20 @@ fn caller_follows_certificate() {
 }
 
 #[test]
+fn check_finds_a_caller_outside_the_certificate() {
+    let folder = two_instances("--certificates");
+    let check = "quartermaster check --config second/provisioner.yaml";
+    folder.run(check);
+
+    let wrong_variable = folder.run(&format!("! MCOLLECTIVE_CERTNAME=other.mcollective {check}"));
+    assert!(wrong_variable.contains("requests are signed as other.mcollective"), "{wrong_variable}");
+
+    certify_second(&folder, &["second.example.net"]);
+    let wrong_identity = folder.run(&format!("! {check}"));
+    assert!(wrong_identity.contains("set `identity = second.example.net`"), "{wrong_identity}");
+}
+
+#[test]
 fn helper_test_names_each_refused_caller() {
     let folder = two_instances("");
     list_callers(&folder, &["choria=third", "choria=allowed"]);

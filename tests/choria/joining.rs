@@ -56,18 +56,3 @@ fn check_finds_a_signing_key_without_its_token() {
     let (is_good, text) = check(&network, |yaml| without(yaml).replace("signer.seed", "issuer.seed"));
     assert!(is_good, "{text}");
 }
-
-#[test]
-fn check_finds_an_identity_that_is_not_in_the_certificate() {
-    let network = Network::prepare(lab(), Kind::X509, &[WEB]);
-    let with_fleet = |yaml: String| yaml + "fleet: {collectives: [mcollective]}\n";
-    let (is_good, text) = check(&network, with_fleet);
-    assert!(is_good, "{text}");
-    let file = network.file("choria.cfg");
-    let changed = std::fs::read_to_string(&file)
-        .unwrap()
-        .replace("= provisioner.mcollective", "= provisioner.example.net");
-    std::fs::write(file, changed).unwrap();
-    let (is_good, text) = check(&network, with_fleet);
-    assert!(!is_good && text.contains("set `identity = provisioner.mcollective`"), "{text}");
-}

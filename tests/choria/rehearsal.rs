@@ -92,7 +92,7 @@ fn diff_predicts_what_servers_get() {
     site.folder.change(
         "new/rules.yaml",
         "enable_default: true",
-        "enable_default: true, plugin.site.key: hunter2",
+        "enable_default: true\n    plugin.site.key: hunter2",
     );
     let tried = site.exits(1, "diff --rules new/rules.yaml --exit-code");
     assert!(tried.contains("collectives: choria,mcollective,london → choria,mcollective,rome"), "{tried}");

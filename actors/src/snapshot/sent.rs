@@ -97,7 +97,7 @@ impl SentParts {
     }
 
     /// Whether the server would get another signer or other roots.
-    pub fn changes_keys(change: &PartChange) -> bool {
+    fn changes_keys(change: &PartChange) -> bool {
         [SIGNER, ROOTS].contains(&change.name.as_str())
     }
 

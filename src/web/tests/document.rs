@@ -59,7 +59,11 @@ async fn every_operation_says_what_it_is_and_what_it_needs() {
             .as_array()
             .is_some_and(|list| list.iter().any(|s| s.get("admin").is_some()));
         assert_eq!(secured, method == "POST", "{path}");
-        let named = operation["parameters"].as_array().into_iter().flatten().any(|p| p["name"] == "name");
+        let named = operation["parameters"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|p| p["name"] == "name" && p["in"] == "path");
         assert_eq!(named, path.contains("{name}"), "{path}");
     }
     assert_eq!(document["components"]["securitySchemes"]["admin"]["scheme"], "bearer");

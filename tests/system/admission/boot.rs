@@ -63,6 +63,10 @@ fn from_power_on_to_files(option: &str) {
         .map(|word| blocks.iter().find(|block| block.contains(word)).unwrap());
     network.lines().filter(|line| !line.starts_with("export")).for_each(operator);
     operator(&format!("{image}systemctl enable quartermaster-join"));
+    // The machine on which the image was built is switched off.
+    machine.must(
+        "systemctl is-active quartermaster-evidence.path && systemctl stop quartermaster-evidence.path",
+    );
 
     let user_data =
         self::blocks("yaml").into_iter().find(|block| block.starts_with("#cloud-config")).unwrap();

@@ -11,7 +11,6 @@ use super::schedule::RenewalObstacle;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::records::RolloutState;
 use crate::rollout::records::record::{RecordPhase, ServerCredential};
-use crate::snapshot::SentParts;
 
 /// So many servers are checked together at least.
 const MIN_CANDIDATES: usize = 64;
@@ -58,20 +57,16 @@ impl RolloutState {
         }
 
         let credential = record.map(|record| record.credential).unwrap_or_default();
+        let is_outdated = self.records.rehearsals.get(host).is_some_and(Rehearsal::is_outdated);
         match self.records.schedule.blocks(&credential, is_requested, now) {
-            // Other keys are worth a call, even if the credentials would not last longer.
+            // Other keys or settings are worth a call, even if the credentials would not last longer.
             Some(RenewalObstacle::SignerEndsFirst | RenewalObstacle::CaEndsFirst)
-                if is_requested && self.would_get_other_keys(host) =>
+                if is_requested && is_outdated =>
             {
                 None
             }
             obstacle => obstacle,
         }
-    }
-
-    fn would_get_other_keys(&self, host: &Identity) -> bool {
-        let found = self.records.rehearsals.get(host);
-        found.is_some_and(|found| found.changes.iter().any(SentParts::changes_keys))
     }
 
     pub fn has_unknown_token(&self, host: &Identity) -> bool {

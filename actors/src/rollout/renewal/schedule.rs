@@ -131,13 +131,12 @@ impl RenewalSchedule {
         let new_token = self.token_validity.map(|validity| {
             if requested { signer_ends } else { now.saturating_add(validity).min(signer_ends) }
         });
-        let is_too_short = |new: i64| if requested && new > soon { new < old } else { new <= old };
 
         if credential.provisioning_expires.is_some_and(|expires| expires <= soon) {
             Some(RenewalObstacle::ProvisioningExpired)
-        } else if new_token.is_some_and(is_too_short) {
+        } else if new_token.is_some_and(|new| new <= old) {
             Some(RenewalObstacle::SignerEndsFirst)
-        } else if credential.ca_expires.and(self.ca).is_some_and(|(_, ca)| is_too_short(ca)) {
+        } else if credential.ca_expires.and(self.ca).is_some_and(|(_, ca)| ca <= old) {
             Some(RenewalObstacle::CaEndsFirst)
         } else if credential.provisioning_expires.is_none() && !requested {
             Some(RenewalObstacle::ProvisioningUnknown)

@@ -200,12 +200,10 @@ fn a_server_is_only_called_back_if_it_can_return_with_better_credentials() {
     let ca = |expires| ServerCredential { ca_expires: Some(expires), ..old };
     for (credential, signer, automatic, requested) in [
         (old, Some(START + YEAR + 1), None, None),
-        (old, Some(START + YEAR), Some(SignerEndsFirst), None),
-        (old, Some(START + YEAR - 1), Some(SignerEndsFirst), Some(SignerEndsFirst)),
+        (old, Some(START + YEAR), Some(SignerEndsFirst), Some(SignerEndsFirst)),
         (token(Some(now + 100)), None, Some(ProvisioningExpired), Some(ProvisioningExpired)),
         (token(None), None, Some(ProvisioningUnknown), None),
-        (ca(START + YEAR), None, Some(CaEndsFirst), None),
-        (ca(START + YEAR - 1), None, Some(CaEndsFirst), Some(CaEndsFirst)),
+        (ca(START + YEAR), None, Some(CaEndsFirst), Some(CaEndsFirst)),
         (ca(START + 2 * YEAR), None, None, None),
         (ServerCredential { not_extended: true, ..old }, None, Some(NotExtended), None),
     ] {

@@ -282,3 +282,20 @@ fn request_outlasts_a_restart() {
         assert_eq!(site.world().calls.len(), 1);
     });
 }
+
+#[test]
+fn change_is_worth_a_call_without_more_time() {
+    for (is_outdated, calls) in [(true, 1), (false, 0)] {
+        simulate(async {
+            let site = Site::rehearsing(1);
+            site.knows(&host(0), ServerCredential { ca_expires: Some(START + YEAR), ..credential(START) });
+            let change = PartChange { name: "loglevel".to_owned(), from: None, to: Some("warn".to_owned()) };
+            site.world().changes.extend(is_outdated.then_some(change));
+            sleep(MINUTE).await;
+
+            site.rollout().reprovision([host(0)].into(), false).await.unwrap();
+            sleep(10 * MINUTE).await;
+            assert_eq!(site.world().calls.len(), calls);
+        });
+    }
+}
