@@ -110,7 +110,7 @@ impl RenewalSchedule {
         self.settings.enabled && self.token_validity.is_none() && self.is_about_to_expire(credential, now)
     }
 
-    /// Whether it gets its last call although no longer certificate is expected.
+    /// Whether it gets its last call although a new certificate would probably end no later.
     pub fn is_called_to_wait(&self, credential: &ServerCredential, now: i64) -> bool {
         let obstacle = self.obstacle(credential, false, now);
         matches!(obstacle, Some(RenewalObstacle::CaEndsFirst | RenewalObstacle::NotExtended))
